@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ..warm import LightPopen, WarmPopen
-from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with
+from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory
 
 T = TypeVar("T")
 
@@ -180,7 +180,7 @@ class Job:
             "PERDURE_JOB": f"faults-{self.mark}",
             **(env or {}),
         }
-        self._shared_memory = set(os.listdir("/dev/shm"))
+        self._shared_memory = shared_memory()
 
     # ---- starting and ending ----------------------------------------------------------------------------------
 
@@ -373,7 +373,7 @@ class Job:
         hidden = [name for name in os.listdir(self.run_dir) if name.startswith(".") or name.endswith(".tmp")]
         assert hidden == [], f"temporary files are left in the run directory: {hidden}"
         marks = ("perdure", self.mark, *(f"_{pid}_" for pid, _ in seen))
-        shared = [n for n in set(os.listdir("/dev/shm")) - self._shared_memory if any(mark in n for mark in marks)]
+        shared = [n for n in shared_memory() - self._shared_memory if any(mark in n for mark in marks)]
         assert shared == [], f"shared memory is left: {shared}"
 
     def _explain(self, text: str) -> str:

@@ -71,3 +71,9 @@ class Usage:
 
 def descendants_of(pid: int) -> set[int]:
     return descendants(snapshot(), pid)
+
+
+def shared_memory() -> set[str]:
+    """Return the names of the machine's shared memory objects. Directories in /dev/shm belong to concurrent tests."""
+    with os.scandir("/dev/shm") as entries:
+        return {entry.name for entry in entries if not entry.is_dir()}

@@ -18,7 +18,7 @@ from perdure.protocol.checkpoints import SaveId
 
 from ..warm import run_warm
 from .harness import PERDURE, Job
-from .processes import kill_all_with, processes_with
+from .processes import kill_all_with, processes_with, shared_memory
 from .test_checkpoint_trouble import assert_no_restart, finished, published, unfinished, wait_next
 from .test_checkpoints import (
     INTERVAL,
@@ -285,7 +285,7 @@ def test_killing_the_whole_job_during_a_save_loses_at_most_one_interval(
 ) -> None:
     """Three successive jobs are killed. Incomplete checkpoints must not accumulate."""
     folder = tmp_path / "saves"
-    shared = set(os.listdir("/dev/shm"))
+    shared = shared_memory()
     killed = 0
     for _ in range(3):
         job = train(launch, folder, PATIENT, most_recent_k=3)
@@ -311,4 +311,4 @@ def test_killing_the_whole_job_during_a_save_loses_at_most_one_interval(
     of_dead = [name for name in unfinished(folder) if int(name[5:].partition(".")[0]) <= max(published(folder))]
     assert of_dead == [], "incomplete checkpoints of dead jobs remain"
     assert len(published(folder)) == 3
-    assert {name for name in set(os.listdir("/dev/shm")) - shared if "perdure" in name} == set()
+    assert {name for name in shared_memory() - shared if "perdure" in name} == set()

@@ -25,6 +25,7 @@ from perdure.checkpoint_io.state.flatten import Flat, flatten
 from perdure.checkpoint_io.state.layout import Layout, build_layout
 from perdure.protocol.host.memory import Room
 
+from ...faults.processes import shared_memory
 from ...warm import WarmPopen
 
 
@@ -373,7 +374,7 @@ sys.stdin.read()
 
 @pytest.mark.slow
 def test_3000_tensors_take_no_fds_and_a_kill_leaves_nothing() -> None:
-    shared_before = set(os.listdir("/dev/shm"))
+    shared_before = shared_memory()
     process = WarmPopen([sys.executable, "-c", MANY], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
@@ -383,4 +384,4 @@ def test_3000_tensors_take_no_fds_and_a_kill_leaves_nothing() -> None:
     finally:
         process.send_signal(signal.SIGKILL)
         process.communicate(timeout=300)
-    assert set(os.listdir("/dev/shm")) <= shared_before
+    assert [name for name in shared_memory() - shared_before if "perdure" in name or f"_{pid}_" in name] == []
