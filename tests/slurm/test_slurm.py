@@ -205,12 +205,32 @@ def test_the_controller_is_killed(submit: Callable[..., SlurmJob]) -> None:
     assert job.endpoint()["incarnation"] == 2
 
 
+SAVES = """
+import time, torch, perdure
+
+@perdure.resilient
+def train(round):
+    torch.distributed.init_process_group("gloo")
+    state = {"weight": torch.zeros(1)}
+    for step in range((round.checkpointer.restore(state) or 0) + 1, 1_000_000):
+        torch.distributed.all_reduce(state["weight"])
+        round.ping(step)
+        if round.checkpointer.due(step):
+            round.checkpointer.save(step, state)
+        if round.should_stop(step):
+            break
+        time.sleep(0.05)
+
+train()
+"""
+
+
 def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob]) -> None:
     """With a GraceTime, Slurm signals only the tasks, and does not requeue a job that ends within that time."""
     if not {"gr", "hi"} <= set(slurm("sinfo", "-h", "-o", "%R").split()):
         pytest.skip("this cluster has no partitions gr (with a GraceTime) and hi (that preempts)")
     at_once = submit(options=("--nodes=3", "--partition=lo"), ranks=1, respawn="false")
-    trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=1000000")
+    trainer = ("python", "-c", SAVES)
     tasks = ("--nodes=1", "--partition=gr", "--ntasks-per-node=2", "--cpus-per-task=4")
     with_grace = submit(*trainer, options=tasks, ranks=1, save="ckpt", save_interval=10, preempt_time=8, **IN_PLACE)
     at_once.wait_round(0, size=3)

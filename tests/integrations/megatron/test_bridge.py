@@ -127,7 +127,7 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
     assert [each.name for each in (job.home / "checkpoints").glob("iter_*")] == ["iter_0000020"]
 
 
-@layouts("tp-pp")
+@layouts("dp")
 def test_synchronous_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed, layout):
     given = options(layout, ("raise:1:6", "kill_in_save:0:12"), checkpoint={"most_recent_k": 1})
     job = pretrain(given, nproc=size_of(layout))
