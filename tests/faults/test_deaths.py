@@ -230,3 +230,22 @@ def test_the_fatal_signal_is_logged(launch: Callable[..., Job]) -> None:
     assert job.survivors(before, after, dead={0}) == 1
     assert job.finish() == 0
     assert "SIGSEGV" in job.wait_log("recovered")["text"]
+
+
+def test_a_death_is_not_reported_with_the_traceback_of_an_earlier_round(launch: Callable[..., Job]) -> None:
+    source = """
+@perdure.resilient
+def train(round):
+    round.ping(round.index + 1)
+    print(f"output of round {round.index}", file=sys.stderr, flush=True)
+    if round.index == 0:
+        raise ValueError("an earlier fault")
+    if round.index == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+train()
+"""
+    job = launch(source, nproc=1, torch=False)
+    assert job.wait_end() == 0
+    [death] = [line for line in job.log("fault") if line["kind"] == "signal" and line["level"] == "error"]
+    assert death["detail"] == "output of round 1"

@@ -200,6 +200,7 @@ class RankSupervisor:
     def _completed(self, enter: Enter, process: RankProcess) -> Enter:
         """Move the process's log on to the round of `enter`, and return that message with the process's variables."""
         log = self._logs[process.slot, process.generation]
+        process.stderr.begin_round(enter.round)
         if enter.rank != RESERVE:
             log.assign(enter.round, enter.rank)
             self._context.nursery.start_soon(log.create_directory)

@@ -197,6 +197,13 @@ class StderrTail(RankStream):
     def __init__(self, descriptor: int, name: str, outlets: tuple[Outlet, ...] = ()) -> None:
         super().__init__(descriptor, name, outlets)
         self._kept = bytearray()
+        self._round: int | None = None
+
+    def begin_round(self, round: int) -> None:
+        """Drop the lines of earlier rounds, because a traceback among them would look like the cause of a death."""
+        if self._round not in (None, round):
+            del self._kept[: self._kept.rfind(b"\n") + 1]
+        self._round = round
 
     def feed(self, chunk: bytes) -> None:
         # The runtime begins its messages with a newline, to end a progress bar's line. Drop it if there is no bar.
