@@ -98,6 +98,7 @@ def main(args: argparse.Namespace) -> int:
         order=order,
         expected=place.agents,
         min_agents=torchrun_options.min_agents(args),
+        has_node_rank=args.node_rank is not None and args.rdzv_backend != "c10d",  # c10d disregards the index
         group=place.group,
         run_dir=run_dir,
         command=tuple(command),

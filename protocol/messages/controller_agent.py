@@ -171,6 +171,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     origin: The last `Welcome.origin`, from an agent that joins by address; otherwise 0.
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
+    has_node_rank: `order` is the value of `--node-rank`, which no other node should have.
     """
 
     version: int
@@ -190,6 +191,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     program: str = ""
     port: int = 0
     min_agents: int = 0
+    has_node_rank: bool = False
     origin: float = 0.0
 
 

@@ -43,7 +43,8 @@ class AgentOptions:
     gpus: int = 0
     """The number of NVIDIA GPUs that ranks can see."""
     min_agents: int = 0
-    """See `Hello`."""
+    has_node_rank: bool = False
+    """min_agents, has_node_rank: see `Hello`."""
     plain: bool = False
     """The command appears to be an unmodified script, which calls no resilient function."""
     first_index: int = 0

@@ -266,6 +266,7 @@ class Agent:
             pending=pending,
             saves=saves,
             min_agents=options.min_agents,
+            has_node_rank=options.has_node_rank,
             group=options.group,
             given=options.given,
             program=options.program,

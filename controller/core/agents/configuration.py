@@ -8,6 +8,8 @@ Rules:
 3. A controller that takes over a running job may have other settings, which apply from the next round. The checkpoint
    directories do not change, because the checkpoints in the journal are there. If a directory is kept, so are the
    settings that depend on it; otherwise a controller started without both would stop the saving.
+4. Nodes that disagree on `--nnodes` before the first round end the job, because its size would depend on the order in
+   which they join. For a later node that is a warning, as is a `--node-rank` that two nodes share: ranks stay unique.
 """
 
 from collections.abc import Mapping
@@ -17,6 +19,7 @@ import msgspec
 from ....protocol.config.knobs import show
 from ....protocol.log_events.job import SettingsEvent
 from ....protocol.messages.controller_agent import Hello
+from ....protocol.names import AgentName
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
 from ..state.job_state import JobState
 from . import sizing
@@ -54,7 +57,48 @@ def refusal(job: JobState, hello: Hello) -> str:
                 f"controller has none, so nothing would be saved there: pass {flag} to `perdure controller`, "
                 "or omit it for the agents"
             )
+    if not job.round.seats and (text := _nnodes_conflict(job, hello)):
+        return f"{text}: pass the same --nnodes on every node"
     return ""
+
+
+def _nnodes_conflict(job: JobState, hello: Hello) -> str:
+    """Describe how the agent's `--nnodes` differs from that of the job's first agent; empty if it does not."""
+    own = _nnodes(hello)
+    if not own or job.nnodes is None:
+        return ""
+    name, first = job.nnodes
+    if first == own or (not job.round.seats and not _is_other_agent(job, name, hello)):
+        return ""
+    return f"agent {hello.agent} was given --nnodes={own}, but agent {name} was given --nnodes={first}"
+
+
+def _nnodes(hello: Hello) -> str:
+    if not hello.min_agents:
+        return ""
+    return f"{hello.min_agents}:{hello.expected}" if hello.min_agents < hello.expected else str(hello.expected)
+
+
+def _is_other_agent(job: JobState, name: AgentName, hello: Hello) -> bool:
+    """Whether the agent `name` is connected, and is not the one that `hello` comes from or replaces."""
+    return name != hello.agent and job.roster.agents.get(name) in job.roster.attached
+
+
+def compare_layout(job: JobState, hello: Hello) -> None:
+    """Warn if a new agent's `--nnodes` or `--node-rank` conflicts with that of another agent."""
+    if text := _nnodes_conflict(job, hello):
+        kept = "the job keeps its minimum size, and may grow to the greater maximum"
+        job.log(SettingsEvent(f"{text}: {kept}", level="warning", host=hello.host))
+    elif _nnodes(hello) and (job.nnodes is None or job.nnodes[1] != _nnodes(hello)):
+        job.nnodes = hello.agent, _nnodes(hello)
+    if not hello.has_node_rank:
+        return
+    other = job.node_ranks.get(hello.order)
+    job.node_ranks[hello.order] = hello.agent
+    if other is not None and _is_other_agent(job, other, hello):
+        text = f"agents {other} and {hello.agent} were both given --node-rank={hello.order}"
+        fix = "so their names decide the order of their ranks: give each node its own --node-rank"
+        job.log(SettingsEvent(f"{text}, {fix}", level="warning", host=hello.host))
 
 
 def compare(job: JobState, hello: Hello) -> None:

@@ -60,6 +60,8 @@ def attached(job: JobState, event: Attached) -> None:
             AgentStatusEvent(f"agent {agent.name} {word} with {counted(len(hello.slots), 'slot')}", host=hello.host)
         )
     configuration.compare(job, hello)
+    if known is not agent:
+        configuration.compare_layout(job, hello)
     ledger.take(job, agent, hello.saves, stock=False)
     intake.take(job, agent, (*hello.pending, *hello.slots))
     sizing.agent_joined(job, hello)

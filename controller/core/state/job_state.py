@@ -130,6 +130,10 @@ class JobState:
     """The number of agents that the launcher has started; 0 while unknown."""
     full_size: int = 0
     """The world size with all of the job's agents; see `agents/sizing.py`."""
+    nnodes: tuple[AgentName, str] | None = None
+    """The first agent that was given `--nnodes`, and the option's value."""
+    node_ranks: dict[int, AgentName] = field(default_factory=dict[int, AgentName])
+    """The latest agent with each value of `--node-rank`."""
     max_size: int = 0
     """The largest world size that `--nnodes` allows; 0 without that option."""
     smallest: tuple[int, int] | None = None

@@ -73,3 +73,38 @@ def test_checkpoint_settings_may_change_if_the_directory_is_the_same() -> None:
     core = SavingHarness((1,), msgspec.structs.replace(RANK, save="/a", save_interval=20)).open()
     core.do(Opened("job", 1, 2, 1, msgspec.structs.replace(RANK, save="/a", save_interval=30)))
     assert core.state.settings.save_interval == 30
+
+
+def test_nodes_that_disagree_on_nnodes_do_not_start() -> None:
+    core = CoreHarness()
+    core.do(Attached(core.hello("n0", min_agents=2, expected=2)))
+    core.do(Attached(core.hello("n1", min_agents=2, expected=3)))
+    assert core.refused == [
+        "agent n1 was given --nnodes=2:3, but agent n0 was given --nnodes=2: pass the same --nnodes on every node"
+    ]
+    assert core.ending[0] == ExitCode.USAGE
+
+
+def test_a_later_node_with_another_nnodes_joins_with_one_warning() -> None:
+    core = CoreHarness()
+    for agent in core.nodes:
+        core.do(Attached(core.hello(agent, min_agents=2)))
+    core.gate(*core.states)
+    core.nodes["n7"], core.groups["n7"], core.processes["n7"] = "host7", "", 8
+    for _ in range(2):
+        core.do(Attached(core.hello("n7", min_agents=3, expected=3)))
+    [warning] = core.logged("settings")
+    assert warning.startswith("agent n7 was given --nnodes=3, but agent n0 was given --nnodes=2: the job keeps")
+    assert (core.refused, core.phase) == ([], JobPhase.RUNNING)
+
+
+def test_a_shared_node_rank_is_logged_unless_the_node_replaces_a_lost_one() -> None:
+    core = CoreHarness((1, 1, 1, 1))
+    for agent, order in (("n0", 0), ("n1", 1), ("n1", 1)):
+        core.do(Attached(core.hello(agent, order=order, has_node_rank=True)))
+    core.silent("n1")
+    core.do(Attached(core.hello("n2", order=1, has_node_rank=True)))
+    assert core.logged("settings") == []
+    core.do(Attached(core.hello("n3", order=1, has_node_rank=True)))
+    [warning] = core.logged("settings")
+    assert warning.startswith("agents n2 and n3 were both given --node-rank=1")
