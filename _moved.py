@@ -10,17 +10,48 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 
 MOVED = {
+    "bin.chaos_command": "bin.control.chaos_command",
+    "bin.checkpoint_copy": "bin.checkpoints.copying",
+    "bin.checkpoint_list": "bin.checkpoints.listing",
+    "bin.checkpoint_prune": "bin.checkpoints.pruning",
+    "bin.checkpoint_verify": "bin.checkpoints.verifying",
     "bin.checkpoints_command": "bin.checkpoints.checkpoints_command",
     "bin.controller_command": "bin.launch.controller_command",
+    "bin.doctor_command": "bin.doctor.doctor_command",
+    "bin.drain_command": "bin.control.drain_command",
+    "bin.grow_command": "bin.control.grow_command",
+    "bin.launcher": "bin.launch.launcher",
+    "bin.live_job": "bin.control.live_job",
+    "bin.reload_command": "bin.control.reload_command",
     "bin.run_command": "bin.launch.run_command",
     "bin.slurm_command": "bin.launch.slurm_command",
+    "bin.stop_command": "bin.control.stop_command",
+    "bin.torchrun_options": "bin.launch.torchrun_options",
+    "checkpoint_io.bundle": "checkpoint_io.format.bundle",
+    "checkpoint_io.catalog": "checkpoint_io.folder.catalog",
     "checkpoint_io.checkpointer": "checkpoint_io.api.checkpointer",
     "checkpoint_io.drop_in": "checkpoint_io.api.drop_in",
+    "checkpoint_io.flatten": "checkpoint_io.state.flatten",
     "checkpoint_io.foreign": "checkpoint_io.api.foreign",
     "checkpoint_io.formats": "checkpoint_io.format.sidecar",
+    "checkpoint_io.names": "checkpoint_io.format.names",
     "checkpoint_io.nvrx_local": "integrations.nvrx.local_checkpoints",
+    "checkpoint_io.prune": "checkpoint_io.folder.prune",
+    "checkpoint_io.publish": "checkpoint_io.folder.publish",
     "checkpoint_io.published": "checkpoint_io.api.load",
+    "checkpoint_io.saver": "checkpoint_io.saving.saver",
     "checkpoint_io.sources": "checkpoint_io.restore.locate",
+    "checkpoint_io.verify": "checkpoint_io.folder.verify",
+    "controller.journal_format": "controller.journal.format",
+    "controller.logbook": "controller.log.logbook",
+    "controller.narrative": "controller.history.reader",
+    "controller.narrative_json": "controller.views.json_lines",
+    "controller.narrative_text": "controller.views.details",
+    "controller.run_directory": "controller.journal.run_directory",
+    "controller.story": "controller.views",
+    "controller.story.checkpoints": "controller.views.details",
+    "controller.story.story": "controller.history.reader",
+    "controller.story.text": "controller.views.details",
     "huggingface": "integrations.huggingface",
     "inprocess": "integrations.nvrx.inprocess",
     "lightning": "integrations.lightning",
@@ -29,6 +60,7 @@ MOVED = {
     "protocol.endpoint": "protocol.run_files.endpoint",
     "protocol.keys": "protocol.run_files.keys",
     "protocol.knobs": "protocol.config.knobs",
+    "protocol.operator_request": "protocol.control.operator_request",
     "protocol.section_limits": "protocol.config.section_limits",
     "protocol.settings_rules": "protocol.config.rules",
     "protocol.verdict": "protocol.run_files.verdict",
@@ -50,7 +82,7 @@ class AliasImporter:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name.startswith("perdure."):
             inner = name.removeprefix("perdure.")
-            for alias, current in MOVED.items():
+            for alias, current in sorted(MOVED.items(), reverse=True):  # a submodule before its package
                 if inner == alias or inner.startswith(f"{alias}."):
                     current_name = f"perdure.{current}{inner.removeprefix(alias)}"
                     return ModuleSpec(name, self, loader_state=current_name)  # pyright: ignore[reportArgumentType]

@@ -9,8 +9,9 @@ run.run(task, executor=executor, plugins=[FaultTolerancePlugin(), PreemptionPlug
 In NeMo-Run's batch script, srun kills all tasks when one fails, and the job is requeued regardless of its exit code.
 The plugins therefore replace srun with a shell function that behaves like perdure's own batch script.
 
-Like Bridge's plugins, they pass the script the overrides that turn on Bridge's fault tolerance and signal handler. The
-script is then started through `python -m perdure.megatron`, so that perdure serves both without a change to it.
+A script of Megatron Bridge gets the overrides that turn on Bridge's fault tolerance and signal handler. It is started
+through `python -m perdure.megatron`, so that perdure serves both without a change to it. Any other script may reject
+the overrides, so it is started as it is.
 """
 # NeMo-Run is not installed everywhere, and has no types for much of what is used here.
 # pyright: reportMissingImports=false, reportMissingTypeStubs=false, reportUntypedBaseClass=false
@@ -23,6 +24,7 @@ import shlex
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import nemo_run as run
@@ -33,6 +35,7 @@ from .batch_script import LAST, srun_function
 
 PYTHON = re.compile(r"(\S*/)?python[\d.]*")
 ADAPTER = "perdure.megatron"
+BRIDGE_IMPORT = re.compile(rb"^[ \t]*(from|import)[ \t]+megatron\.bridge\.training\b", re.MULTILINE)
 
 
 class UnsupportedJob(PerdureError, ValueError):
@@ -51,8 +54,10 @@ class FaultTolerancePlugin(run.Plugin):
         initial_rank_heartbeat_timeout: Seconds to wait for a rank's first heartbeat.
         rank_heartbeat_timeout: Maximum seconds between two heartbeats of a rank.
         script_args_converter_fn: Returns the script's extra arguments. It receives this plugin, which has the
-            attributes that Megatron Bridge passes. The default gives Bridge's `ft.enable_ft_package=true` and
-            `ft.calc_ft_timeouts=...`. For a script that rejects these, pass `no_arguments`.
+            attributes that Megatron Bridge passes. By default, a script of Bridge gets `ft.enable_ft_package=true`
+            and `ft.calc_ft_timeouts=...`, and any other script gets none.
+        bridge: Whether the task is a script of Megatron Bridge. By default, it is one if its file can be read and
+            imports `megatron.bridge.training`.
 
     Raises:
         UnsupportedJob: From `setup`, if the executor is not a `SlurmExecutor`, or is grouped or heterogeneous.
@@ -68,6 +73,7 @@ class FaultTolerancePlugin(run.Plugin):
     initial_rank_heartbeat_timeout: int = 1800
     rank_heartbeat_timeout: int = 300
     script_args_converter_fn: Callable[[Any], list[str]] | None = None
+    bridge: bool | None = None
 
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
         if not self.enable_ft_package:
@@ -98,8 +104,9 @@ class PreemptionPlugin(run.Plugin):
             handle it themselves.
         enable_exit_handler_for_data_loader: If False, the signal kills DataLoader workers, so their ranks fail before
             saving. Unlike in Megatron Bridge, the default is therefore True.
-        script_args_converter_fn: See `FaultTolerancePlugin`. The default gives Bridge's
+        script_args_converter_fn: See `FaultTolerancePlugin`. By default, a script of Bridge gets
             `train.exit_signal_handler=True` and `train.exit_signal_handler_for_dataloader=...`.
+        bridge: See `FaultTolerancePlugin`.
 
     Raises:
         UnsupportedJob: From `setup`, as in `FaultTolerancePlugin`.
@@ -112,6 +119,7 @@ class PreemptionPlugin(run.Plugin):
     enable_exit_handler: bool = True
     enable_exit_handler_for_data_loader: bool = True
     script_args_converter_fn: Callable[[Any], list[str]] | None = None
+    bridge: bool | None = None
 
     def setup(self, task: "run.Partial | run.Script", executor: "run.Executor") -> None:
         check_executor(executor)
@@ -126,32 +134,45 @@ class PreemptionPlugin(run.Plugin):
         run_under_perdure(task, executor)
 
 
-def no_arguments(plugin: run.Plugin) -> list[str]:
-    """The `script_args_converter_fn` for a script that is not Megatron Bridge's. NeMo-Run cannot serialize a lambda."""
-    return []
-
-
 def export_settings(executor: "run.Executor", **values: int) -> None:
     executor.env_vars.update({KNOBS[name].variable: str(value).lower() for name, value in values.items()})
 
 
-def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin, default: list[str]) -> None:
-    """Add the converter's arguments, or else `default`. A script that gets any is started as one of Bridge."""
-    converter = plugin.script_args_converter_fn
-    arguments = default if converter is None else converter(plugin)
-    if not arguments:
-        return
-    if not isinstance(task, run.Script) or task.inline:
+def add_arguments(task: "run.Partial | run.Script", plugin: run.Plugin, overrides: list[str]) -> None:
+    """Add the converter's arguments, or else for a script of Bridge `overrides`. Start such a script in the adapter."""
+    is_bridge = is_bridge_script(task, plugin) if plugin.bridge is None else plugin.bridge
+    is_file = isinstance(task, run.Script) and not task.inline
+    if plugin.script_args_converter_fn is not None:
+        task.args = [*task.args, *plugin.script_args_converter_fn(plugin)]
+    elif is_bridge and is_file:
+        task.args = [*task.args, *overrides]
+    if is_bridge and not (is_file and PYTHON.fullmatch(task.entrypoint)):
         warnings.warn(
-            f"{type(plugin).__name__} cannot pass {' '.join(arguments)} to an inline script or a function. For "
-            "Megatron Bridge, set these fields and call perdure.megatron.enable() there",
+            f"{type(plugin).__name__} can connect Megatron Bridge to perdure only in a script file whose entrypoint is "
+            "python: call perdure.megatron.enable() before pretrain()",
             stacklevel=2,
         )
-        return
-    task.args = [*task.args, *arguments]
-    if task.path != ADAPTER and PYTHON.fullmatch(task.entrypoint):
+    elif is_bridge and task.path != ADAPTER:
         task.args = [*(["-m"] if task.m else []), task.path, *task.args]
         task.path, task.m = ADAPTER, True
+
+
+def is_bridge_script(task: "run.Partial | run.Script", plugin: run.Plugin) -> bool:
+    """Whether the task's source shows that it trains with Megatron Bridge. Warns if there is no source to read."""
+    if not isinstance(task, run.Script) or task.inline or not PYTHON.fullmatch(task.entrypoint):
+        return False
+    if task.m and (task.path == ADAPTER or task.path.startswith("megatron.bridge.")):
+        return True
+    path = Path(task.path.replace(".", "/") + ".py" if task.m else task.path)
+    try:
+        return BRIDGE_IMPORT.search(path.read_bytes()) is not None
+    except OSError:
+        warnings.warn(
+            f"{type(plugin).__name__} cannot read {path} on this machine, and starts the script as it is: pass "
+            "bridge=True if it trains with Megatron Bridge, and otherwise bridge=False",
+            stacklevel=3,
+        )
+        return False
 
 
 def check_executor(executor: "run.Executor") -> None:

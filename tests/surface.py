@@ -5,6 +5,7 @@ version lacks any of the lines.
 """
 
 import argparse
+import ast
 import contextlib
 import enum
 import importlib
@@ -14,6 +15,7 @@ import json
 import shutil
 import sys
 import tempfile
+import types
 import typing
 from pathlib import Path
 from unittest import mock
@@ -31,6 +33,9 @@ DOCUMENTED = (
     "perdure.checkpoint_io.nvrx_local.LocalCheckpointManager",
     "perdure.launchers.batch_script.LAST",
     "perdure.launchers.batch_script.srun_function",
+    "perdure.launchers.nemo_run.FaultTolerancePlugin",
+    "perdure.launchers.nemo_run.PreemptionPlugin",
+    "perdure.launchers.nemo_run.UnsupportedJob",
     "perdure.worker_runtime.trainers.nvrx.RankMonitorClient",
     "perdure.worker_runtime.trainers.rerun_state_machine.RerunDataIterator",
     "perdure.worker_runtime.trainers.rerun_state_machine.RerunStateMachine",
@@ -160,9 +165,20 @@ def json_keys(sample):
                 yield from key_paths(value, name)
 
 
+def events_in_source():
+    """Yield the first arguments of the methods `tell` and `line`, with which the first releases logged."""
+    root = Path(importlib.import_module("perdure").__file__).parent
+    for path in (*root.glob("controller/**/*.py"), *root.glob("bin/*.py")):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.Call(func=ast.Attribute(attr="tell" | "line"), args=[ast.Constant(str() as name), *_]):
+                    yield name
+
+
 def logged_events(sample):
-    """Yield the events in a release's sample, for the releases that did not declare theirs."""
+    """For a release that did not declare its events, yield those in its source, and their keys in its sample."""
     if find("perdure.protocol.log_events.catalog.DECLARED") is None:
+        yield from (f"event {name}" for name in (*events_in_source(), "agent_lost", "node_lost"))  # kinds of faults
         lines = [json.loads(line) for line in Path(sample, "perdure.jsonl").read_text().splitlines()]
         for line in lines:
             yield f"event {line['event']}"
@@ -171,5 +187,6 @@ def logged_events(sample):
 
 if __name__ == "__main__":
     sample = sys.argv[1] if sys.argv[1:] else STORED / "finished" / "782fc1d"
+    sys.modules["nemo_run"] = types.SimpleNamespace(Plugin=object)  # the plugins are pinned without NeMo-Run
     lines = {*python_names(), *flags(), *constants(), *json_keys(sample), *logged_events(sample)}
     print(*sorted(lines), sep="\n")

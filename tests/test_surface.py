@@ -11,8 +11,8 @@ import perdure
 HERE = Path(__file__).parent
 PINNED = HERE / "stored" / "surface"
 
-WITHDRAWN = {"exit 2 USAGE", "event begins_anew"}
-"""Where the first two releases contradict each other, the second one holds. CHANGELOG.md lists these."""
+WITHDRAWN = {"exit 2 USAGE", "event begins_anew", "event too_wide"}
+"""What the second release changed in the first, and the event of a limit that is gone. CHANGELOG.md lists these."""
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import nemo_run as run
 
-from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, no_arguments
+from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin
 
 
 def main() -> None:
@@ -17,7 +17,6 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--nproc", type=int, default=2, help="ranks on each node")
     parser.add_argument("--account", default="none")
-    parser.add_argument("--bridge", action="store_true", help="the script is one of Megatron Bridge")
     parser.add_argument("--only-print", action="store_true", help="print the batch script without submitting it")
     parser.add_argument("program", nargs="*", default=["examples/train_gpt.py"])
     args = parser.parse_args()
@@ -34,12 +33,7 @@ def main() -> None:
         env_vars={"PATH": os.environ["PATH"]},
     )
     with run.Experiment("perdure") as experiment:
-        # By default the plugins pass Megatron Bridge's overrides, which other scripts do not know.
-        converter = None if args.bridge else no_arguments
-        plugins = [
-            FaultTolerancePlugin(num_in_job_restarts=10, script_args_converter_fn=converter),
-            PreemptionPlugin(preempt_time=120, script_args_converter_fn=converter),
-        ]
+        plugins = [FaultTolerancePlugin(num_in_job_restarts=10), PreemptionPlugin(preempt_time=120)]
         experiment.add(task, executor=executor, name="train", plugins=plugins)
         if args.only_print:
             experiment.dryrun()

@@ -9,10 +9,10 @@ import pytest
 from .other_tools import run_with
 
 SUBMIT = """
-import json, sys
+import json, sys, warnings
 from pathlib import Path
 import nemo_run as run
-from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, UnsupportedJob, no_arguments
+from perdure.launchers.nemo_run import FaultTolerancePlugin, PreemptionPlugin, UnsupportedJob
 
 def written(task, *plugins, **options):
     executor = run.SlurmExecutor(account="a", packager=run.Packager(), nodes=2, ntasks_per_node=8, **options)
@@ -32,8 +32,16 @@ def refused(executor, **options):
 def arguments(given):
     return [f"ft.calc={given.calc_ft_timeouts}"]
 
-def script():
-    return run.Script("t.py", args=["--lr", "3"], entrypoint="python")
+Path("t.py").write_text("from megatron.bridge.training.pretrain import pretrain")
+Path("other.py").write_text("import megatron.core  # not: import megatron.bridge.training")
+
+def warned(task, plugin):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        plugin.setup(task, run.SlurmExecutor(account="a", tunnel=run.LocalTunnel(job_dir="jobs")))
+    return [" ".join(task.args), *(str(each.message) for each in caught)]
+
+def script(path="t.py"):
+    return run.Script(path, args=["--lr", "3"], entrypoint="python")
 
 both = FaultTolerancePlugin(num_in_job_restarts=7), PreemptionPlugin(preempt_time=90)
 group = run.SlurmExecutor(account="a")
@@ -44,7 +52,10 @@ print("RESULT" + json.dumps({
     "reversed": written(script(), *reversed(both)),
     "container": written(script(), further, container_image="nvcr.io/x", srun_args=["--mpi=pmix"]),
     "inline": written(run.Script(inline="echo 'a b' && python t.py"), FaultTolerancePlugin()),
-    "other": written(script(), FaultTolerancePlugin(script_args_converter_fn=no_arguments)),
+    "other": written(script("other.py"), *both),
+    "converted": warned(script("other.py"), further),
+    "unread": warned(script("/opt/absent.py"), FaultTolerancePlugin()),
+    "declared": warned(script("/opt/absent.py"), FaultTolerancePlugin(bridge=True)),
     "off": written(script(), FaultTolerancePlugin(enable_ft_package=False)),
     "refused": [refused(run.LocalExecutor()), refused(group)],
 }))
@@ -97,8 +108,16 @@ def test_the_order_of_the_plugins_changes_nothing(told: dict[str, list[str]]) ->
     assert sorted(told["script"][1].split()) == sorted(told["reversed"][1].split())
 
 
-def test_a_script_that_gets_no_arguments_is_started_as_it_is(told: dict[str, list[str]]) -> None:
-    assert told["other"][1].endswith("exec perdure run --nproc 8 -- python t.py --lr 3")
+def test_a_script_without_bridge_is_started_as_it_is(told: dict[str, list[str]]) -> None:
+    assert told["other"][1].endswith("exec perdure run --nproc 8 -- python other.py --lr 3")
+    assert told["converted"] == ["--lr 3 ft.calc=True"]
+
+
+def test_a_script_that_cannot_be_read_counts_as_bridges_only_if_it_is_declared(told: dict[str, list[str]]) -> None:
+    arguments, warning = told["unread"]
+    assert arguments == "--lr 3"
+    assert "pass bridge=True" in warning
+    assert told["declared"] == ["/opt/absent.py --lr 3 ft.enable_ft_package=true ft.calc_ft_timeouts=true"]
 
 
 def test_a_container_has_the_run_directory_where_the_batch_script_has_it(told: dict[str, list[str]]) -> None:
