@@ -124,6 +124,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     function: The index of the resilient function that saved it. Set only for checkpoints found by a scan.
     alone: The checkpoint goes to no other tier. Set only by ranks, for their own shards.
     unconfirmed: The shard was found in a local directory in which no checkpoint has been complete yet.
+    set_aside: A scan found the committed checkpoint under another name, because another function saved the same step.
     """
 
     save: SaveId
@@ -139,6 +140,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     function: int = 0
     alone: bool = False
     unconfirmed: bool = False
+    set_aside: bool = False
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):

@@ -34,6 +34,8 @@ from ..format.names import (
     committed_step,
     committed_steps,
     data_name,
+    kept_name,
+    kept_save,
     local_save,
     saving_save,
     sidecar_name,
@@ -64,7 +66,7 @@ _SIDECAR = re.compile(r"__(\d{1,9})\.shard")
 
 class FoundKind(str, Enum):
     PUBLISHED = "published"
-    """A committed checkpoint: `iter_N` on the durable tier, written by perdure."""
+    """A committed checkpoint: `iter_N` or `iter_N.kept-*` on the durable tier, written by perdure."""
     SAVING = "saving"
     """A checkpoint on the durable tier that is being written, or was left unfinished."""
     FOREIGN = "foreign"
@@ -238,7 +240,7 @@ def mark_bad(folder: Path, why: str, rank: int = -1) -> None:
 
 def mark_certified(root: Path, save: SaveId) -> None:
     """Mark a committed checkpoint in `root` as certified. Raises OSError, BadFormat."""
-    folder = root / committed_name(save.step)
+    folder = committed_folder(root, save)
     there = read_manifest(folder).save
     if there != save:
         raise BadFormat(f"{folder.name} has been replaced by {there}")
@@ -272,6 +274,12 @@ def _names(folder: Path) -> list[str]:
 # ---- the durable tier -----------------------------------------------------------------------------------------
 
 
+def committed_folder(root: Path, save: SaveId) -> Path:
+    """Return the directory of a committed checkpoint, which may have been set aside; see `publish.py`."""
+    kept = root / kept_name(save)
+    return kept if os.path.exists(kept) else root / committed_name(save.step)
+
+
 def read_manifest(folder: Path) -> Manifest:
     """Read the manifest of the committed checkpoint in `folder`. Raises OSError, BadFormat."""
     return decode_manifest((folder / MANIFEST).read_bytes())
@@ -284,7 +292,7 @@ def is_unsure(error: Exception) -> bool:
 
 def inspect_committed(folder: Path) -> FoundSave | None:
     """Inspect the committed checkpoint in a directory `iter_N`; None if it does not exist. Never raises OSError."""
-    step = committed_step(folder.name)
+    step = kept.step if (kept := kept_save(folder.name)) else committed_step(folder.name)
     found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step)
     try:
         names = _names(folder)
@@ -380,7 +388,7 @@ def scan_durable(save_dir: Path) -> list[FoundSave]:
 def _inspect_durable(path: Path) -> list[FoundSave]:
     if not path.name.startswith(("iter_", TRASH)):
         return []  # the tracker file, and the user's own files
-    if committed_steps([path.name]):
+    if committed_steps([path.name]) or kept_save(path.name):
         found = inspect_committed(path)
         return [] if found is None else [found]
     try:
@@ -506,6 +514,7 @@ def reports_of(founds: Iterable[FoundSave]) -> tuple[SaveReport, ...]:
             digest=each.digest,
             why=each.why,
             function=each.function,
+            set_aside=kept_save(each.path.name) is not None,
         )
         if each.usable:
             good = SaveEvent.WRITTEN if each.kind is FoundKind.SHARD else SaveEvent.PUBLISHED

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import NEW, TRASH, delete_tree
-from ..format.names import bad_name, committed_name, local_name, saving_name
+from ..format.names import bad_name, committed_name, kept_name, local_name, saving_name
 from .catalog import FoundKind, inspect_committed, whose
 from .publish import point_tracker, read_tracker, unguarded
 
@@ -32,8 +32,9 @@ def prune(
     """
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
-    problems = _finish(root, saving_name(save), bad_name(save), committed_name(save.step))
-    for name in (saving_name(save), bad_name(save)):
+    own_names = saving_name(save), bad_name(save), kept_name(save)
+    problems = _finish(root, *own_names, committed_name(save.step))
+    for name in own_names:
         guard()
         problems += delete_tree(root / name)
     published = root / committed_name(save.step)

@@ -7,7 +7,9 @@ rename, all contents except the manifest's timestamp follow from the sidecars, a
 is done.
 
 The first checkpoint of a step wins, unless it is unusable or the order says to replace it. It is then moved to
-`iter_N.bad-<epoch>-<round>`.
+`iter_N.bad-<epoch>-<round>`. But each resilient function counts its own steps, and a resubmitted job needs the
+checkpoints of all of them. So that of another function stays usable: it is *set aside* as
+`iter_N.kept-<epoch>-<round>`.
 """
 
 import errno
@@ -30,6 +32,7 @@ from ..format.names import (
     TRACKER,
     bad_name,
     committed_name,
+    kept_name,
     saving_name,
 )
 from ..format.pieces import COMMON, is_sharded_object
@@ -140,7 +143,7 @@ def _publish(publishing: _Publishing) -> Manifest | None:
         raise PublishFailed(f"{order.save} cannot be committed: there is no {ours}, and {what}")
     manifest = _complete(publishing)
     is_taken = there is not None and (there.kind is FoundKind.PUBLISHED or there.bad)
-    if there is not None and is_taken and not _move_away(there, order.save, publishing.guard):
+    if there is not None and is_taken and not _move_away(there, manifest, publishing.guard):
         return None
     publishing.guard()
     return manifest if _rename(ours, final) else None
@@ -236,20 +239,22 @@ def _write_common(folder: Path, entries: list[IndexEntry], files: list[str]) -> 
     return [each for each in entries if not each.item.is_per_rank or is_sharded_object(each.item.fqn)]
 
 
-def _move_away(there: FoundSave, save: SaveId, guard: Callable[[], None]) -> bool:
-    """Move a checkpoint aside to make room for `save`, and mark it as bad. Return False if the caller must retry.
+def _move_away(there: FoundSave, new: Manifest, guard: Callable[[], None]) -> bool:
+    """Make room for `new`: set a checkpoint aside, or move it and mark it as bad. Return False to ask for a retry.
 
-    If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `save`. So the
+    If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `new`. So the
     mark is written only after the move, and the directory under the new name is deleted only if that is not the case.
     """
-    target = there.path.with_name(bad_name(there.save or save))
+    save, is_kept = new.save, there.usable and there.function != (new.function or 0)
+    target = there.path.with_name((kept_name if is_kept else bad_name)(there.save or save))
     guard()
     if not _rename(there.path, target):
         if whose(there.path) != save:
             guard()
             delete_tree(target)
         return False
-    mark_bad(target, there.why or f"unusable, or from an earlier job: {save} has replaced it")
+    if not is_kept:
+        mark_bad(target, there.why or f"unusable, or from an earlier job: {save} has replaced it")
     return True
 
 

@@ -4,6 +4,7 @@
         iter_0000100/                                 committed
         iter_0000200.saving-<epoch>-<round>/          being written by all ranks of that round
         iter_0000100.bad-<epoch>-<round>/             replaced, because it was bad or from an earlier job
+        iter_0000100.kept-<epoch>-<round>/            committed, and set aside for that of another resilient function
         latest_checkpointed_iteration.txt
         .perdure-key-<user>                           see `folder_key`
     <non_persistent_local_ckpt_dir>/<node>/           local tier of one node
@@ -27,7 +28,7 @@ BUNDLE = "sidecars.bundle"
 """All sidecars of a committed checkpoint in one file."""
 
 _NAMES_SHOWN = 5
-_SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|)([0-9a-f]{1,16})-(\d{1,9}))?")
+_SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|kept-|)([0-9a-f]{1,16})-(\d{1,9}))?")
 
 
 def committed_name(step: int) -> str:
@@ -41,6 +42,10 @@ def saving_name(save: SaveId) -> str:
 
 def bad_name(save: SaveId) -> str:
     return f"iter_{save.step:07d}.bad-{save.epoch:x}-{save.round}"
+
+
+def kept_name(save: SaveId) -> str:
+    return f"iter_{save.step:07d}.kept-{save.epoch:x}-{save.round}"
 
 
 def local_name(save: SaveId) -> str:
@@ -73,6 +78,10 @@ def saving_save(name: str) -> SaveId | None:
 
 def bad_save(name: str) -> SaveId | None:
     return _save(name, "bad-")
+
+
+def kept_save(name: str) -> SaveId | None:
+    return _save(name, "kept-")
 
 
 def local_save(name: str) -> SaveId | None:

@@ -25,10 +25,10 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
-from ..folder.catalog import mark_bad, read_manifest, whose
+from ..folder.catalog import committed_folder, mark_bad, read_manifest, whose
 from ..format.bundle import Bundle, NoBundle
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
-from ..format.names import committed_name, local_name, sidecar_name
+from ..format.names import local_name, sidecar_name
 from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
 
@@ -170,7 +170,7 @@ class Shards:
                 self._remote.setdefault(place.rank, []).append(place)
         self._durable = where.named
         if where.save and resume.durable and where.named is None:
-            self._durable = where.save / committed_name(resume.save.step)
+            self._durable = committed_folder(where.save, resume.save)
 
     # ---- choosing shards --------------------------------------------------------------------------------------
 

@@ -165,10 +165,7 @@ class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
 
 
 class NameTakenEvent(LogEvent, tag="name_taken", frozen=True, kw_only=True):
-    """A checkpoint replaces the last checkpoint of an earlier resilient function.
-
-    Action: Continue the step numbers from one function to the next.
-    """
+    """A checkpoint takes the name of another resilient function's last checkpoint, which is kept under another name."""
 
     step: int
     """The step of the checkpoint."""

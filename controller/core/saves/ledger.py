@@ -285,7 +285,7 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     """
     same_step = _of_step(job, record)
     kept = next((other for other in same_step if other.durable_is_good and _keeps_name(job, other, record)), None)
-    if kept is not None:
+    if kept := kept or _resumed_if_set_aside(job, record):
         _drop_duplicate(job, record, kept)
         return
     if any(other.save in job.saves.publications for other in same_step):
@@ -294,20 +294,27 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     record.durable.move_to(TierState.COMMITTING)
     replaced = next((other for other in same_step if other.published), None)
     if replaced is not None:
-        _warn_if_last_of_function(job, record, replaced)
+        _log_if_last_of_function(job, record, replaced)
     over = replaced.save if replaced is not None else None
     orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
 
 
-def _warn_if_last_of_function(job: JobState, record: CheckpointRecord, replaced: CheckpointRecord) -> None:
-    """Warn if `replaced` is the last checkpoint of another function, which a resubmitted job would need."""
+def _resumed_if_set_aside(job: JobState, record: CheckpointRecord) -> CheckpointRecord | None:
+    """Return the checkpoint that `record` repeats, if that was set aside: the next function reads the final name."""
+    plan = job.round.resumes_from
+    resumed = job.saves.records.get(plan.resume.save) if plan else None
+    is_repeated = resumed and (resumed.step, resumed.function) == (record.step, record.function)
+    return resumed if resumed and is_repeated and resumed.set_aside and resumed.durable_is_good else None
+
+
+def _log_if_last_of_function(job: JobState, record: CheckpointRecord, replaced: CheckpointRecord) -> None:
+    """Log if `replaced` is the last checkpoint of another function, which the user may look for under its name."""
     function = replaced.function
     others = (other for other in job.saves.records.values() if other.function == function and other is not replaced)
     if function == record.function or any(other.durable_is_good and other.age > replaced.age for other in others):
         return
-    text = f"{record.save} of function {record.function} replaces the last checkpoint of function {function}"
-    fix = "a resubmitted job would need that checkpoint: continue the step numbers from one function to the next"
-    job.log(NameTakenEvent(f"{text}; {fix} (docs/checkpoints.md)", level="warning", step=record.step))
+    text = f"{record.save} of function {record.function} takes the name of the last checkpoint of function {function}"
+    job.log(NameTakenEvent(f"{text}, which is kept as iter_{record.step:07d}.kept-*", step=record.step))
 
 
 def _keeps_name(job: JobState, published: CheckpointRecord, other: CheckpointRecord) -> bool:
@@ -324,8 +331,9 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
 
 
 def _of_step(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
-    """Return the other checkpoints of the same step, from other rounds or jobs."""
-    return [other for other in job.saves.of_step(record.step) if other is not record]
+    """Return the other checkpoints of the same step, from other rounds or jobs, that compete for its final name."""
+    others = job.saves.of_step(record.step)
+    return [other for other in others if other is not record and not (other.set_aside or record.set_aside)]
 
 
 def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
@@ -334,6 +342,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         orders.prune_durable(job, report.save)
         return
     record = _record_of(job, report)
+    record.set_aside = record.set_aside or report.set_aside
     others = _of_step(job, record)
     if any(other.published and other.age > record.age for other in others):
         return  # a stale report: a newer checkpoint has taken the name since
@@ -343,7 +352,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     if not stock:
         _cancel_rival_commits(job, record, agent)
     for other in others:
-        other.durable.lose_name()
+        other.lose_name_to(record)
     was_published = record.published
     record.durable.move_to(TierState.COMMITTED)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves

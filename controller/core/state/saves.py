@@ -174,6 +174,8 @@ class CheckpointRecord:
     local: OnTier = field(default_factory=OnTier)
     digest: bytes = b""
     """The combined digest of all sidecars on the durable tier, once all are written."""
+    set_aside: bool = False
+    """Whether another function's checkpoint has taken the final name. This one stays committed and usable."""
     certified: bool = False
     """Whether model replicas still agreed well after this step; see `saves/certified.py`."""
     confirmed: bool = False
@@ -195,6 +197,13 @@ class CheckpointRecord:
         self.on = {Tier.LOCAL: self.local, Tier.DURABLE: self.durable}
         self.step = self.save.step
         self.age = age_of(self.save, ours=self.ours)
+
+    def lose_name_to(self, other: "CheckpointRecord") -> None:
+        """Record that `other` has the final name of this step."""
+        if self.durable_is_good and self.function != other.function:
+            self.set_aside = True
+        else:
+            self.durable.lose_name()
 
     def has_reported(self, rank: int) -> bool:
         """Whether `rank` has reported on its shard of this checkpoint, on either tier."""

@@ -145,7 +145,7 @@ def test_a_later_function_replaces_the_same_steps_of_an_earlier_one() -> None:
     assert core.pruned("n0", DURABLE) == [], "what the first function has saved stays, under another name"
 
 
-def test_replacing_the_last_checkpoint_of_another_function_logs_a_warning() -> None:
+def test_replacing_the_last_checkpoint_of_another_function_is_logged() -> None:
     """It is logged once, because the first function's remaining checkpoints are not its last one."""
     core = SavingHarness().open()
     core.published(100)
@@ -155,7 +155,7 @@ def test_replacing_the_last_checkpoint_of_another_function_logs_a_warning() -> N
     assert core.logged("name_taken") == []
     core.published(200)
     [said] = core.logged("name_taken")
-    assert "step 200 (round 1) of function 1 replaces the last checkpoint of function 0" in said
+    assert "step 200 (round 1) of function 1 takes the name of the last checkpoint of function 0" in said
 
 
 @pytest.mark.parametrize("published", ["before", "when the second function has returned"])
