@@ -5,6 +5,12 @@ Each `frameworks/train_NAME.py` is one framework. The same script runs under bot
 - train until it is killed, and call `steps.finished(step)` on every rank after each step;
 - save with the framework into `steps.FOLDER` every `steps.SAVE_EVERY` steps, and resume from there;
 - have the one line that adds perdure, which does nothing under torchrun.
+
+Each job is first killed after its second step, while perdure's fork server is still importing. The step time and the
+other kills are measured once the fork server is idle.
+
+torchtitan and Megatron Bridge can be imported without a GPU only after patches. The fork server does not repeat a
+script's own patches, so these are in `frameworks/site-packages`, where they count as part of the installed framework.
 """
 
 import os
@@ -12,6 +18,7 @@ import signal
 import statistics
 import sys
 import time
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -23,9 +30,10 @@ SCRIPTS = {
 SAVE_EVERY = 20
 WARM_UP_STEPS = 5
 TIMEOUT_S = 300.0
-IMPORTS_AGAIN = 4
-"""How long to wait before measuring, as a multiple of the start-up time. Until then the fork server may be importing,
-which takes a core from the ranks, and it starts again for each library that it cannot preload."""
+IDLE_S = 1.0
+"""A fork server that has used no CPU time for this long has finished importing."""
+STEP, KILL, EARLY_KILL = "time of a step", "SIGKILL to the next step", "the same, killed after step 2"
+METRICS = {STEP: "ms", KILL: "s", EARLY_KILL: "s"}
 
 
 def launch(job: Job, launcher: str, script: Path) -> None:
@@ -36,25 +44,20 @@ def launch(job: Job, launcher: str, script: Path) -> None:
         options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--max-restarts=1000"]
         command = [sys.executable, "-m", "torch.distributed.run", *options, str(script)]
     environment = {"BENCHMARK_FOLDER": str(job.folder), "BENCHMARK_SAVE_EVERY": str(SAVE_EVERY), "HF_HUB_OFFLINE": "1"}
+    paths = [str(script.parent / "site-packages"), os.environ.get("PYTHONPATH", "")]
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     # With torchrun's shared store, restarted gloo ranks read the addresses of their dead predecessors.
     job.essential.append(job.start(command, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", **environment))
 
 
-def step_times_ms(job: Job) -> list[float]:
-    """Return the durations of rank 0's steps, without the first ones and those that follow a save."""
-    steps = job.events("step", rank=0)[WARM_UP_STEPS:]
-    return [1000 * (after["t"] - before["t"]) for before, after in pairwise(steps) if before["step"] % SAVE_EVERY > 2]
+def step_times_ms(job: Job, after: float) -> list[float]:
+    """Return the durations of rank 0's steps after a time, without the first ones and those that follow a save."""
+    steps = job.events("step", after=after, rank=0)[WARM_UP_STEPS:]
+    return [1000 * (end["t"] - start["t"]) for start, end in pairwise(steps) if start["step"] % SAVE_EVERY > 2]
 
 
 def recover_s(job: Job) -> float:
-    """Kill rank 1 between two saves, and return the seconds until its successor has finished a step."""
-    since = time.monotonic()
-
-    def is_between_saves() -> bool:
-        steps = job.events("step", after=since, rank=1)
-        return len(steps) > SAVE_EVERY and SAVE_EVERY // 2 <= steps[-1]["step"] % SAVE_EVERY < SAVE_EVERY - 4
-
-    job.wait_for("step between two saves", is_between_saves, TIMEOUT_S)
+    """Kill rank 1 now, and return the seconds until its successor has finished a step."""
     victim = job.events("step", rank=1)[-1]["pid"]
     killed = time.monotonic()
     os.kill(victim, signal.SIGKILL)
@@ -66,19 +69,55 @@ def recover_s(job: Job) -> float:
     return later()[0] - killed
 
 
-def measure(launcher: str, script: Path, steps: int, kills: int) -> tuple[float, list[float]]:
-    """Return the median step time in milliseconds, and the recovery times in seconds."""
+def wait_between_saves(job: Job) -> None:
+    """Wait until the current processes have saved, and are halfway to their next save."""
+    victim = job.events("step", rank=1)[-1]["pid"]
+
+    def is_between_saves() -> bool:
+        steps = [each["step"] for each in job.events("step", pid=victim)]
+        has_saved = steps[0] // SAVE_EVERY < steps[-1] // SAVE_EVERY
+        return has_saved and SAVE_EVERY // 2 <= steps[-1] % SAVE_EVERY < SAVE_EVERY - 4
+
+    job.wait_for("step between two saves", is_between_saves, TIMEOUT_S)
+
+
+def fork_server_ticks(job: Job) -> dict[int, int]:
+    """Return the CPU time of each of the job's fork servers."""
+    found: dict[int, int] = {}
+    for pid in job.members():
+        with suppress(OSError):  # the process has exited
+            if b"fork_child" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                found[pid] = sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
+    return found
+
+
+def wait_for_fork_server(job: Job) -> None:
+    """Wait until no fork server is importing, because that takes a core from the ranks."""
+
+    def is_idle() -> bool:
+        before = fork_server_ticks(job)
+        time.sleep(IDLE_S)
+        return fork_server_ticks(job) == before
+
+    job.wait_for("idle fork server", is_idle, TIMEOUT_S)
+
+
+def measure(launcher: str, script: Path, steps: int, kills: int) -> dict[str, list[float]]:
+    """Run one job, and return its samples for each of METRICS."""
     with Job() as job:
-        started = time.monotonic()
         launch(job, launcher, script)
-        job.wait_for("first step", lambda: bool(job.events("step")), TIMEOUT_S)
-        now = time.monotonic()
-        ready = now + IMPORTS_AGAIN * (now - started) * (launcher == "perdure")
-        job.wait_for("fork server", lambda: time.monotonic() > ready, TIMEOUT_S)
-        count = len(step_times_ms(job))
-        job.wait_for("steps", lambda: len(step_times_ms(job)) >= count + steps, TIMEOUT_S)
-        step_ms = statistics.median(step_times_ms(job)[count:])
-        return step_ms, [recover_s(job) for _ in range(kills)]
+        job.wait_for("first steps", lambda: len(job.events("step", rank=1)) >= 2, TIMEOUT_S)
+        early_s = recover_s(job)
+        if launcher == "perdure":
+            wait_for_fork_server(job)
+        since = time.monotonic()
+        job.wait_for("steps", lambda: len(step_times_ms(job, since)) >= steps, TIMEOUT_S)
+        step_ms = statistics.median(step_times_ms(job, since))
+        kill_s: list[float] = []
+        for _ in range(kills):
+            wait_between_saves(job)
+            kill_s.append(recover_s(job))
+        return {STEP: [step_ms], KILL: kill_s, EARLY_KILL: [early_s]}
 
 
 def main() -> int:
@@ -92,20 +131,18 @@ def main() -> int:
         parser.error(f"unknown frameworks {sorted(unknown)}; choose from {' '.join(SCRIPTS)}")
     rows, overhead, failed = [], {}, []
     for name in options.frameworks or SCRIPTS:
-        step_ms, kill_s = {"perdure": [], "torchrun": []}, {"perdure": [], "torchrun": []}
+        samples = {metric: {"perdure": [], "torchrun": []} for metric in METRICS}
         try:
-            for launcher in [*step_ms] * options.runs:
+            for launcher in ["perdure", "torchrun"] * options.runs:
                 progress(f"{name} under {launcher}")
-                step, recoveries = measure(launcher, SCRIPTS[name], options.steps, options.kills)
-                step_ms[launcher].append(step)
-                kill_s[launcher] += recoveries
+                for metric, values in measure(launcher, SCRIPTS[name], options.steps, options.kills).items():
+                    samples[metric][launcher] += values
         except BenchmarkFailed as error:
             progress(f"{name} failed: {error}")
             failed.append(name)
             continue
-        rows.append(Row(name, "time of a step", "ms", *step_ms.values(), "torchrun"))
-        rows.append(Row(name, "SIGKILL to the next step", "s", *kill_s.values(), "torchrun"))
-        ours, theirs = map(statistics.median, step_ms.values())
+        rows += [Row(name, metric, unit, *samples[metric].values(), "torchrun") for metric, unit in METRICS.items()]
+        ours, theirs = map(statistics.median, samples[STEP].values())
         overhead[name] = round(100 * (ours / theirs - 1), 2)
     report("trainers", rows, options.json, overhead_percent=overhead, failed=failed)
     return int(bool(failed))

@@ -1,15 +1,14 @@
 """A tiny GPT under Megatron Bridge's `pretrain()`, data parallel. Run `bin/test` first, which installs Bridge."""
 
+import bridge_for_cpu  # noqa: F401
 import steps
-
-import perdure.megatron
-from perdure.tests.integrations.megatron import bridge_on_cpu  # noqa: F401
 
 # isort: split
 from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
+import perdure.megatron
 from perdure.examples.megatron_bridge import tiny_gpt
 
 STEPS = 20_000

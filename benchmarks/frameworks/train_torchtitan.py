@@ -1,14 +1,11 @@
 """A small Llama under torchtitan, with FSDP2. The tests' shim makes torchtitan run on CPUs."""
 
 import os
-import sys
-from pathlib import Path
 
 import steps
+import torchtitan_for_cpu
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests" / "faults" / "frameworks"))
-
-import torchtitan_on_cpu
+# isort: split
 from torchtitan import train
 
 import perdure
@@ -24,5 +21,5 @@ main = perdure.torchtitan.resilient(train.main)
 os.chdir(steps.FOLDER)
 options = [f"--training.steps={steps.FOREVER}", "--training.seq_len=64", "--training.local_batch_size=8"]
 options += ["--checkpoint.enable", f"--checkpoint.interval={steps.SAVE_EVERY}", "--checkpoint.keep_latest_k=2"]
-torchtitan_on_cpu.configure(*options, width=128)
+torchtitan_for_cpu.configure(*options, width=128)
 main(Trainer)
