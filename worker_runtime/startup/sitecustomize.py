@@ -56,6 +56,8 @@ class ImportWatch:
         self._socket = self._identity()
         folders = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
         folders += [each for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) for each in _installed(entry)]
+        # perdure's integrations are libraries in an editable install too.
+        folders.append(os.path.join(os.path.dirname(__file__), os.pardir, os.pardir, "integrations"))
         self._folders = tuple(os.path.realpath(folder) + os.sep for folder in folders if folder)
 
     def find_spec(
@@ -128,7 +130,7 @@ class ImportWatch:
         origin = getattr(spec, "origin", None) or next(
             iter(getattr(spec, "submodule_search_locations", None) or ()), ""
         )
-        return origin in ("built-in", "frozen") or os.path.realpath(origin).startswith(self._folders)
+        return origin in ("built-in", "frozen") or (os.path.realpath(origin) + os.sep).startswith(self._folders)
 
     def changes(self) -> Changes:
         """Return the changes to environment variables since the last call."""
@@ -174,7 +176,7 @@ def _added_ahead(path: list[str], base: list[str]) -> list[str] | None:
 
 
 def _installed(entry: str) -> list[str]:
-    """Return the library directories in a PYTHONPATH entry, such as one added by a cluster's `module load`.
+    """Return the library directories and files in a PYTHONPATH entry, such as one added by a cluster's `module load`.
 
     A `pip install --target` directory may also hold the user's modules, so only its installed packages count.
     """
@@ -184,7 +186,18 @@ def _installed(entry: str) -> list[str]:
         names = os.listdir(entry)
     except OSError:
         return []
-    return [os.path.join(entry, name.partition("-")[0]) for name in names if name.endswith(".dist-info")]
+    infos = [os.path.join(entry, name) for name in names if name.endswith(".dist-info")]
+    return [os.path.join(entry, name) for info in infos for name in _top_level_names(info)]
+
+
+def _top_level_names(info: str) -> set[str]:
+    """Return the files and directories that a distribution has installed. `info` is its `.dist-info` directory."""
+    try:
+        with open(os.path.join(info, "RECORD"), "rb") as record:
+            names = {line.partition(b",")[0].partition(b"/")[0].strip() for line in record}
+    except OSError:
+        return {os.path.basename(info).partition("-")[0]}
+    return {os.fsdecode(name) for name in names - {b"", b".", b".."}}
 
 
 def importing(module: str, changes: Changes, paths: list[str], cut: str) -> bytes:

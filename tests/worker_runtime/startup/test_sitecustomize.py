@@ -2,6 +2,7 @@
 
 import sys
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,19 @@ def test_packages_installed_on_pythonpath_count_as_libraries(
     (tmp_path / "target/models-1.0.dist-info").mkdir(parents=True)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}/site-packages/::{tmp_path}/target:{tmp_path}/missing")
     assert ImportWatch().is_from_library(PathFinder.find_spec(folder.name, [str(folder.parent)])) is is_library
+
+
+def test_installed_modules_are_found_whatever_their_distribution_is_called(tmp_path, monkeypatch):
+    for name in ("package/__init__.py", "single.py", "mine.py", "other_name-1.0.dist-info/RECORD"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("../../bin/tool,,\npackage/__init__.py,,\nsingle.py,sha256=a/b,1\n\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    specs = [PathFinder.find_spec(name, [str(tmp_path)]) for name in ("package", "single", "mine")]
+    assert [ImportWatch().is_from_library(spec) for spec in specs] == [True, True, False]
+
+
+def test_the_integrations_are_libraries_in_any_install():
+    assert ImportWatch().is_from_library(find_spec("perdure.integrations"))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ A forked rank must behave like a freshly started interpreter, although it never 
   `sys.path[0]`, and reports an uncaught exception without the server's frames.
 - Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
   rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
-  import cannot be undone, so the server exits and the agent starts another one without that library.
+  import cannot be undone, so the server exits, and a `Backup` from before that import continues without the library.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
   interpreter would import the user's file.
 
@@ -33,11 +33,12 @@ import signal
 import socket
 import stat
 import sys
+import time
 import types
 import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 BOOT = (
     "import sys; sys.path[:1] = [p for p in sys.path[:1] if p]; "
@@ -54,6 +55,16 @@ TITLE_ROOM = 600
 """Bytes reserved in the server's initial arguments for a rank's command line; see `_show_title`."""
 SHAREABLE_FILES = frozenset({"/dev/null", "/dev/urandom", "/dev/random", "/dev/zero"})
 """Files that forks may share."""
+FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
+"""The names of threads that may run during a fork.
+
+pyarrow, and therefore pandas and datasets, starts jemalloc's background thread on import. jemalloc's fork handlers hold
+all its locks across a fork and switch the thread off in the child, whose own threads then release unused memory.
+"""
+THREAD_NAME_S = 0.2
+"""How long a new thread may take to set its name."""
+BACKUP_S = 0.25
+"""The CPU time of imports after which a new backup is worth its fork."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
@@ -117,15 +128,12 @@ def main() -> None:
     preload = json.loads(sock.recv(LIMIT))
     sys.argv = preload["argv"] or sys.argv  # a library may copy the arguments when it is imported, as torchtitan does
     with _discard_stdout(), _infrequent_gc():
-        imports = Imports(preload["paths"])
+        imports = Imports(sock, preload["paths"])
         imports.run(preload["steps"])
     # Exclude the imported objects from future collections, which would write to their pages and so make every fork copy
-    # them.
-    gc.collect()
+    # them. A collection before that would delay a waiting rank, and would free almost nothing.
     gc.freeze()
-    _reply(sock, {"missing": imports.missing, "failed": imports.failed, "why": imports.why})
-    if imports.failed:
-        return
+    _reply(sock, {"missing": imports.missing, "failed": ""})
     request = _serve(sock, preload["paths"])
     if request is not None:
         sock.close()
@@ -161,29 +169,92 @@ def _discard_stdout() -> Generator[None]:
         os.close(kept)
 
 
+class Backup(NamedTuple):
+    """An idle fork of the server that replaces the server if a later import is rejected."""
+
+    pid: int
+    pipe: int
+    """A byte on this pipe makes the backup take over. At end of file it exits."""
+    done: int
+    """The number of steps that the backup has imported."""
+
+    def discard(self) -> None:
+        os.close(self.pipe)
+        with suppress(ProcessLookupError, ChildProcessError):  # a library may have set SIGCHLD to be ignored
+            os.kill(self.pid, signal.SIGKILL)
+            os.waitpid(self.pid, 0)
+
+
+def _back_up(done: int) -> Backup | None:
+    """Fork a backup and return it. In the backup, return None once it has to take over."""
+    read, write = os.pipe()
+    pid = _fork()
+    if pid:
+        os.close(read)
+        os.setpgid(pid, pid)  # the agent kills the group of a rejected server
+        return Backup(pid, write, done)
+    os.close(write)
+    if not os.read(read, 1):
+        os._exit(0)
+    os.close(read)
+    return None
+
+
 class Imports:
     """Preloads modules in the fork server, and checks that the process is still safe to fork."""
 
-    def __init__(self, paths: list[str]) -> None:
+    def __init__(self, sock: socket.socket, paths: list[str]) -> None:
         """`paths` is prepended to `sys.path`, except while the base modules (torch, numpy, perdure) are imported."""
         self.missing: dict[str, str] = {}
         """The error for each base module that could not be imported."""
-        self.failed = self.why = ""
-        """The module that cannot be preloaded, and the reason. Both are empty if there is none."""
         self.made: dict[str, str | None] = {}
         """Environment variables that the imports set (None if deleted). Forked ranks get the same changes."""
-        self._paths = paths
+        self._sock, self._paths = sock, paths
+        self._backup: Backup | None = None
+        self._backup_due = 0.0
+        """The CPU time of this process from which the next backup is taken."""
 
     def run(self, steps: list[dict[str, Any]]) -> None:
-        for step in steps:
+        """Import the steps. After a rejected import, this returns only in a backup that has taken over."""
+        done = 0
+        while done < len(steps):
+            if self._needs_backup(steps, done):
+                self._discard_backup()
+                self._backup, self._backup_due = _back_up(done), time.process_time() + BACKUP_S
+                if self._backup is None:
+                    steps, self._backup_due = json.loads(self._sock.recv(LIMIT) or os._exit(0))["steps"], 0.0
+                    continue
+            step = steps[done]
             for name, value in step["environ"].items():
                 _set(name, value)
             if step["base"]:
                 self._import(step["module"])
-            else:
-                self._import_checked(step["module"])
-            if self.failed:
-                return
+            elif why := self._import_checked(step["module"]):
+                self._reject(step["module"], why)
+            done += 1
+        self._discard_backup()
+
+    def _needs_backup(self, steps: list[dict[str, Any]], done: int) -> bool:
+        """Whether to take a backup now. It is not renewed within a package, which may be rejected as a whole."""
+        module = steps[done]["module"]
+        if steps[done]["base"] or module in sys.modules or time.process_time() < self._backup_due:
+            return False
+        return self._backup is None or module.partition(".")[0] != steps[done - 1]["module"].partition(".")[0]
+
+    def _discard_backup(self) -> None:
+        if self._backup is not None:
+            self._backup.discard()
+            self._backup = None
+
+    def _reject(self, module: str, why: str) -> NoReturn:
+        """Report that `module` cannot be preloaded, and exit."""
+        reply = {"failed": module, "why": why, "raised": module in self.missing, "backup": 0, "done": 0}
+        if self._backup is not None:
+            with suppress(OSError):  # the backup has died
+                os.write(self._backup.pipe, b"g")
+                reply |= {"backup": self._backup.pid, "done": self._backup.done}
+        _reply(self._sock, reply)
+        os._exit(0)
 
     def _import(self, module: str) -> None:
         before = dict(os.environ)
@@ -195,23 +266,27 @@ class Imports:
             if os.environ.get(name) != before.get(name):
                 self.made[name] = os.environ.get(name)
 
-    def _import_checked(self, module: str) -> None:
+    def _import_checked(self, module: str) -> str:
+        """Import `module`, and return why it cannot be preloaded, or an empty string."""
+        if module in sys.modules:
+            return ""
         threads, held = _threads(), _unsafe_resources()
-        former = sys.path[:]
         sys.path[:0] = self._paths
         self._import(module)
-        sys.path[:] = former
+        for path in self._paths:  # entries that the library has added stay, as in a fresh process
+            with suppress(ValueError):
+                sys.path.remove(path)
         more = [what for what in _unsafe_resources() if what not in held]
         torch = sys.modules.get("torch")
         if module in self.missing:
-            self.why = f"could not be imported ({self.missing.pop(module)})"
-        elif torch is not None and torch.cuda.is_initialized():
-            self.why = "initialises CUDA when it is imported"
-        elif more:
-            self.why = f"keeps {more[0]} open after it is imported"
-        elif _threads() > threads and _threads_after_fork() > 1:
-            self.why = "starts a thread when it is imported"
-        self.failed = module if self.why else ""
+            return f"could not be imported ({self.missing[module]})"
+        if torch is not None and torch.cuda.is_initialized():
+            return "initialises CUDA when it is imported"
+        if more:
+            return f"keeps {more[0]} open after it is imported"
+        if _threads().keys() - threads.keys() and (names := _unsafe_threads()):
+            return f"starts a thread ({names[0]}) when it is imported"
+        return ""
 
 
 def _set(name: str, value: str | None) -> None:
@@ -221,19 +296,38 @@ def _set(name: str, value: str | None) -> None:
         os.environ[name] = value
 
 
-def _threads() -> int:
-    return len(os.listdir("/proc/self/task"))
+def _threads() -> dict[int, str]:
+    """Return the name of each thread except the main thread, by thread id."""
+    found: dict[int, str] = {}
+    for thread in map(int, os.listdir("/proc/self/task")):
+        with suppress(OSError), open(f"/proc/self/task/{thread}/comm", errors="replace") as file:  # it may have exited
+            found[thread] = file.read().strip()
+    del found[os.getpid()]
+    return found
 
 
-def _threads_after_fork() -> int:
-    """Return the thread count after a trial fork. Libraries such as OpenBLAS safely stop their threads for a fork."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        pid = os.fork()
+def _unsafe_threads() -> list[str]:
+    """Return the names of the threads that make a fork unsafe.
+
+    This forks once, because libraries such as OpenBLAS safely stop their threads for a fork.
+    """
+    pid = _fork()
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
-    return _threads()
+    until = time.monotonic() + THREAD_NAME_S
+    while (
+        names := [name for name in _threads().values() if name not in FORK_SAFE_THREADS]
+    ) and time.monotonic() < until:
+        time.sleep(0.005)
+    return names
+
+
+def _fork() -> int:
+    """Fork without Python's warning about threads, which a user's filter could turn into an error."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        return os.fork()
 
 
 def _unsafe_resources() -> list[str]:
@@ -317,7 +411,7 @@ def _fork_twice() -> tuple[int, str]:
     """
     read, write = os.pipe()
     try:
-        middle = os.fork()
+        middle = _fork()
     except OSError as error:
         os.close(read)
         os.close(write)

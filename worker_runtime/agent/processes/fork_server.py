@@ -2,7 +2,8 @@
 
 This is the agent's side. The server (`fork_child.py`) is a child of the agent, and they exchange JSON over a socket:
 
-1. The agent sends the modules to preload (see `preload.py`), and the server replies when it has imported them.
+1. The agent sends the modules to preload (see `preload.py`), and the server replies when it has imported them. If
+   it rejects a module, it names its backup and exits. The agent adopts the backup and sends it the shorter list.
 2. For each rank the agent sends the command, the environment and the rank's descriptors, including a start pipe.
 3. The server forks twice. The new process is thus an orphan and is adopted by the agent, which is a subreaper. The
    agent can then wait for it like for any other child, and the rank survives the server's death.
@@ -21,8 +22,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -42,6 +43,8 @@ REPLY_S = 5.0
 """The timeout for one fork request."""
 RESTARTS = 3
 """How many times a failed server is replaced."""
+REJECTIONS = 4
+"""How many modules may be rejected before the remaining ones are left out. Each costs the time of its import."""
 
 
 class ForkRefused(Exception):
@@ -49,11 +52,7 @@ class ForkRefused(Exception):
 
 
 class _PreloadFailed(Exception):
-    """The fork server could not preload a module other than torch, numpy or perdure. `module` names it, if known."""
-
-    def __init__(self, text: str, module: str = "") -> None:
-        super().__init__(f"{module} {text}".strip())
-        self.module = module
+    """The fork server failed while it was importing modules other than torch, numpy or perdure."""
 
 
 class ForkServer:
@@ -78,6 +77,7 @@ class ForkServer:
         self.ready = trio.Event()
         """Set while the server accepts requests."""
         self._serving = False
+        self._rejections = 0
         self.pid = 0
         self._start = 0
 
@@ -87,7 +87,7 @@ class ForkServer:
         return target_of(command, self._cwd) is not None and all(env.get(n) == self._env.get(n) for n in names)
 
     async def wait_ready(self) -> bool:
-        """Wait while the fork server is importing, for at most READY_S, and return whether it is ready.
+        """Wait while the fork server is importing, and return whether it is ready. READY_S limits each attempt.
 
         A process that is started by exec would repeat the same imports from the beginning, and would compete with the
         server for the CPU. So waiting is faster however long the imports take, unless the server is blocked.
@@ -112,11 +112,12 @@ class ForkServer:
         """Keep a fork server running, replacing it up to RESTARTS times."""
         self._serving = True
         try:
-            for attempt in range(RESTARTS + 1):
+            for _ in range(RESTARTS + 1):
                 try:
                     await self._serve_once()
                 except _PreloadFailed as error:
-                    self._reduce_preload(error, one=attempt + 1 < RESTARTS)
+                    self.preload = self.preload.without_rest()
+                    self._log(f"fork server: {error}; only torch and numpy are preloaded")
                 except (OSError, ForkRefused) as error:
                     self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
             self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
@@ -124,40 +125,63 @@ class ForkServer:
             self._serving = False
             self._not_ready()
 
-    def _reduce_preload(self, error: "_PreloadFailed", *, one: bool) -> None:
-        if one and error.module:
-            self.preload = self.preload.without(error.module)
-            self._log(f"fork server: {error}; this module is not preloaded")
-        else:
-            self.preload = self.preload.without_rest()
-            self._log(f"fork server: {error}; only torch and numpy are preloaded")
-
     async def _serve_once(self) -> None:
+        """Run one server until it fails. It starts again at once if its backup cannot continue after a rejection."""
+        while True:
+            with self._connection() as theirs:
+                with theirs:
+                    pid = self._launch(theirs.fileno())
+                while pid:
+                    pid = await self._watch(pid)
+
+    @contextmanager
+    def _connection(self) -> Generator[socket.socket]:
+        """Open the socket to a server, and yield the server's end. A backup exits when the socket is closed."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            ours.setblocking(False)
+        with theirs, trio.socket.from_stdlib_socket(ours) as self._sock:
             for end in (ours, theirs):
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LIMIT)
-            self._sock = trio.socket.from_stdlib_socket(ours)
-            self.pid = self._launch(theirs.fileno())
-        except BaseException:
-            ours.close()
-            raise
-        finally:
-            theirs.close()
-        entry = read_entry(self.pid)
-        self._start = entry.start if entry else 0
-        pidfd = os.pidfd_open(self.pid)
+            yield theirs
+
+    async def _watch(self, pid: int) -> int:
+        """Let the child `pid` preload and serve. After a rejection, return the backup that continues, or 0."""
+        entry = read_entry(pid)
+        self.pid, self._start = pid, entry.start if entry else 0
+        pidfd = os.pidfd_open(pid)
         try:
-            await self._preload()
-            await trio.lowlevel.wait_readable(pidfd)
-            raise ForkRefused(f"process {self.pid} died")
+            reply = await self._preload()
+            if not reply["failed"]:
+                self.ready.set()
+                try:
+                    await trio.lowlevel.wait_readable(pidfd)
+                finally:
+                    self._not_ready()
+                raise ForkRefused(f"process {pid} died")
         finally:
-            self._not_ready()
-            self._sock.close()
             with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)  # including processes that a library started
-            await reap(self.pid, pidfd)
+                os.killpg(pid, signal.SIGKILL)  # including processes that a library started
+            await reap(pid, pidfd)
+        imported = self.preload.steps[: reply["done"]]
+        self._reduce_preload(reply)
+        backup = read_entry(reply["backup"])
+        if backup is None or backup.parent != os.getpid() or self.preload.steps[: len(imported)] != imported:
+            return 0
+        return claim_child(backup.pid)
+
+    def _reduce_preload(self, reply: Any) -> None:
+        """Leave out the module that the server has rejected.
+
+        An import that succeeds in the script but raises in the server depends on something that the script did before,
+        such as a patch. The package's other modules may depend on that too without raising, so they are all left out.
+        """
+        module: str = reply["failed"]
+        dropped = module.partition(".")[0] if reply["raised"] else module
+        self.preload = self.preload.without(dropped)
+        self._log(f"fork server: {module} {reply['why']}; {dropped} is not preloaded")
+        self._rejections += 1
+        if self._rejections >= REJECTIONS:
+            self.preload = self.preload.without_rest(kept=reply["done"])
+            self._log(f"fork server: {self._rejections} modules were rejected; later libraries are not preloaded")
 
     def _launch(self, descriptor: int) -> int:
         return claim_child(
@@ -172,8 +196,8 @@ class ForkServer:
             )
         )
 
-    async def _preload(self) -> None:
-        """Send the fork server the modules to preload, and wait until it has imported them."""
+    async def _preload(self) -> Any:
+        """Send the fork server the modules to preload. Return its reply once it has imported them or rejected one."""
         assert self._sock is not None
         with trio.move_on_after(READY_S):
             try:
@@ -183,12 +207,9 @@ class ForkServer:
                 if self.preload.rest:
                     raise _PreloadFailed("the server died while preloading the script's modules") from None
                 raise
-            for name, error in reply["missing"].items():
+            for name, error in reply.get("missing", {}).items():
                 self._log(f"fork server: {name} could not be imported ({error}); ranks import it themselves")
-            if reply["failed"]:
-                raise _PreloadFailed(reply["why"], reply["failed"])
-            self.ready.set()
-            return
+            return reply
         if self.preload.rest:
             raise _PreloadFailed(f"preloading took longer than {READY_S:.0f} s")
         raise ForkRefused(f"preloading took longer than {READY_S:.0f} s")

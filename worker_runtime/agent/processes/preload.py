@@ -33,8 +33,8 @@ LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
 BASE = frozenset({"numpy", "torch"})
 """Packages that are preloaded whenever the ranks use them, regardless of the `preload` setting."""
 OURS = ("perdure.worker_runtime.rank.entry",)
-WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo")
-"""Modules preloaded with torch. Every optimizer imports torch._dynamo, and 800 more modules, on first use."""
+WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo", "perdure.checkpoint_io.api.checkpointer")
+"""Modules preloaded with torch, which ranks import on first use. Every optimizer needs torch._dynamo (800 modules)."""
 AUTO = "auto"
 
 Environment = dict[str, str | None]
@@ -65,13 +65,20 @@ class Preload(msgspec.Struct, frozen=True):
         return tuple(step.module for step in self.steps if not step.base)
 
     def without(self, module: str) -> "Preload":
-        """Return a copy of this preload list that does not import `module`."""
-        steps = [msgspec.structs.replace(s, module="") if s.module == module else s for s in self.steps]
+        """Return a copy of this preload list that imports neither `module` nor its submodules."""
+
+        def is_dropped(step: PreloadStep) -> bool:
+            return not step.base and f"{step.module}.".startswith(f"{module}.")
+
+        steps = [msgspec.structs.replace(step, module="") if is_dropped(step) else step for step in self.steps]
         return msgspec.structs.replace(self, steps=tuple(_filtered(steps, with_rest=True)))
 
-    def without_rest(self) -> "Preload":
-        """Return a copy that imports only torch, numpy and perdure, each module with the same environment as before."""
-        return msgspec.structs.replace(self, steps=tuple(_filtered(self.steps)))
+    def without_rest(self, kept: int = 0) -> "Preload":
+        """Return a copy that imports only torch, numpy and perdure after its first `kept` steps.
+
+        Each module is imported with the same environment as before.
+        """
+        return msgspec.structs.replace(self, steps=(*self.steps[:kept], *_filtered(self.steps[kept:])))
 
 
 def is_late(name: str) -> bool:

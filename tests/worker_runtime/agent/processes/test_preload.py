@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,8 @@ from perdure.protocol.messages.codec import decode_from_rank
 from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.processes import forks as forks_module
 from perdure.worker_runtime.agent.processes import rank_process
-from perdure.worker_runtime.agent.processes.fork_server import ForkServer
+from perdure.worker_runtime.agent.processes.fork_child import BACKUP_S
+from perdure.worker_runtime.agent.processes.fork_server import REJECTIONS, ForkServer
 from perdure.worker_runtime.agent.processes.forks import Forks
 from perdure.worker_runtime.agent.processes.preload import (
     AUTO,
@@ -335,6 +337,92 @@ def test_a_library_that_cannot_be_forked_is_named_and_left_out(
     assert len(lines) == 1
     assert word in lines[0]
     assert how == "death" or f"lib_{how}" in lines[0]
+
+
+COUNTED = """
+import time
+with open("imports", "a") as file: file.write(__name__ + " ")
+until = time.process_time() + {cpu_s}
+while time.process_time() < until: pass
+"""
+
+
+def preloaded(run: Run, env: dict[str, str], folder: Path, sources: dict[str, str], lines: list[str]) -> list[str]:
+    """Return which of the modules `sources` a rank finds preloaded, if it is started while the server imports them."""
+    for name, source in sources.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / f"{name}.py").write_text(source)
+    names = [name.replace("/", ".") for name in sources]
+    script = folder / "train.py"
+    script.write_text(f"import sys; print(*(name for name in {names} if name in sys.modules), file=sys.stderr)")
+    env["PYTHONPATH"] = str(folder)
+    server = ForkServer(env, lines.append, Preload(tuple(PreloadStep(name, base=False) for name in names)), str(folder))
+
+    async def main() -> list[str]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve)
+            await trio.testing.wait_all_tasks_blocked()
+            process = await spawn([sys.executable, str(script)], SLOT, 2, env, fork_server=server)
+            assert process.forked
+            await wait_exit(process)
+            await finish(process, 0.1)
+            assert Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text() == ""  # no backup is left
+            nursery.cancel_scope.cancel()
+        return process.stderr.text().split()
+
+    return run(main)
+
+
+def test_a_rejected_library_does_not_repeat_earlier_imports(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+    sources = {
+        "heavy": COUNTED.format(cpu_s=BACKUP_S),
+        **{f"lib_{how}": HARMFUL[how][0] for how in ("file", "process")},
+    }
+    sources["last"] = COUNTED.format(cpu_s=0)
+    assert preloaded(run, env, tmp_path, sources, []) == ["heavy", "last"]
+    assert (tmp_path / "imports").read_text() == "heavy last "
+
+
+def test_a_package_that_needs_the_scripts_patches_is_left_out_whole(
+    run: Run, env: dict[str, str], tmp_path: Path
+) -> None:
+    """`package.early` precedes the backup that is taken for `other`, so the server has to start again."""
+    sources = {"package/early": COUNTED.format(cpu_s=BACKUP_S), "other": "", "package/late": "import patched_in"}
+    lines: list[str] = []
+    assert preloaded(run, env, tmp_path, sources, lines) == ["other"]
+    assert len(lines) == 1
+    assert lines[0].endswith("No module named 'patched_in'); package is not preloaded")
+
+
+def test_rejections_are_limited(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+    sources = {"heavy": COUNTED.format(cpu_s=BACKUP_S), **{f"bad{n}": "1/0" for n in range(REJECTIONS + 1)}}
+    lines: list[str] = []
+    assert preloaded(run, env, tmp_path, sources, lines) == ["heavy"]
+    assert len(lines) == REJECTIONS + 1
+    assert "later libraries are not preloaded" in lines[-1]
+
+
+def test_pyarrow_is_preloaded_despite_the_thread_of_jemalloc(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+    if find_spec("pyarrow") is None:
+        pytest.skip("pyarrow is not installed")
+    env["ARROW_DEFAULT_MEMORY_POOL"] = "jemalloc"
+    program = """
+import sys
+was_loaded = "pyarrow" in sys.modules
+import pyarrow
+sizes = {pyarrow.allocate_buffer(1 << 22).size for _ in range(50)}
+pyarrow.default_memory_pool().release_unused()
+print(was_loaded, sizes, end="", file=sys.stderr)
+"""
+    preload = Preload((PreloadStep("pyarrow", base=False),))
+    assert run(lambda: serve_once(preload, env, tmp_path, [], program)) == f"True {{{1 << 22}}}"
+
+
+def test_a_library_keeps_its_additions_to_the_path(run: Run, env: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "vendoring.py").write_text("import sys; sys.path.append('/vendored')")
+    preload = Preload((PreloadStep("vendoring", base=False),), (str(tmp_path),))
+    program = f"import sys; print(sys.path[-1], sys.path.count({str(tmp_path)!r}), end='', file=sys.stderr)"
+    assert run(lambda: serve_once(preload, env, tmp_path, [], program)) == "/vendored 1"
 
 
 def test_import_side_effects_match_a_fresh_process(
