@@ -72,3 +72,24 @@ forking.get_context = lambda method=None: torch.multiprocessing.get_context("for
 if not os.environ.get("SPAWN_CHECKPOINT_WORKERS"):
     for name in ("async_utils", "filesystem_async"):
         importlib.import_module(f"megatron.core.dist_checkpointing.strategies.{name}").mp = forking
+
+# With torch's Adam instead of Transformer Engine's, the distributed optimizer cannot load a checkpoint by itself: it
+# needs a step count before its first step, and then gives all parameters one tensor for it.
+Distributed = importlib.import_module("megatron.core.optimizer.distrib_optimizer").DistributedOptimizer
+real_state_dict, real_load_state_dict = Distributed.state_dict, Distributed.load_state_dict
+
+
+def state_dict(self):
+    for each in (each for group in self.optimizer.param_groups for each in group["params"]):
+        moments = {name: torch.zeros_like(each) for name in ("exp_avg", "exp_avg_sq")}
+        self.optimizer.state[each] = self.optimizer.state[each] or {"step": torch.zeros(()), **moments}
+    return real_state_dict(self)
+
+
+def load_state_dict(self, state):
+    real_load_state_dict(self, state)
+    for each in self.optimizer.state.values():
+        each["step"] = torch.tensor(float(state["optimizer"]["param_groups"][0]["step"]))
+
+
+Distributed.state_dict, Distributed.load_state_dict = state_dict, load_state_dict
