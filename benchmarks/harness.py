@@ -6,6 +6,8 @@ equally, and only medians and their ratio are compared. Timestamps use CLOCK_MON
 
 import argparse
 import contextlib
+import ctypes
+import fcntl
 import json
 import os
 import platform
@@ -13,6 +15,7 @@ import shutil
 import signal
 import socket
 import statistics
+import struct
 import subprocess
 import sys
 import tempfile
@@ -132,11 +135,15 @@ def report(benchmark: str, rows: Sequence[Row], as_json: bool, **more: Any) -> N
         return
     table = [("case", "metric", "runs", "median", "min to max", "compared with", "median", "peer / ours")]
     table += map(_cells, found)
+    print_table(table)
+    for name, value in more.items():
+        _print_field(name, value)
+
+
+def print_table(table: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for line in table:
         print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
-    for name, value in more.items():
-        _print_field(name, value)
 
 
 def _cells(row: dict[str, Any]) -> tuple[str, str, str, str, str, str, str, str]:
@@ -162,10 +169,30 @@ ENVIRONMENT = {
     "CUDA_VISIBLE_DEVICES": "",
     "TORCH_CPP_LOG_LEVEL": "fatal",
     "PYTHONWARNINGS": "ignore",
+    "PYTHONDONTWRITEBYTECODE": "",  # otherwise a system that restarts processes may compile torch each time
     # torch's store client does a reverse DNS lookup of 127.0.0.1. Use TCP, because a lost UDP reply costs 5 s.
     "RES_OPTIONS": "use-vc",
 }
 """Environment of every process on both sides."""
+
+
+CLONE_NEWUSER, CLONE_NEWNET, SIOCSIFFLAGS, IFF_UP = 0x10000000, 0x40000000, 0x8914, 1
+
+
+def isolate_network() -> None:
+    """Move this process and its future children into a network namespace that has only the loopback interface.
+
+    torch's store and torchft's servers listen on all interfaces, whatever address they are given.
+    """
+    user, group = os.getuid(), os.getgid()
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET | (CLONE_NEWUSER if user else 0)):
+        progress(f"no network namespace ({os.strerror(ctypes.get_errno())}): some servers listen on all interfaces")
+        return
+    if user:
+        for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
+            Path("/proc/self", name).write_text(text)
+    with socket.socket() as handle:
+        fcntl.ioctl(handle, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
 
 
 def free_port() -> int:
