@@ -27,6 +27,8 @@ from harness import PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_o
 SCRIPTS = {
     path.stem.removeprefix("train_"): path for path in sorted(Path(__file__).parent.glob("frameworks/train_*.py"))
 }
+LIBRARIES = {"train_megatron": str(Path(__file__).resolve().parents[1] / "build" / "bridge")}
+"""Packages that only one script may see, because their versions conflict with those of the other frameworks."""
 SAVE_EVERY = 20
 WARM_UP_STEPS = 5
 TIMEOUT_S = 300.0
@@ -44,7 +46,7 @@ def launch(job: Job, launcher: str, script: Path) -> None:
         options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--max-restarts=1000"]
         command = [sys.executable, "-m", "torch.distributed.run", *options, str(script)]
     environment = {"BENCHMARK_FOLDER": str(job.folder), "BENCHMARK_SAVE_EVERY": str(SAVE_EVERY), "HF_HUB_OFFLINE": "1"}
-    paths = [str(script.parent / "site-packages"), os.environ.get("PYTHONPATH", "")]
+    paths = [str(script.parent / "site-packages"), LIBRARIES.get(script.stem, ""), os.environ.get("PYTHONPATH", "")]
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     # With torchrun's shared store, restarted gloo ranks read the addresses of their dead predecessors.
     job.essential.append(job.start(command, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", **environment))
@@ -137,6 +139,7 @@ def main() -> int:
                 progress(f"{name} under {launcher}")
                 for metric, values in measure(launcher, SCRIPTS[name], options.steps, options.kills).items():
                     samples[metric][launcher] += values
+                    progress(f"  {metric}: {' '.join(f'{value:.3g}' for value in values)} {METRICS[metric]}")
         except BenchmarkFailed as error:
             progress(f"{name} failed: {error}")
             failed.append(name)
