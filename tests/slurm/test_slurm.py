@@ -384,7 +384,7 @@ def test_srun_is_killed(submit: Callable[..., SlurmJob]) -> None:
 
 def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., SlurmJob]) -> None:
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=40")
-    job = submit(*trainer, ranks=1, active_world_size=3, save="ckpt", save_interval="5", **IN_PLACE)
+    job = submit(*trainer, options=("--nodes=3",), ranks=1, active_world_size=2, save="ckpt", save_interval="5", **IN_PLACE)
     plan = job.folder / "plan.toml"
     plan.write_text('[[fault]]\nkind = "sigkill"\nrank = 0\nstep = 12')
     perdure = Path(sys.executable).with_name("perdure")
@@ -402,5 +402,5 @@ def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., Slurm
     safe = [line["step"] for line in job.log("checkpoint") if line["round"] == 0]
     assert resumed >= max(safe, default=0)
     published = [line["text"] for line in job.log("checkpoint")]
-    assert published[-1].startswith("step 40 (round 1) is committed: 3 ranks")
+    assert published[-1].startswith("step 40 (round 1) is committed: 2 ranks")
     assert "final step=40" in output

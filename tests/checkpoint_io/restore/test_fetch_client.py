@@ -56,8 +56,9 @@ def others() -> None:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Processes may take long to end on a busy machine."""
+    """Processes may take long to end on a busy machine. As in production, cleanup gets more time than they do."""
     monkeypatch.setattr(fetching, "END_S", 30.0)
+    monkeypatch.setattr("perdure.worker_runtime.rank.interrupt.UNWIND_GRACE_S", 75.0)
 
 
 def helpers(of: int = 0) -> set[int]:

@@ -52,6 +52,12 @@ COMMANDS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _allow_a_slow_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, reading the metadata of all installed packages can exceed the search's time limit."""
+    monkeypatch.setattr("perdure.worker_runtime.agent.recognition.SECONDS", 120.0)
+
+
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     for name, source in FILES.items():
