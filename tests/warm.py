@@ -51,8 +51,8 @@ WITH_TORCH = (
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""
-READ_LATER = "TORCH_NCCL_"
-"""Prefix of variables that torch reads only when it creates a process group."""
+READ_LATER = ("TORCH_NCCL_", "TORCH_FR_")
+"""Prefixes of variables that torch reads only when it creates a process group."""
 OPTIONS = ("-P", "-W", "ignore")
 """The supported interpreter options."""
 COLD = "TESTS_START_COLD"

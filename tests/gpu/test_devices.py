@@ -10,9 +10,7 @@ def test_the_fork_server_does_not_preload_a_module_that_initialises_cuda(run_scr
     run_script(
         """
         from perdure.worker_runtime.agent.processes.fork_child import Imports
-        imports = Imports([os.getcwd()])
-        imports.run([{"module": "eager", "environ": {}, "base": False}])
-        assert (imports.failed, imports.why) == ("eager", "initialises CUDA when it is imported")
+        assert Imports(None, [os.getcwd()])._import_checked("eager") == "initialises CUDA when it is imported"
         """
     )
 
