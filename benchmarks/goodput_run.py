@@ -68,7 +68,7 @@ def latest_steps(job: Job, after: float) -> dict[int, Event]:
 
 
 def watch(job: Job, last_step: int, faults: Iterator[Fault], replace: Replace | None) -> Watched:
-    """Kill ranks on schedule until the training has finished or is cut off.
+    """Kill ranks on schedule until the training has finished, has failed or is cut off.
 
     A fault that is due during a recovery waits until all ranks have finished a step, so a slow system still advances.
     """
@@ -81,6 +81,8 @@ def watch(job: Job, last_step: int, faults: Iterator[Fault], replace: Replace | 
         peak_bytes = max(peak_bytes, shared_memory_bytes())
         progressed = max([progressed, *(event["t"] for event in job.events("step", after=progressed))])
         if now - began > max(CUT_OFF * last_step * STEP_S, MIN_CUT_OFF_S) or now - progressed > STALL_S:
+            break
+        if any(process.poll() for process in job.essential):
             break
         wait_s = POLL_S if fault is None else began + fault.at_s - now
         if fault is not None and wait_s <= 0 and (pid := victim(job, fault.rank, kills, last_step)):
@@ -181,6 +183,8 @@ STAGES = {"enter": "restart", "joined": "process group", "built": "model", "rest
 """The part of a recovery that ends with each event of a trainer."""
 PHASES = {"respawn_ms": "new process", "checkpoint_ms": "commit"}
 """Clearer names for phases in perdure's log."""
+SUMS = ("plan_ms", "total_ms")
+"""The keys in perdure's log that are sums of other phases."""
 
 
 def timeline(events: Sequence[Event], log: Sequence[Event], kill: float) -> dict[str, float]:
@@ -199,6 +203,6 @@ def timeline(events: Sequence[Event], log: Sequence[Event], kill: float) -> dict
         until = max((e["t"] for e in later if e["kind"] == kind and e["t"] <= ranks[e["rank"]]), default=since)
         parts[name], since = 1e3 * (until - since), until
     if phases := next((line["phases"] for line in log if line["event"] == "recovered" and line["t"] > kill), None):
-        phases = {PHASES.get(key, key.removesuffix("_ms")): ms for key, ms in phases.items() if key != "total_ms"}
+        phases = {PHASES.get(key, key.removesuffix("_ms")): ms for key, ms in phases.items() if key not in SUMS}
         parts = {"detection": parts.pop("restart") - sum(phases.values()), **phases, **parts}
     return {name: round(ms, 1) for name, ms in parts.items()}

@@ -67,7 +67,8 @@ def test_an_unfinished_run_counts_with_the_steps_that_it_has(goodput: ModuleType
 
 
 def test_the_parts_of_a_recovery_add_up(goodput: ModuleType) -> None:
-    log = [{"t": 4.5, "event": "recovered", "phases": {"abort_ms": 100.0, "respawn_ms": 250.0, "total_ms": 350.0}}]
+    phases = {"abort_ms": 100.0, "respawn_ms": 250.0, "plan_ms": 250.0, "total_ms": 350.0}
+    log = [{"t": 4.5, "event": "recovered", "phases": phases}]
     parts = goodput.goodput_run.timeline(events_with_a_fault(), log, 4.1)
     restart = {"detection": 50, "abort": 100, "new process": 250}
     assert parts == {**restart, "process group": 100, "model": 200, "restore": 200, "first step": 1000}
