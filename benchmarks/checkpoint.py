@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from checkpoint_commit import commit_rows
 from checkpoint_methods import LIMITS, METHODS, OURS, Case, Limits, MethodJob, Turn
 from harness import BenchmarkFailed, Row, argument_parser, digits, middle, parse_options, progress, report
+from peer_packages import NVRX
 
 PARTS = ("stall", "lost", "durable", "restore")
 COMMIT = "commit"
@@ -244,6 +245,8 @@ def main() -> int:
     if missing := [method for method in options.methods if method not in installed]:
         parser.error(f"{missing[0]} cannot be imported; see docs/performance.md for how to install it")
     parts = [part for part in PARTS if part in options.parts]
+    if parts and any(method.startswith("nvrx") for method in options.methods):
+        NVRX.activate()
     cases = [Case(ranks, size, options.tier) for size in options.size_mb for ranks in options.ranks] if parts else []
     comparisons = [Comparison(case, options.saves) for case in cases]
     commits: list[Row] = []

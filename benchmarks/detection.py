@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import systems
 from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, middle, parse_options, progress, report
+from peer_packages import NVRX
 
 TIMEOUT_S = 1.0
 CASES = {
@@ -36,7 +37,7 @@ PROFILES = {"intervals of 10 ms": 0.01, "its defaults": 5.0}
 PROCESSES_PER_CPU = 8
 """Busy processes per CPU that compete with the rank in the false alarm test."""
 
-_WARNING = re.compile(r"^\[([^\]]+)\] \[WARNING\] \[[^\]]+\] (Section '(\w+)' has been open|Was out of section)", re.M)
+_WARNING = re.compile(r"^([\d :,-]+) \[WARNING\] .* (Section '(\w+)' has been open|Was out of section)", re.M)
 _SECONDS = re.compile(r" for (\d+\.\d+) s")
 """Extracts the duration of the hang from a fault message."""
 ROUNDED_S = 0.005
@@ -149,6 +150,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=3, help="hangs per kind and system")
     parser.add_argument("--seconds", type=float, default=600.0, help="duration of the false alarm test")
     options = parse_options(parser, runs=1, seconds=15.0)
+    NVRX.activate()
     cases = list(QUICK if options.quick else CASES) * options.runs
     profiles = {"intervals of 10 ms": 0.01} if options.quick else PROFILES
     name, rows = systems.peer_name("nvrx"), list[Row]()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import systems
 from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, report
+from peer_packages import NVRX
 
 STEP_CASE = "step"
 
@@ -42,6 +43,7 @@ def main() -> int:
     parser.add_argument("--blocks", type=int, default=10)
     parser.add_argument("--calls", type=int, default=400, help="calls of each action per block")
     options = parse_options(parser, blocks=3, calls=200)
+    NVRX.activate()
     figures = measure(options.blocks, options.calls)
     step = figures.pop(STEP_CASE)
     name = systems.peer_name("nvrx")

@@ -7,10 +7,10 @@ import argparse
 import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import systems
-from harness import BenchmarkFailed, Row, argument_parser, in_turns, parse_options, progress, report
+from harness import BenchmarkFailed, Row, argument_parser, in_turns, isolate_network, parse_options, progress, report
+from peer_packages import NVRX, TORCHFT
 from systems import Recovery, Scenario, System
 
 PEERS: dict[str, System] = {
@@ -119,8 +119,7 @@ def compare_torchft(options: argparse.Namespace) -> list[Row]:
     for profile in options.profiles:
         for ranks in options.ranks:
             scenario = scenario_of("torchft", ranks, "sigkill", profile)._replace(reserves=0)
-            peer = partial(systems.torchft, python=options.torchft_python)
-            ours, theirs = measure(partial(systems.perdure, respawn=False), peer, scenario, options.jobs)
+            ours, theirs = measure(partial(systems.perdure, respawn=False), systems.torchft, scenario, options.jobs)
             collective = [r.collective_ms for r in ours], [r.collective_ms for r in theirs]
             case = f"sigkill ranks={ranks}, survivors go on"
             rows.append(Row(case, "first collective", "ms", *collective, f"torchft {profile}"))
@@ -140,10 +139,10 @@ def main() -> int:
         default=QUIET_WITHOUT_RESERVE_S,
         help="with --peer=nvrx: seconds of training before the first fault; at 0 our fork server is not ready yet",
     )
-    parser.add_argument("--torchft-python", default=sys.executable, help="Python interpreter with torchft installed")
     options = parse_options(parser, ranks=[2], faults=["exception", "sigkill"], profiles=["fast"], jobs=1)
-    if options.peer == "torchft" and not Path(options.torchft_python).with_name("torchft_lighthouse").exists():
-        parser.error(f"{options.torchft_python} has no torchft: install it, or set --torchft-python to another Python")
+    if options.peer != "torchrun":
+        (TORCHFT if options.peer == "torchft" else NVRX).activate()
+    isolate_network()
     compare = {"nvrx": compare_nvrx, "torchft": compare_torchft}.get(options.peer, compare_launcher)
     rows = compare(options)
     report("restart", rows, options.json, failures=failures)

@@ -18,6 +18,7 @@ import numpy as np
 import systems
 from crowd import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
+from peer_packages import NVRX
 
 from perdure.controller.core.stragglers.search import StragglerDetector
 from perdure.protocol.reports.step_times import StepTimes
@@ -65,8 +66,8 @@ def perdure_alarms(trace: Trace) -> Iterator[Alarm]:
 
 
 def nvrx_alarms(trace: Trace) -> Iterator[Alarm]:
-    from nvidia_resiliency_ext.straggler.reporting import Report, ReportGenerator
-    from nvidia_resiliency_ext.straggler.statistics import Statistic
+    from nvidia_resiliency_ext.attribution.straggler.reporting import Report, ReportGenerator
+    from nvidia_resiliency_ext.attribution.straggler.statistics import Statistic
 
     steps, ranks = trace.shape
     scorers = [ReportGenerator(("relative_perf_scores", "individual_perf_scores")) for _ in range(ranks)]
@@ -162,6 +163,7 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 8, 64, 1024])
     parser.add_argument("--runs", type=int, default=10)
     options = parse_options(parser, ranks=[2, 8], runs=3)
+    NVRX.activate()
     ranks, runs = options.ranks, options.runs
     name, rows = systems.peer_name("nvrx"), list[Row]()
     for size in ranks:

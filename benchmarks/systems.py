@@ -10,10 +10,10 @@ import sys
 from collections.abc import Callable
 from importlib.metadata import version
 from importlib.util import find_spec
-from pathlib import Path
 from typing import NamedTuple
 
 from harness import PEERS, PERDURE, Event, Job, free_port
+from peer_packages import TORCHFT
 
 START_S = 90.0
 END_S = 60.0
@@ -143,22 +143,22 @@ def elastic(scenario: Scenario, launcher: str, options: list[str], worker_option
         size = ["--nnodes=1", f"--nproc-per-node={scenario.ranks}", "--max-restarts=20", "--monitor-interval=0.1"]
         # With the default of sharing the store between restarts, every second recovery hangs here.
         environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "GROUP_RANK": "0"}
-        program = str(Path(sys.executable).with_name(launcher))
-        launched = job.start([sys.executable, program, *rendezvous, *size, *options, *worker], **environment)
+        launched = job.start([sys.executable, "-m", launcher, *rendezvous, *size, *options, *worker], **environment)
         job.essential.append(launched)
         return recoveries(job, scenario)
 
 
 def torchrun(scenario: Scenario) -> list[Recovery]:
-    return elastic(scenario, "torchrun", [], [])
+    return elastic(scenario, "torch.distributed.run", [], [])
 
 
 def ft_launcher(scenario: Scenario) -> list[Recovery]:
     monitor = [
-        *("--ignore-missing-fault-tol-cfg", "--ft-initial-rank-heartbeat-timeout=60", "--ft-rank-heartbeat-timeout=3"),
+        *("--ft-ignore-missing-cfg", "--ft-initial-rank-heartbeat-timeout=60", "--ft-rank-heartbeat-timeout=3"),
         *("--ft-workload-check-interval=0.1", "--workers-stop-timeout=1"),
+        *("--ft-enable-nic-healthcheck=false", "--ft-gpu-memory-reclaim-timeout=0"),
     ]
-    return elastic(scenario, "ft_launcher", monitor, ["--heartbeats"])
+    return elastic(scenario, "nvidia_resiliency_ext.fault_tolerance.launcher", monitor, ["--heartbeats"])
 
 
 # ---- torchft --------------------------------------------------------------------------------------------------
@@ -169,15 +169,15 @@ LIGHTHOUSE = {
 }
 
 
-def torchft(scenario: Scenario, python: str = sys.executable) -> list[Recovery]:
+def torchft(scenario: Scenario) -> list[Recovery]:
     """Run the scenario under torchft. It has no rounds, so both times end at the survivors' next commit."""
     with Job() as job:
         address = f"127.0.0.1:{free_port()}"
         flags = [f"--{name}={value}" for name, value in LIGHTHOUSE[scenario.profile].items()]
-        lighthouse = str(Path(python).with_name("torchft_lighthouse"))
-        job.start([python, lighthouse, f"--bind={address}", "--min_replicas=1", *flags])
+        lighthouse = str(TORCHFT.directory / "bin" / "torchft_lighthouse")
+        job.start([sys.executable, lighthouse, f"--bind={address}", "--min_replicas=1", *flags])
         for replica in range(scenario.ranks):
-            command = [python, str(PEERS / "torchft_worker.py"), f"--events={job.events_file}"]
+            command = [sys.executable, str(PEERS / "torchft_worker.py"), f"--events={job.events_file}"]
             command += [f"--replica={replica}", f"--replicas={scenario.ranks}"]
             job.start(command, TORCHFT_LIGHTHOUSE=f"http://{address}")
 

@@ -1,7 +1,7 @@
 """The checkpointing methods of nvidia-resiliency-ext, adapted to a CPU-only job.
 
-"Temporal" writers are forked for each checkpoint, and "persistent" ones are spawned once. In version 0.4.1 all of them
-call torch.cuda, so `checkpoint_worker.py` stubs those calls in every process.
+"Temporal" writers are forked for each checkpoint, and "persistent" ones are spawned once. All of them call torch.cuda,
+so `checkpoint_worker.py` stubs those calls in every process. Without a GPU, a persistent writer needs `cpu_shm_mode`.
 """
 
 from functools import partial
@@ -28,7 +28,9 @@ class TorchAsync(Method):
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
-        self.saver = TorchAsyncCheckpoint(persistent_queue=self.persistent)
+        self.saver = TorchAsyncCheckpoint(persistent_queue=False)
+        # The class has no argument for `cpu_shm_mode`.
+        self.saver._async_calls_queue = AsyncCallsQueue(persistent=self.persistent, cpu_shm_mode=self.persistent)
 
     def save(self, step: int) -> None:
         folder = self.directory_of(step)
@@ -57,7 +59,7 @@ class Queued(Method):
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
-        self.queue = AsyncCallsQueue(persistent=self.persistent)
+        self.queue = AsyncCallsQueue(persistent=self.persistent, cpu_shm_mode=self.persistent)
 
     def done(self, step: int) -> bool:
         self.queue.maybe_finalize_async_calls(blocking=False, no_dist=False)
@@ -77,7 +79,8 @@ class FileSystem(Queued):
     def save(self, step: int) -> None:
         folder = self.directory_of(step)
         folder.mkdir(parents=True, exist_ok=True)
-        writer = FileSystemWriterAsync(str(folder), thread_count=WRITER_THREADS)
+        reuse = {"use_cpu_shm_for_gpu_tensors": self.persistent, "use_cached_data_structure": self.persistent}
+        writer = FileSystemWriterAsync(str(folder), thread_count=WRITER_THREADS, **reuse)
         planner = dcp.DefaultSavePlanner()
         plan = planning.save_state_dict_async_plan(
             self.state, writer, self.place.group, planner=planner, enable_cache=True

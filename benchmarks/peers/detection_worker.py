@@ -89,7 +89,8 @@ def hangs(round: perdure.Round, options: argparse.Namespace, events: Events) -> 
             dist.all_reduce(torch.ones(1))  # which rank 1 never enters
             return
         client = monitor_client()
-        client.end_all_sections()
+        if round.index:
+            client.end_section(LONG)  # `end_all_sections` has no effect in version 0.7.0
         hang_for_peer(client, section, way, options.peer_seconds, events)
         dist.all_reduce(torch.ones(1))
     hang_for_perdure(round, section, way, events)
@@ -104,7 +105,8 @@ def end_of_work(seconds: float) -> float:
 def works(round: perdure.Round, options: argparse.Namespace, events: Events) -> None:
     """Run short steps for `--work` seconds, and emit an event for each step that really exceeds the timeout."""
     client, step = monitor_client(), 0
-    client.end_all_sections()
+    if round.index:
+        client.end_section("step")
     events.emit("works")
     while time.monotonic() < end_of_work(options.work):
         step += 1
