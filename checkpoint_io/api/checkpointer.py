@@ -4,10 +4,10 @@
 (`round.resume`).
 """
 
-from collections.abc import Iterable, MutableMapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, SupportsIndex
+from typing import Any, SupportsIndex, cast
 
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
@@ -36,6 +36,8 @@ class Checkpointer(Saver):
         self._fetching: Fetching | None = None
         self._has_restored = self._warned_rollback = False
         """Both are reset in each round."""
+        self.restored_entries: tuple[str, ...] = ()
+        """For perdure's own use: the top-level keys of the state of this round's latest `restore`."""
         self._must_warn_interval = settings.keeps and not (
             settings.save_interval or settings.non_persistent_save_interval
         )
@@ -102,6 +104,7 @@ class Checkpointer(Saver):
         if context is None:
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         resume = context.resume
+        self.restored_entries = tuple(state) if isinstance(cast("object", state), Mapping) else ()
         if resume is None:
             with suppress(Uninitialized):  # the first save lays out the buffers instead
                 self.prepare(state)
@@ -140,6 +143,7 @@ class Checkpointer(Saver):
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
         self._has_restored = self._warned_rollback = False
+        self.restored_entries = ()
         super().begin(context)
 
     def end_round(self) -> None:

@@ -55,13 +55,30 @@ class _LayoutRequest:
     error: BaseException | None = None
 
 
+def describe_layout(layout: Layout, number: int, *, atomic: bool) -> UseLayout:
+    """Return what a writer needs to know about a layout."""
+    return UseLayout(
+        number,
+        layout.items,
+        layout.share,
+        layout.share_bytes,
+        layout.image_bytes,
+        layout.held,
+        layout.writers,
+        layout.hashed,
+        layout.shareable,
+        layout.structure,
+        atomic,
+    )
+
+
 class Buffers:
     """The staging buffers of one process. All public methods are for the training thread."""
 
     def __init__(self, writer: Writer, *, atomic: bool, note: Callable[[str, str], None]) -> None:
         """Starts `writer`, and sends it each layout. atomic: stage all that the rank holds, not only its share."""
         self._writer = writer
-        self._atomic = atomic
+        self.is_atomic = atomic
         self._note = note
         self.staging: Staging | None = None
         """None until there is a layout."""
@@ -135,7 +152,9 @@ class Buffers:
                 if context.rank == 0:
                     self._check_torch()
             with no_fork():
-                layout = build_layout(flat, context.rank, context.world_size, atomic=self._atomic, group=context.group)
+                layout = build_layout(
+                    flat, context.rank, context.world_size, atomic=self.is_atomic, group=context.group
+                )
             with self._using:
                 if request is self._request and not over.is_set():
                     request.prepared = self._use(layout, request.number)
@@ -165,21 +184,7 @@ class Buffers:
         if self.staging is not None and self._used is not None and self._used[1] == layout:
             return Prepared(layout, self._used[0], self.staging)
         self._used = None  # cleared first, because the writer remembers only the last few layouts
-        self._writer.use_layout(
-            UseLayout(
-                number,
-                layout.items,
-                layout.share,
-                layout.share_bytes,
-                layout.image_bytes,
-                layout.held,
-                layout.writers,
-                layout.hashed,
-                layout.shareable,
-                layout.structure,
-                self._atomic,
-            )
-        )
+        self._writer.use_layout(describe_layout(layout, number, atomic=self.is_atomic))
         if self.staging is None:
             self.staging = Staging(layout)
         else:

@@ -28,6 +28,7 @@ class Saving:
         self.tiers = frozenset(tiers)
         self._open = set(self.tiers)
         self._failed: dict[Tier, str] = {}
+        self._settled = {tier: threading.Event() for tier in self.tiers}
         self._settling = threading.Lock()
         # Held until the shard is done. A bare lock rather than a condition, because an interrupt may be raised in the
         # waiter, and must not leave state behind that blocks the writer client's thread.
@@ -70,6 +71,10 @@ class Saving:
             self._waited(time.monotonic() - began)
         return self.done
 
+    def wait_for(self, tier: Tier, timeout_s: float) -> bool:
+        """Wait until `tier` has a result. For perdure's internal use, where no interrupt can be raised."""
+        return tier not in self._settled or self._settled[tier].wait(timeout_s)
+
     def settle(self, tier: Tier, why: str = "") -> None:
         """Record the result for `tier`: written, or failed for the reason `why`. For perdure's internal use."""
         with self._settling:
@@ -78,5 +83,6 @@ class Saving:
             if why:
                 self._failed[tier] = why
             self._open.discard(tier)
+            self._settled[tier].set()
             if not self._open:
                 self._pending.release()

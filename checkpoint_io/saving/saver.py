@@ -11,7 +11,7 @@ Rules:
 """
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import index
 from time import monotonic
@@ -20,6 +20,7 @@ from typing import Any, SupportsIndex
 import msgspec
 
 from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ...protocol.reports.rescue import RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
 from ..settings import CheckpointSettings
@@ -35,6 +36,7 @@ from .due_steps import DueSteps
 from .handle import Saving
 from .image import Image, StagingError
 from .replicas import ReplicaFinder
+from .rescue import RescueWriter
 from .writer_client import Outcome, Writer
 
 OnReport = Callable[[SaveReport], None]
@@ -123,8 +125,10 @@ class Saver:
                 round.checkpointer.save(step, state)
         """
         number = _number(step)
-        if self.context is not None and self.context.must_save(number):
-            return True
+        if self.context is not None:
+            self.context.compare(number, None)
+            if self.context.must_save(number):
+                return True
         if self._due_steps is not None and self._due_steps.due(number):
             return True
         return bool(self._due(number))
@@ -217,6 +221,7 @@ class Saver:
             self._log(level, f"step {step} was already saved in this round; it is not saved again")
             return None
         flat = ShardedState(state, self._wrappers).flatten(context.rank)
+        context.compare(step, state)
         limit_s = self._settings.save_timeout
         try:
             prepared = self._buffers.wait(flat, context, limit_s)
@@ -361,6 +366,27 @@ class Saver:
         for saving, _ in self._savings.values():
             for tier in Tier:
                 saving.settle(tier, "its round is over")
+
+    def rescue(
+        self,
+        order: RescueOrder,
+        ranks: Sequence[int],
+        state_of: Callable[[int], Mapping[str, Any]],
+        writers: Sequence[int],
+    ) -> None:
+        """Write the shards of `ranks` after a fault, and wait for them. For perdure's own use; see `RescueWriter`."""
+        began, failed = monotonic(), self._current_context()
+        self._end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
+        context = RoundContext(failed.rank, failed.world_size, failed.epoch, failed.round, function=failed.function)
+        save, until = SaveId(order.step, context.epoch, context.round), began + order.limit_s
+        writer = RescueWriter(save, context, self._settings, self._buffers, writers, began, until, self._send_report)
+        begun = self._savings[save][0] if save in self._savings else None
+        for rank in ranks:
+            is_begun = begun is not None and rank == context.rank
+            if tiers := [tier for tier in order.tiers if not (is_begun and begun and tier in begun.tiers)]:
+                writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
+        if begun is not None and not begun.wait_for(order.tiers[0], until - monotonic()):
+            raise TimeoutError(f"its own checkpoint was not written within {order.limit_s:g} s")
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""

@@ -1,8 +1,9 @@
 """What the checkpoint code needs to know about the current round."""
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from typing import Any
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
@@ -29,6 +30,7 @@ class RoundContext:
     is_last: like `must_save`, but answers from current knowledge without waiting.
     faults: the job's fault rate so far.
     waited: receives the seconds for which `Saving.wait` has blocked.
+    compare: receives the step and the state of every call of `save`, and the step and None for every call of `due`.
     group: the global rank of each rank here, if these ranks are a subgroup.
     """
 
@@ -49,3 +51,4 @@ class RoundContext:
     function: int = 0
     faults: FaultRate = NO_FAULTS
     waited: Callable[[float], object] = lambda seconds: None
+    compare: Callable[[int, Mapping[str, Any] | None], None] = lambda step, state: None

@@ -44,7 +44,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import copies, folders, ledger, passing
+from .saves import copies, folders, ledger, passing, rescue
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -124,6 +124,7 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, running.note_all_entered),
         (Timer.ENTRY, running.on_entry_timeout),
         (None, running.start_completing),
+        (Timer.RESCUE, running.abort_for_rescue),
         (None, reconfiguring.restart_after_checkpoint),
         (Timer.GRACE, reconfiguring.on_stop_timeout),
         (None, output_timeout.check_output),
@@ -143,7 +144,11 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, released.start_next_function),
         (None, released.await_next_function),
     ),
-    JobPhase.ABORTING: ((Timer.BARRIER, aborting.on_barrier_timeout), (None, aborting.close_when_all_left)),
+    JobPhase.ABORTING: (
+        (Timer.BARRIER, aborting.on_barrier_timeout),
+        (None, rescue.decide),
+        (None, aborting.close_when_all_left),
+    ),
     JobPhase.STOPPING: ((None, links.log_newcomers), (None, ending.finish_when_stopped)),
     JobPhase.ENDED: (),
 }

@@ -33,6 +33,29 @@ class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class RescueEvent(LogEvent, tag="rescue", frozen=True, kw_only=True):
+    """After a fault, the surviving ranks save the last step that finished `round.update`."""
+
+    step: int
+    """The step that is being saved."""
+    tiers: Sequence[str]
+    """`local`, `durable`, or both."""
+    from_replicas: Sequence[int]
+    """The ranks whose state comes from a data-parallel replica."""
+
+
+class NoRescueEvent(LogEvent, tag="no_rescue", frozen=True, kw_only=True):
+    """The last finished step cannot be saved after a fault, so the job resumes from its last checkpoint.
+
+    Action: None, unless this happens at every fault. The message gives the reason; see docs/rescue.md.
+    """
+
+    step: int
+    """The last finished step, or -1 if it is not known."""
+    reason: str
+    """Why it is not saved."""
+
+
 class CheckpointsEvent(LogEvent, tag="checkpoints", frozen=True):
     """A message from a rank's checkpoint writer.
 

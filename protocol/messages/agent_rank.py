@@ -14,6 +14,7 @@ from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Operation
+from ..reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..settings import Settings
 from .log_line import LogLine
 
@@ -294,5 +295,18 @@ FromRank = (
     | StepFaultReport
     | ScriptSettings
     | RestartRequest
+    | CanRescue
+    | RescueOffer
 )
-ToRank = Enter | Interrupt | HoldSteps | StopAt | Locate | RequestParameterHashes | CancelSaves | InjectInRank | Finish
+ToRank = (
+    Enter
+    | Interrupt
+    | HoldSteps
+    | StopAt
+    | Locate
+    | RequestParameterHashes
+    | CancelSaves
+    | InjectInRank
+    | RescueOrder
+    | Finish
+)

@@ -37,6 +37,7 @@ from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.position import Position
+from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.step_times import StepTimes
 from ..settings import Settings
@@ -118,6 +119,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
         unmodified script during a stop; None otherwise.
     repeats, own_handler: See `Passed`; valid when `passed` is set.
     parked: See `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
+    can_rescue: The trainer marks its updates in `round`; see `CanRescue`.
+    rescue: What the rank can save after the fault that ended `round`, until it reaches the restart barrier.
     """
 
     slot: Slot
@@ -142,6 +145,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     repeats: int = 0
     own_handler: bool = False
     parked: int = 0
+    can_rescue: bool = False
+    rescue: RescueOffer | None = None
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -401,6 +406,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
     from_script: dict[str, Value] = {}
     """The settings that the training script has changed. They replace those in `Welcome`."""
+    rescue: RescueOrder | None = None
+    """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
 
 
 class Harm(msgspec.Struct, frozen=True, tag="harm"):

@@ -49,6 +49,7 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import RESERVE
 from ...protocol.reports.model_hash import HashedParameters, RequestParameterHashes
+from ...protocol.reports.rescue import RescueOrder
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
 from ..shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
@@ -114,6 +115,8 @@ class AgentLink(Generic[RunT]):
         """Called at each stamp interval."""
         self.on_stop: Callable[[HoldSteps | StopAt], None] = lambda order: None
         """Called with the messages of an orderly stop."""
+        self.on_rescue: Callable[[RescueOrder], None] = lambda order: None
+        """Called with the controller's decision on what to save after a fault."""
         self.blocked_watch: BlockedWatch | None = None
         """The `BlockedWatch` of the latest round."""
         self._supervised = supervised
@@ -253,20 +256,8 @@ class AgentLink(Generic[RunT]):
                 return
         elif isinstance(order, Finish):
             self.interrupter.request(None, order.reason)
-        elif isinstance(order, HoldSteps | StopAt):
-            self.on_stop(order)
-            return
-        elif isinstance(order, Locate):
-            self._start_locate(order.question)
-            return
-        elif isinstance(order, RequestParameterHashes):
-            self.send(self.on_question(order))
-            return
-        elif isinstance(order, CancelSaves):
-            self.on_drop(order.saves)
-            return
-        elif isinstance(order, InjectInRank):
-            self._inject(order.fault)
+        elif not isinstance(order, Enter):
+            self._pass_on(order)
             return
         elif order.rank != RESERVE:
             self._interval_s = stamp_interval(order.settings)
@@ -278,6 +269,21 @@ class AgentLink(Generic[RunT]):
             self.orders.put(run)
             return
         self.orders.put(order)
+
+    def _pass_on(self, order: ToRank) -> None:
+        """Handle a message that the main thread does not read from `orders`."""
+        if isinstance(order, HoldSteps | StopAt):
+            self.on_stop(order)
+        elif isinstance(order, Locate):
+            self._start_locate(order.question)
+        elif isinstance(order, RequestParameterHashes):
+            self.send(self.on_question(order))
+        elif isinstance(order, CancelSaves):
+            self.on_drop(order.saves)
+        elif isinstance(order, InjectInRank):
+            self._inject(order.fault)
+        elif isinstance(order, RescueOrder):
+            self.on_rescue(order)
 
     def _start_locate(self, question: int) -> None:
         print_now(self._page.words[W_STACKS_FILE])

@@ -7,7 +7,7 @@ unchanged.
 
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
@@ -16,6 +16,7 @@ from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.reports.rescue import RescueOrder
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
 from .agreed_stop import AgreedStop
@@ -32,6 +33,9 @@ NO_DIRECTORY = (
     "round.checkpointer: the job has no checkpoint directory, so nothing is saved; "
     "set save in perdure.toml, or --save of perdure run, to a directory that all nodes can access"
 )
+
+Compare = Callable[[int, Mapping[str, Any] | None], None]
+"""Receives a step, and the state that is being saved for it, or None if the trainer only asks whether it is due."""
 
 
 class CheckpointRound(Protocol):
@@ -86,7 +90,9 @@ class Checkpoints:
         self._called = called
         self._enter: Enter | None = None
         self._stop = AgreedStop()
+        self._compare: Compare = lambda step, state: None
         self._checkpointer: Checkpointer | None = None
+        self._round: CheckpointRound | None = None
         self._bound_round: CheckpointRound | None = None
         self._saved_step = -1
         """The step of the latest `save` call in the current round."""
@@ -95,9 +101,10 @@ class Checkpoints:
         self._close_lock = threading.Lock()
         """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
 
-    def begin(self, enter: Enter, round: CheckpointRound, stop: AgreedStop) -> None:
+    def begin(self, enter: Enter, round: CheckpointRound, stop: AgreedStop, compare: Compare | None = None) -> None:
         """Start a round. Unfinished saves of earlier rounds are dropped."""
         self._enter, self._stop, self._saved_step = enter, stop, -1
+        self._round, self._compare = round, compare or self._compare
         settings = CheckpointSettings.of(enter.settings, enter.node, enter.keys)
         if settings != self._settings:
             self.close()  # a new controller may have different settings
@@ -137,6 +144,37 @@ class Checkpoints:
         tiers = due_tiers(step, settings.non_persistent_save_interval, settings.save_interval)
         only_local = settings.local is not None and settings.save is not None and tiers == [Tier.LOCAL]
         return not only_local and not any(save.step == step for save in tuple(self._cancelled))
+
+    @property
+    def keeps(self) -> bool:
+        """Whether the job has a checkpoint directory."""
+        return self._settings is not None
+
+    def has_saved(self, step: int) -> bool:
+        return step == self._saved_step >= 0
+
+    def stays_local(self, order: RescueOrder) -> bool:
+        return order.tiers == (Tier.LOCAL,)
+
+    def require_restored_entries(self, state: Mapping[str, Any]) -> None:
+        """Raise ValueError if `restore` would not accept a checkpoint of `state`."""
+        restored = self._checkpointer.restored_entries if self._checkpointer is not None else ()
+        if lacking := [name for name in restored if name not in state]:
+            raise ValueError(
+                f"round.update: the state lacks {', '.join(map(repr, lacking))}, so what is saved at a fault could not "
+                "be restored; pass the same state as to restore"
+            )
+
+    def rescue(
+        self,
+        order: RescueOrder,
+        ranks: Sequence[int],
+        state_of: Callable[[int], Mapping[str, Any]],
+        writers: Sequence[int],
+    ) -> None:
+        """Write shards after the training function has exited; see `Saver.rescue`."""
+        assert self._round is not None
+        self.get(self._round).rescue(order, ranks, state_of, writers)
 
     def _note_save(self, step: int) -> None:
         self._saved_step = step
@@ -187,6 +225,7 @@ class Checkpoints:
                 pause=lambda limit_s: round.pause(max=min(limit_s, PAUSE_LIMIT_S)),
                 cancelled=self._cancelled,
                 called=self._note_save,
+                compare=self._compare,
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,

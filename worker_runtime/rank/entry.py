@@ -257,7 +257,7 @@ class _SupervisedCall:
                     raise round_run.exit
                 return round_run.value if next_order.code == 0 else _exit_with(next_order)
             round_run.exit_if_asked()
-            ready = round_run.clean_up()
+            ready = round_run.clean_up(rescues=next_order is None)
             if is_unfit(ready):
                 self._exit_unhealthy(ready)
             order = next_order or self._wait_at_barrier(ready)

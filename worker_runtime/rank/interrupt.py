@@ -26,6 +26,8 @@ matters:
 Both wait until the main thread has left `Round.atomic()`. So `atomic()` waits for the GPU *before* it opens: queued
 collectives may need an abort to finish, and waiting for them inside the block would deadlock.
 
+`Round.update` uses a *shield* instead, which defers both only for a limited time.
+
 When the handler does not raise
 -------------------------------
 The exception is raised only inside the training function and outside `atomic()`. A request that arrives at another time
@@ -162,6 +164,8 @@ class FunctionCall:
         """Whether the main thread is in the training function. Written by the main thread only."""
         self.depth = 0
         """The number of open `atomic()` blocks. Written by the main thread only."""
+        self.shielded_until = 0.0
+        """The monotonic time until which the interrupt and the abort are deferred. Written by the main thread only."""
         self.aborts_backends = False
         """Whether the abort of backends other than gloo has begun. Written by the runtime thread only."""
         self.stop = AgreedStop(last_step)
@@ -241,23 +245,45 @@ class FunctionCall:
 
     def enter_atomic(self) -> None:
         """Enter a `Round.atomic` block. On a GPU, first wait for queued work, and refuse if it may be incomplete."""
-        if not self.depth and await_queued_work():
-            if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
-                raise RoundInterrupted(self.wanted)
-            check_collectives()
+        if not self.depth:
+            self.await_device()
         # Increment before checking. The runtime thread sets `wanted` and then reads `depth`, so either it sees the open
         # block and postpones the abort, or this thread sees the request and does not enter.
         self.depth += 1
-        if self.wanted is not None and self.depth == 1 and not self._cleans_up(currentframe()):
+        if self.wanted is not None and self.depth == 1 and not self.is_shielded and not self._cleans_up(currentframe()):
             self.depth = 0
             raise RoundInterrupted(self.wanted)
 
     def leave_atomic(self) -> None:
         self.depth -= 1
-        if self.depth == 0 and self.wanted is not None and self.inside:
+        self.raise_if_wanted()
+
+    def raise_if_wanted(self) -> None:
+        """Raise an interrupt that was deferred by an atomic block or a shield, unless another one is still open."""
+        if self.depth == 0 and self.wanted is not None and self.inside and not self.is_shielded:
             self._wake()
             if not self._cleans_up(currentframe()):
                 raise RoundInterrupted(self.wanted)
+
+    def await_device(self) -> None:
+        """On a GPU, wait for the queued work, and raise an exception if its results may be incomplete."""
+        if await_queued_work():
+            if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
+                raise RoundInterrupted(self.wanted)
+            check_collectives()
+
+    def shield(self, limit_s: float, *, even_if_wanted: bool = False) -> None:
+        """Defer the interrupt and the abort for up to `limit_s` seconds. Raises an interrupt that is already wanted."""
+        self.shielded_until = monotonic() + limit_s  # before checking, as in `enter_atomic`
+        if self.wanted is not None and not even_if_wanted:
+            raise RoundInterrupted(self.wanted)
+
+    def unshield(self) -> None:
+        self.shielded_until = 0.0
+
+    @property
+    def is_shielded(self) -> bool:
+        return self.shielded_until > 0.0 and monotonic() < self.shielded_until
 
     def await_stop(self) -> None:
         """Wait until the ranks have agreed on the last step, or an interrupt is requested."""
@@ -265,7 +291,7 @@ class FunctionCall:
             self.stop.sleep()
         self.stop.wake()  # another thread may wait, too
         in_main = threading.get_ident() == threading.main_thread().ident
-        wanted = self.wanted is not None and in_main and self.inside and not self.depth
+        wanted = self.wanted is not None and in_main and self.inside and not self.depth and not self.is_shielded
         if wanted and not self._cleans_up(currentframe()):
             raise RoundInterrupted(self.wanted)
 
@@ -276,7 +302,7 @@ class FunctionCall:
             Whether the handler should re-arm itself, if the interrupt was not raised.
         """
         # `_looking` guards against reentry: another signal can run the handler inside this method.
-        if self.wanted is None or not self.inside or self.depth or self._looking:
+        if self.wanted is None or not self.inside or self.depth or self._looking or self.is_shielded:
             return False
         self._looking = True
         try:
@@ -590,7 +616,7 @@ class Interrupter:
             self._next = None
         elif self._aborting is call:
             self._repeat(call)
-        elif call.depth:
+        elif call.depth or call.is_shielded:
             self._next = monotonic() + ATOMIC_POLL_S
         else:
             self._aborting = call

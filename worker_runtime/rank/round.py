@@ -7,12 +7,12 @@ round. So `end_round` replaces the heartbeat page with private memory, where `pi
 effect, and makes the other methods raise an error.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import index
 from threading import get_ident, main_thread
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Literal, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
@@ -42,6 +42,7 @@ from ..shared.stderr import print_line
 from ..shared.step_times import SPENT, SPENT_THEN, note_step_section
 from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
+from .rescuing import Rescuing, Update
 from .results import Results
 
 if TYPE_CHECKING:
@@ -159,7 +160,7 @@ class Round:
 
     `resilient` creates a `Round` for each attempt and passes it to the function. Once the function has exited, the
     round is over: `ping`, `section` and `pause` have no effect, and `atomic`, `should_stop`, `checkpointer`,
-    `replayable` and `validate` raise RuntimeError.
+    `update`, `replayable` and `validate` raise RuntimeError.
 
     Attributes:
         index: The number of the round, starting at 0.
@@ -187,6 +188,7 @@ class Round:
         "_checkpoints",
         "_call",
         "_note",
+        "_rescuing",
         "_results",
         "_sections",
         "_stop",
@@ -217,6 +219,7 @@ class Round:
         sections: Sequence[str] = DEFAULT_SECTIONS,
         settings: Settings | None = None,
         note: Callable[[str, str], None] = lambda level, text: print_line(text),
+        rescuing: Rescuing | None = None,
     ) -> None:
         """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
         self.settings = settings or Settings()
@@ -230,6 +233,7 @@ class Round:
         self.resume = resume
         self._checkpoints = checkpoints
         self._results = results
+        self._rescuing = rescuing
         self._call = call
         self._words = words
         self._sections = {name: Section(words, number, name) for number, name in enumerate(sections)}
@@ -406,6 +410,47 @@ class Round:
         if self.over:
             raise round_over_error(self.index, "checkpointer")
         return self._checkpoints.get(self)
+
+    def update(self, step: SupportsIndex, state: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> Update:
+        """Mark the optimizer update of a step, so that a fault loses no finished step.
+
+        After a fault, the surviving ranks save the state as it was at the end of the last such block, and the next
+        round resumes from that checkpoint. The state of a dead rank comes from a data-parallel replica. If the state
+        may be wrong, or a dead rank has no replica, the job resumes from the last checkpoint and logs why.
+
+        Enter the block on all ranks, after the backward pass and gradient clipping. Everything that completes the step
+        belongs inside: the optimizer, the scheduler, a gradient scaler, a moving average, counters. Entering runs a
+        small collective. On a GPU, entering and leaving wait for the current stream. Without a checkpoint directory,
+        the block runs as it is.
+
+        Args:
+            step: The number under which `checkpointer.save` would save this step.
+            state: The state that you pass to `restore` and `save`, or a function that returns it.
+
+        Returns:
+            A context manager.
+
+        Raises:
+            TypeError: If `step` is not an integer, or `state` cannot be saved.
+            ValueError: If `state` lacks an entry that was passed to `restore`.
+            StepsDiffer: On entry, if the ranks are at different steps.
+            RuntimeError: If the round is over, or on entry if there is no default process group of all ranks.
+
+        Example:
+            ```python
+            loss.backward()
+            with round.update(step, state):
+                optimizer.step()
+                scheduler.step()
+            round.ping(step)
+            ```
+        """
+        if self.over:
+            raise round_over_error(self.index, "update")
+        number = _number(step, "update(step, state)")
+        if number < 0:
+            raise ValueError(f"round.update(step={number}): the step must not be negative")
+        return Update(None, number, state) if self._rescuing is None else self._rescuing.update(number, state)
 
     def replayable(self, step: SupportsIndex, data: Iterator[T], *modules: "nn.Module") -> Iterator[Iterator[T]]:
         """Loop over the forward and backward pass of one step, so that the step can be rerun to detect corruption.

@@ -61,6 +61,7 @@ from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .process_hooks import registered_resets, set_current_round
+from .rescuing import RescueServices, Rescuing
 from .results import Results
 from .round import Round, end_round
 from .stop_orders import StopOrders
@@ -110,6 +111,7 @@ class RankRuntime:
             self.page.note_checkpoint_wait,
         )
         self.link.on_drop = self.checkpoints.drop
+        self.rescues = RescueServices(self.link.send, self.link.note, self.link.warn_once, self.checkpoints)
         self.results = Results(self.link.send, self.link.note, self.link.send)
         self.link.on_question = self.results.answer
         self.link.on_step_fault = self.results.faults.add
@@ -153,6 +155,7 @@ class RankRuntime:
     def _new_round(self, enter: Enter) -> "RoundRun":
         run = RoundRun(enter, self)
         self._stop_orders = run.stop_orders
+        self.link.on_rescue = run.rescuing.obey
         return run
 
 
@@ -179,6 +182,7 @@ class RoundRun:
             enter.round, self._abort, around.link.wake, lambda: around.page.words[W_STEP], last_step_of(enter)
         )
         self.stop_orders = StopOrders(self.call, around.page, around.stop_signal, around.checkpoints, around.link.send)
+        self.rescuing = Rescuing(enter, self.call, around.rescues, self._deadlines, self._end_in_function)
         around.link.blocked_watch = BlockedWatch(self.call, self._deadlines, around.page, enter.settings)
         self._store: Any = None
         self._left_at = 0.0
@@ -196,7 +200,7 @@ class RoundRun:
             round = self._round()
             set_current_round(round)
             call.stop.park = partial(self.stop_orders.park, round)
-            self._around.checkpoints.begin(self.enter, round, self.call.stop)
+            self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
             entered = True
@@ -277,6 +281,7 @@ class RoundRun:
             sections=self._sections,
             settings=enter.settings,
             note=self._around.link.note,
+            rescuing=self.rescuing,
         )
 
     @property
@@ -302,6 +307,13 @@ class RoundRun:
             self._print_failure(self.fault)
         renew_workers(error)
         forget(error)
+
+    def _end_in_function(self, error: BaseException) -> None:
+        """Report an error and abort the communicators while the training function is still running."""
+        if self.call.wanted is None:
+            self._around.link.send(Raised(self._around.faults.exception(error, self.enter.round, self._step)))
+        self._around.graphs.destroy()
+        self._abort.run()
 
     def _print_failure(self, fault: Fault) -> None:
         """Print the fault to stderr. The traceback is omitted if the previous fault had the same one."""
@@ -337,8 +349,11 @@ class RoundRun:
             self._report_exit(self.exit)
             raise self.exit
 
-    def clean_up(self) -> Ready:
-        """Clean up after a round, run the health checks, and return the `Ready` message. The caller adds its `port`."""
+    def clean_up(self, *, rescues: bool = True) -> Ready:
+        """Clean up after a round, run the health checks, and return the `Ready` message. The caller adds its `port`.
+
+        rescues: False if the next round has begun, so that it is too late to save the last finished step.
+        """
         began = monotonic()
         call, around = self.call, self._around
         timings: dict[str, float] = {}
@@ -352,6 +367,9 @@ class RoundRun:
         self._around.graphs.destroy()
         self._abort.run()
         timings["abort"] = self._abort.seconds
+        if rescues:
+            self.rescuing.save()
+        self.rescuing.release()
         around.checkpoints.end_round()
         self._connections.close()
         around.torch.connections = None
@@ -388,6 +406,7 @@ class RoundRun:
 
     def end(self) -> None:
         """Finish a round that completed on all ranks. The process groups stay usable for the rest of the script."""
+        self.rescuing.release()
         self._around.checkpoints.end_round()
         self._connections.close()
         self._around.torch.connections = None

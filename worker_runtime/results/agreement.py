@@ -55,13 +55,13 @@ def greatest(number: int, device: torch.device) -> RankMaximum:
     """Return the greatest `number` of all ranks. `device` is the device on which this rank computes."""
     rank, world_size = place()
     last_first = [number * world_size + rank, number * world_size + world_size - 1 - rank]
-    last, first = _reduce(last_first, device)
+    last, first = maximum(last_first, device)
     return RankMaximum(last // world_size, world_size - 1 - first % world_size, last % world_size)
 
 
 def any_rank(flags: list[bool], device: torch.device) -> list[bool]:
     """Return, for each of `flags`, whether any rank has set it."""
-    return [bool(each) for each in _reduce([int(flag) for flag in flags], device)]
+    return [bool(each) for each in maximum([int(flag) for flag in flags], device)]
 
 
 def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> bool:
@@ -71,7 +71,7 @@ def any_rank_in(step: int, here: bool, device: torch.device, same: str = "") -> 
     minority raise StepsDiffer or ValuesDiffer, and the others raise PeerResultRejected.
     """
     digest = xxh3_64_intdigest(same.encode()) >> 1
-    found, last, first, highest, lowest = _reduce([int(here), step, -step, digest, -digest], device)
+    found, last, first, highest, lowest = maximum([int(here), step, -step, digest, -digest], device)
     if last != -first:
         text = f"the ranks are at different steps, from {-first} to {last}; this rank is at step {step}"
         error = PeerResultRejected if step == _most_common(step, device)[0] else StepsDiffer
@@ -85,7 +85,7 @@ def _difference(step: int, same: str, digest: int, device: torch.device) -> Valu
     """Return this rank's exception for a mismatch of `same`. This is a collective call."""
     usual, count = _most_common(digest, device)
     encoded = same.encode()[:MAX_VALUE_BYTES] if digest == usual else b""
-    theirs = bytes(_reduce(list(encoded.ljust(MAX_VALUE_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
+    theirs = bytes(maximum(list(encoded.ljust(MAX_VALUE_BYTES, b"\0")), device)).rstrip(b"\0").decode(errors="ignore")
     if digest == usual:
         return PeerResultRejected(f"a value checked with same=True differs on another rank in step {step}")
     text = f"step {step} has {same or 'nothing'} here, but {theirs or 'nothing'} on {counted(count, 'rank')}"
@@ -94,22 +94,23 @@ def _difference(step: int, same: str, digest: int, device: torch.device) -> Valu
 
 def _most_common(number: int, device: torch.device) -> tuple[int, int]:
     """Return the number that most ranks have, and its count. In a tie, the lowest rank's number wins."""
-    return Counter(each for (each,) in _gather([number], device)).most_common(1)[0]
+    return Counter(each for (each,) in gather([number], device)).most_common(1)[0]
 
 
-def _reduce(numbers: list[int], device: torch.device) -> list[int]:
+def maximum(numbers: list[int], device: torch.device) -> list[int]:
     """Return the element-wise maximum of `numbers` over all ranks."""
     if place()[1] == 1:
         return numbers
     device = collective_device(device)
     if device.type == "cpu":  # gloo's all_gather takes one pass around the ring, its all_reduce takes two
-        return [max(column) for column in zip(*_gather(numbers, device), strict=True)]
+        return [max(column) for column in zip(*gather(numbers, device), strict=True)]
     tensor = torch.tensor(numbers, device=device)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)  # pyright: ignore[reportUnknownMemberType]
     return cast(list[int], tensor.tolist())  # pyright: ignore[reportUnknownMemberType]
 
 
-def _gather(numbers: list[int], device: torch.device) -> list[list[int]]:
+def gather(numbers: list[int], device: torch.device) -> list[list[int]]:
+    """Return the `numbers` of each rank."""
     device = collective_device(device)
     rows = torch.empty(place()[1], len(numbers), dtype=torch.long, device=device)
     dist.all_gather(list(rows.unbind()), torch.tensor(numbers, device=device))  # pyright: ignore[reportUnknownMemberType]

@@ -79,6 +79,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
         before is not None
         and before.phase is _RUN
         and (before.round, before.hold, before.drained) == (abort.round, abort.hold, abort.drained)
+        and abort.rescue is None
         and (before.kill, before.generations, before.depot) == (abort.kill, abort.generations, abort.depot)
     )
 
@@ -116,6 +117,7 @@ def _shared(job: JobState) -> Directive:
         master_port=round.master_port,
         restarts_processes=job.budget.recovery.restarts_processes(job.settings),
         cause=cause,
+        rescue=round.rescue.order,
         hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,
         ends=ends and phase is not Phase.END,
         plain=job.plain,

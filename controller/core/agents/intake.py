@@ -16,6 +16,7 @@ from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
+from ....protocol.reports.rescue import RescueOrder
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
@@ -56,7 +57,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.change < record.state.change
             or state.step > budget.furthest_step
             or not (state.fault is None and state.position is None and state.checked is None)
-            or (state.passed is not None and state.stage is _RUNNING)
+            or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
             _record_slot(job, agent, state)
         elif state.stage is _GATE and record.standing is _INSIDE:
@@ -93,6 +94,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     _record_position(job, record)
     _record_activity(job, record)
     _record_stop_reply(job, record)
+    _record_rescue(job, record)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:
@@ -156,6 +158,20 @@ def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
     stop.own_handlers = stop.own_handlers or state.own_handler
     if state.parked > stop.repeats:
         stop.parked.add(record.rank)
+
+
+def _record_rescue(job: JobState, record: SlotRecord) -> None:
+    """Record whether the trainer marks its updates, and what a rank can save after a fault."""
+    round, state = job.round, record.state
+    if state.round != round.index or not (state.can_rescue or state.rescue) or record not in round.rank_of:
+        return
+    round.rescue.is_possible = True
+    if state.rescue is None or round.rescue.order is not None:
+        return
+    round.rescue.offers[round.rank_of[record]] = state.rescue
+    if job.phase is JobPhase.PLANNING:  # a planned restart, which has its own checkpoint
+        round.rescue.order = RescueOrder(round.index)
+        job.touch_all()
 
 
 def _record_position(job: JobState, record: SlotRecord) -> None:

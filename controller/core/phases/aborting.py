@@ -5,8 +5,8 @@ from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
-from ..policies import learned_limits, rerun_elsewhere, round_summary
-from ..saves import certified, quarantine
+from ..policies import learned_limits, rerun_elsewhere, round_summary, stopping
+from ..saves import certified, quarantine, rescue
 from ..state import wording
 from ..state.blame import Blame
 from ..state.budget import cannot_restore, is_deterministic_error
@@ -21,7 +21,10 @@ def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
-    intake.give_up(job, round.to_settle, f"did not leave the training function {limit}")
+    waiting = round.rescue.offers.keys() if round.rescue.order is None else set[int]()
+    intake.give_up(job, round.to_settle - waiting, f"did not leave the training function {limit}")
+    if round.to_settle:  # these have waited for the others, and get their order now
+        job.arm(Timer.BARRIER, job.settings.barrier_timeout)
     unfit = [rank for rank, record in round.seats.items() if record.standing is Standing.UNFIT]
     intake.give_up(job, unfit, f"failed its health check and did not exit {limit}")
     return True
@@ -34,6 +37,9 @@ def close_when_all_left(job: JobState) -> bool:
         return False
     round.times.quiesced = job.now
     job.timers.pop(Timer.BARRIER, None)
+    rescue.conclude(job)
+    if job.stop.request is not None:
+        return stopping.end(job)
     if job.closed is not None:
         round_summary.log_running(job)  # it failed before all ranks had entered, so log the previous recovery now
     job.closed = round

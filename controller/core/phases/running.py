@@ -4,7 +4,7 @@ COMPLETING begins when the first rank returns.
 """
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.log_events.job import CompleteEvent, TerminatedEvent, WaitingEvent
+from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..policies import hangs, output_timeout, round_summary, stopping, stragglers
@@ -17,23 +17,40 @@ from . import reconfiguring, straggler_actions
 
 
 def abort_on_fault(job: JobState) -> bool:
-    """Abort the round if it has a fault. If a stop was requested, end the job instead."""
+    """Abort the round if it has a fault. If a stop was requested, end the job instead, unless a rescue is possible."""
     round = job.round
     if not round.faults.findings:
         return False
-    if job.stop.request is not None:
+    if job.stop.request is not None and not stopping.may_rescue(job):
         return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
     if not round.faults.has_failure:
         if hangs.await_positions(job):
             return False
         hangs.log_diagnosis(job)
+    return _abort(job)
+
+
+def abort_for_rescue(job: JobState) -> bool:
+    """Interrupt ranks that are too slow to stop by themselves, while there is time to save their last finished step."""
+    if not stopping.may_rescue(job) or stopping.has_begun_last_save(job):
+        return False
+    text = "the ranks have not stopped by themselves: interrupting them, to save the last finished step in time"
+    job.log(StopLateEvent(text, level="warning"))
+    job.arm(Timer.GRACE, max(job.stop.until - job.now, 0.0))
+    return _abort(job)
+
+
+def _abort(job: JobState) -> bool:
+    round = job.round
     round.times.ran_s = 0.0 if round.times.runs_since is None else job.now - round.times.runs_since
     round.to_settle = {
         rank for rank, record in round.seats.items() if record.rank == rank and record.left_round < round.index
     }
-    for timer in (Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.GRACE):
+    for timer in (Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE):
         job.timers.pop(timer, None)
+    if job.stop.request is None:
+        job.timers.pop(Timer.GRACE, None)
     job.arm(Timer.BARRIER, job.settings.barrier_timeout)
     if round.stragglers.found:
         straggler_actions.exclude_stragglers(job)
@@ -63,6 +80,7 @@ def start_completing(job: JobState) -> bool:
     if len(round.to_return) == round.size:
         return False
     job.timers.pop(Timer.ENTRY, None)  # the completion timeout also covers ranks that have not entered
+    job.timers.pop(Timer.RESCUE, None)
     stragglers.conclude(job)
     arm_completion_timer(job)
     job.move(JobPhase.COMPLETING)

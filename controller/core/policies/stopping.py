@@ -14,6 +14,8 @@ Rules:
    A trainer with its own signal handler gets the signal, and the full time even if a rank fails.
 4. Requests from several sources count as one, because a scheduler signals all processes within moments, and some of
    them twice. A request to end the job for good overrides a request to requeue it.
+5. If the trainer marks its updates, a fault does not end the job before the survivors have saved the last finished step
+   (`saves/rescue.py`). Ranks that have not begun their last checkpoint after half the time are interrupted for that.
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
@@ -44,6 +46,9 @@ def on_request(job: JobState, event: StopAsked) -> None:
         stop.request = event
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
             _begin(job, event)
+        elif job.phase is JobPhase.ABORTING and may_rescue(job):
+            start_deadline(job)
+            job.touch_all()
         elif job.phase is JobPhase.RELEASED and copies.are_awaited(job):
             start_deadline(job)
             _await_last_save(job)
@@ -101,6 +106,16 @@ def after_a_fault(job: JobState) -> bool:
     return not (job.stop.own_handlers and job.roster.has_any(_is_working, job.round)) and end(job)
 
 
+def may_rescue(job: JobState) -> bool:
+    """Whether a stopping job can still save its last finished step by interrupting the ranks."""
+    return job.round.rescue.is_possible and not job.stop.own_handlers
+
+
+def has_begun_last_save(job: JobState) -> bool:
+    """Whether any rank has written its shard of the step after which all ranks stop."""
+    return 0 < job.stop.step <= max(job.round.checkpoints.shard_steps.values(), default=-1)
+
+
 def _is_working(record: SlotRecord, round: RoundState) -> bool:
     """Return whether the slot's process is in the training function of `round` and has not failed."""
     state = record.state
@@ -139,6 +154,8 @@ def start_deadline(job: JobState) -> None:
     limit = lead_s(job)
     job.stop.until = job.now + limit
     job.arm(Timer.GRACE, limit)
+    if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
+        job.arm(Timer.RESCUE, limit / 2)
 
 
 def _set_stop_step(job: JobState) -> None:
@@ -154,7 +171,8 @@ def _set_stop_step(job: JobState) -> None:
         if stop.request is not None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"
-            job.arm(Timer.GRACE, min(grace_s, max(stop.until - job.now, 0.0)))
+            timer = Timer.RESCUE if Timer.RESCUE in job.timers else Timer.GRACE
+            job.arm(timer, min(grace_s, max(stop.until - job.now, 0.0)))
     job.log(StopStepEvent(text, step=stop.step))
     job.touch_all()
 

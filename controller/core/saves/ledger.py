@@ -184,7 +184,9 @@ def _complete(
 ) -> None:
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     record.on[tier].move_to(TierState.COMPLETE)
-    if round is not None:
+    if round is not None and round.rescue.step == record.step and not round.rescue.is_periodic:
+        record.is_rescue = True
+    elif round is not None:
         job.budget.saved(record.step)
         round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
     if tier is Tier.DURABLE:

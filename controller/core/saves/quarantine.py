@@ -51,7 +51,7 @@ def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
     if progressed or round.checkpoints.saved_step >= 0:
         suspicions.unread.clear()
         suspicions.exclusion_count = 0
-    if plan is None or not _may_come_from_state(cause):
+    if plan is None or not may_come_from_state(cause):
         return False
     if cause.error == RESTORE_ERROR:
         if round.faults.lost_agents:
@@ -154,7 +154,7 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     )
 
 
-def _may_come_from_state(cause: Fault) -> bool:
+def may_come_from_state(cause: Fault) -> bool:
     if cause.peer_error:
         return False
     return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)

@@ -8,6 +8,8 @@ resubmitted job runs through all of them.
 
 On the local tier, a checkpoint kept for its replicas (`copies.py`) takes the place of the second newest. There are thus
 more than two only while replication is in progress.
+
+A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to these, until there is a newer one.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
@@ -97,8 +99,10 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
 def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -> list[CheckpointRecord]:
     present = [record for record in present if record.function == function]
     good = sorted((record for record in present if record.durable_is_good), key=lambda record: record.age, reverse=True)
+    replaced, good = _split_rescues(job, good)
+    present = [record for record in present if not (record.is_rescue and record.durable_is_good)]
     if not good:
-        return []
+        return replaced
     kept = good[: job.settings.most_recent_k]  # None: all of them
     full = len(kept) == job.settings.most_recent_k
     kept_saves = {record.save for record in kept}
@@ -114,7 +118,15 @@ def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -
             return full and record.age < kept[-1].age
         return record.age < good[0].age and not _is_in_flight(job, record, record.durable)
 
-    return [record for record in present if is_surplus(record)]
+    return replaced + [record for record in present if is_surplus(record)]
+
+
+def _split_rescues(
+    job: JobState, good: list[CheckpointRecord]
+) -> tuple[list[CheckpointRecord], list[CheckpointRecord]]:
+    """Return the superseded rescues, and the checkpoints that are no rescues. `good` is sorted newest first."""
+    replaced = [record for record in good[1:] if record.is_rescue and not _may_be_in_use(job, record)]
+    return replaced, [record for record in good if not record.is_rescue]
 
 
 def _local_surplus(job: JobState) -> list[CheckpointRecord]:
@@ -122,18 +134,19 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     present = [record for record in job.saves.records.values() if record.local.in_use and not record.local.dropped]
     reachable = job.depots.reachable()
     newest = sorted(present, key=lambda record: record.age, reverse=True)
-    good = [record for record in newest if record.local_is_good(reachable)]
+    replaced, good = _split_rescues(job, [record for record in newest if record.local_is_good(reachable)])
     if len(good) < LOCAL_KEPT:
-        return []
+        return replaced
     needed = {record.save for record in (good[0], *copies.kept_for_node_loss(job, good))}
     spare = [record.save for record in good if record.save not in needed]
     displaced = spare[max(LOCAL_KEPT - len(needed), 0) :]
     # A durable tier keeps the fallback if there is one, because local storage has no room for a third checkpoint.
     agreed = _mismatch_fallback(job, good) if job.settings.save is None else None
-    return [
+    return replaced + [
         record
         for record in present
         if (record.save in displaced or record.age < good[LOCAL_KEPT - 1].age)
+        and not any(record is each for each in replaced)
         and record.save not in needed
         and record is not agreed
         and not _may_be_in_use(job, record)
@@ -157,7 +170,8 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
     """Whether a rank may still be reading the checkpoint."""
     plan = job.round.resumes_from
-    return plan is not None and job.round.checkpoints.saved_step < 0 and plan.resume.save == record.save
+    has_trained = job.round.checkpoints.saved_step >= 0 or job.round.rescue.step >= 0
+    return plan is not None and not has_trained and plan.resume.save == record.save
 
 
 def _is_in_flight(job: JobState, record: CheckpointRecord, tier: OnTier) -> bool:

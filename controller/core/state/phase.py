@@ -85,6 +85,8 @@ class Timer(str, Enum):
     """End of the delay by which a large job batches replication orders."""
     GRACE = "grace"
     """Deadline for ranks to stop after the agreed step and save it."""
+    RESCUE = "rescue"
+    """Deadline for ranks to stop by themselves, after which they are interrupted to save their last finished step."""
     PARKED = "parked"
     """Deadline for all ranks to block in a repeated call of `should_stop` after some have."""
     CHAOS = "chaos"

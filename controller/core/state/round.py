@@ -14,7 +14,15 @@ from ....protocol.names import NO_ROUND, AgentName
 from .long_work import Activities
 from .resume_plan import ResumePlan
 from .roster import SlotRecord
-from .round_records import RoundCheckpoints, RoundFaults, RoundHang, RoundStragglers, RoundValidation, Times
+from .round_records import (
+    RoundCheckpoints,
+    RoundFaults,
+    RoundHang,
+    RoundRescue,
+    RoundStragglers,
+    RoundValidation,
+    Times,
+)
 
 
 @dataclass(slots=True)
@@ -63,6 +71,7 @@ class RoundState:
     activities: Activities = field(default_factory=Activities)
     validation: RoundValidation = field(default_factory=RoundValidation)
     checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)
+    rescue: RoundRescue = field(default_factory=RoundRescue)
     stragglers: RoundStragglers = field(default_factory=RoundStragglers)
 
     _plain: list[SlotRecord] | None = None

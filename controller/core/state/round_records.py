@@ -9,6 +9,7 @@ from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.position import Position
+from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from .blame import HANGS, Blame, Finding, find_root_cause, is_bare_death
 from .replicas import Dispute
 from .roster import AgentRecord
@@ -160,6 +161,25 @@ class RoundCheckpoints:
     """The highest step in any heartbeat."""
     pinged: dict[int, int] = field(default_factory=dict[int, int])
     """For each checkpoint's step, the highest step that any rank had passed to `ping` when it called `save`."""
+
+
+@dataclass(slots=True)
+class RoundRescue:
+    """The checkpoint that the survivors of the round's fault save; see `saves/rescue.py`."""
+
+    is_possible: bool = False
+    """Whether the trainer marks its updates."""
+    offers: dict[int, RescueOffer] = field(default_factory=dict[int, RescueOffer])
+    """The offer of each rank that has sent one."""
+    order: RescueOrder | None = None
+    """The decision; None until it is made."""
+    is_periodic: bool = False
+    """Whether the rescue takes the place of a periodic checkpoint."""
+
+    @property
+    def step(self) -> int:
+        """The step that is being saved, or -1."""
+        return -1 if self.order is None else self.order.step
 
 
 @dataclass(slots=True)

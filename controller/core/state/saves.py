@@ -182,6 +182,8 @@ class CheckpointRecord:
     """Whether a shard was found in a local directory that once held a complete checkpoint, perhaps this one."""
     is_partial: bool = False
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
+    is_rescue: bool = False
+    """Whether it was saved at a fault, in addition to the periodic checkpoints; see `saves/rescue.py`."""
     alone: Tier | None = None
     """The only tier that the checkpoint goes to, or None for all configured tiers."""
     reported_at: float | None = None
@@ -336,6 +338,8 @@ class Saves:
     base_age: Age | None = None
     """The age of the newest checkpoint on which the results of completed functions depend, or None if there is none."""
     suspicions: Suspicions = field(default_factory=Suspicions)
+    furthest_offer: tuple[int, int] = (-1, -1)
+    """The resilient function and the highest step that ranks have offered to save at a fault."""
     publications: dict[SaveId, PendingCommit] = field(default_factory=dict[SaveId, PendingCommit])
     awaited_commit: SaveId | None = None
     """While `Timer.RESUME` runs: the commit that the next round waits for; None if it waits for inventories."""

@@ -9,10 +9,13 @@ from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import CheckedStep
+from ....protocol.reports.rescue import CanRescue, RescueOffer
 from .actions import Action
 from .slot import LocalSlot, slow_phases
 
-LiveMessage = Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine
+LiveMessage = (
+    Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine | CanRescue | RescueOffer
+)
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
 
@@ -37,14 +40,24 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
             return [Report((local.state,))]
         case Passed():
             return _passed(local, message)
-        case Parked():
-            local.change(parked=message.repeat)
-            return [Report((local.state,))]
-        case CheckedStep():
-            local.change(checked=message)
+        case Parked() | CheckedStep() | CanRescue() | RescueOffer():
+            _record(local, message, step)
             return [Report((local.state,))]
         case LogLine():
             return [msgspec.structs.replace(message, slot=local.slot)]
+
+
+def _record(local: LocalSlot, message: Parked | CheckedStep | CanRescue | RescueOffer, step: int) -> None:
+    match message:
+        case Parked():
+            local.change(parked=message.repeat)
+        case CheckedStep():
+            local.change(checked=message)
+        case CanRescue():
+            local.change(can_rescue=True)
+        case RescueOffer():
+            local.check_at = None  # the rank trains no more, and the controller's `barrier_timeout` applies
+            local.change(rescue=message, step=max(step, local.state.step))
 
 
 def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
@@ -73,7 +86,9 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     # In a second resilient function the process starts at NO_ROUND again, but the job's round numbers continue.
     round = max(local.state.round, message.round)
     step = -1 if message.round == NO_ROUND else max(step, local.state.step)
-    local.change(stage=Stage.GATE, round=round, port=message.port, step=step, fault=fault)
+    local.change(
+        stage=Stage.GATE, round=round, port=message.port, step=step, fault=fault, can_rescue=False, rescue=None
+    )
     return [*actions, Report((local.state,))]
 
 
@@ -96,6 +111,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         position=None,
         activity=Activity.NONE,
         parked=0,
+        can_rescue=False,
     )
     return [Report((local.state,))]
 

@@ -9,6 +9,7 @@ import msgspec
 
 from ....protocol.messages.agent_rank import CancelSaves, Enter, Finish, HoldSteps, Interrupt, StopAt
 from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
+from ....protocol.reports.rescue import RescueOrder
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
@@ -30,6 +31,8 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
             actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
+    if local.state.rescue is not None:
+        actions += _answer_offer(local, local.state.rescue.round, directive)
     if directive.phase is Phase.END:
         return [*actions, *_finish(local, directive)]
     if _may_leave_function(local, directive):
@@ -62,6 +65,16 @@ def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
         local.change(position=msgspec.structs.replace(position, stacks=local.stacks))
         return [Report((local.state,))]
     return []
+
+
+def _answer_offer(local: LocalSlot, round: int, directive: Directive) -> list[Action]:
+    """Send the controller's order to a rank that has offered a rescue, or decline if the job is past its round."""
+    is_current = directive.round == round and directive.phase in (Phase.RUN, Phase.ABORT)
+    order = directive.rescue if is_current else RescueOrder(round)
+    if order is None or local.rescued >= round:
+        return []
+    local.rescued = round
+    return [SendToRank(local.slot, local.generation, order)]
 
 
 def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:

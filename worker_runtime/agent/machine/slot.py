@@ -67,6 +67,8 @@ class LocalSlot:
     """The stack traces collected for that request."""
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""
+    rescued: int = NO_ROUND
+    """The last round for which the process was sent the answer to its offer of a rescue."""
     finish_sent: bool = False
     """Whether the process was notified that the job is over."""
     killing: str = ""

@@ -1,0 +1,132 @@
+"""Writes the shards of a *rescue*: the checkpoint that the survivors of a fault save before the next round.
+
+The result is an ordinary checkpoint. A survivor also writes the shards of the dead replicas that it stands in for. Such
+a shard is small: it has the dead rank's own values, and names the replicas that wrote its large tensors, with their
+checksums. There is no store after a fault, so the writers of replicated tensors follow from the list of replicas.
+
+The rank writes by itself and not through its writer process, which knows one shard per checkpoint and may be busy. It
+reuses a staging buffer, so a rescue needs no more memory than a save.
+"""
+
+import mmap
+import os
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from time import monotonic
+
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ..format.folder_key import make_key
+from ..format.names import local_name, saving_name
+from ..settings import CheckpointSettings
+from ..state.flatten import Flat
+from ..state.layout import Layout, build_layout
+from ..state.ownership import writers_of
+from ..state.round_context import RoundContext
+from ..state.values import dump_each
+from ..writer.messages import WriteSave
+from ..writer.shard_contents import ShardContents
+from ..writer.shard_file import ByteMemory, write_shard
+from .buffers import Buffers, describe_layout
+from .image import Image
+
+
+@dataclass(frozen=True, slots=True)
+class RescueWriter:
+    """Writes the shards of one rescue on one rank.
+
+    context: the round that has failed. Its hooks must do nothing.
+    writers: the replicas that share the large plain tensors. If empty, each shard has all of its tensors.
+    until: the monotonic time at which writing is given up.
+    """
+
+    save: SaveId
+    context: RoundContext
+    settings: CheckpointSettings
+    buffers: Buffers
+    writers: Sequence[int]
+    began: float
+    until: float
+    report: Callable[[SaveReport], None]
+
+    def write(self, rank: int, flat: Flat, tiers: Sequence[Tier]) -> None:
+        """Write the shard of `rank` and report it. Raises an exception that says why that has failed."""
+        staging = self.buffers.wait(flat, self.context, self._left_s).staging
+        if (image := staging.acquire(self._left_s)) is None:
+            raise TimeoutError("its staging buffers are in use by earlier checkpoints")
+        staging.hold(image)
+        try:
+            layout = self._stage(rank, flat, image)
+            values, foreign = dump_each(flat.values)
+        except BaseException:
+            staging.release(image.index)
+            raise
+        pickled = tuple((name, flat.paths[name], data) for name, data in values.items())
+        order = WriteSave(self.save, rank, layout.world_size, 0, 0, 0.0, 0.0, pickled, function=self.context.function)
+        contents = ShardContents(order, describe_layout(layout, 0, atomic=self.buffers.is_atomic))
+        done: Future[None] = Future()
+
+        def run() -> None:
+            try:
+                self._write_files(rank, contents, image, tiers, seal=bool(foreign))
+            except BaseException as error:
+                done.set_exception(error)
+            finally:
+                staging.release(image.index)
+                if not done.done():
+                    done.set_result(None)
+
+        # A thread, because a frozen file system must not block the restart.
+        threading.Thread(target=run, name="perdure-rescue", daemon=True).start()
+        try:
+            done.result(self._left_s)
+        except TimeoutError:
+            raise self._late() from None
+
+    @property
+    def _left_s(self) -> float:
+        return max(self.until - monotonic(), 0.0)
+
+    def _late(self) -> TimeoutError:
+        return TimeoutError(f"its shard was not written within {self.until - self.began:.3g} s")
+
+    def _check_deadline(self) -> None:
+        if not self._left_s:
+            raise self._late()
+
+    def _stage(self, rank: int, flat: Flat, image: Image) -> Layout:
+        """Copy the tensors into `image`. Another rank's share of the DTensors needs another layout."""
+        layout, context = image.layout, self.context
+        assert layout is not None
+        if rank != context.rank:
+            own, layout = layout, build_layout(flat, rank, context.world_size, atomic=self.buffers.is_atomic)
+            if layout.items != own.items:
+                image.reserve(layout)
+                image.lay_out(layout)
+        image.fill(layout.sources(flat))
+        return layout
+
+    def _write_files(
+        self, rank: int, contents: ShardContents, image: Image, tiers: Sequence[Tier], *, seal: bool
+    ) -> None:
+        settings = self.settings
+        memory = memoryview(mmap.mmap(image.fd, image.size, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ))
+        checksums, sizes = contents.hash(memory, lambda: False)
+        if checksums and self.writers:
+            replicas = tuple(self.writers)
+            assigned = writers_of({each: (replicas, nbytes) for each, nbytes in zip(checksums, sizes, strict=True)})
+            contents.assign([assigned[each] for each in checksums])
+        key = make_key(Path(settings.save or settings.local or "")) if seal else None
+        for tier in tiers:
+            is_local = tier is Tier.LOCAL
+            root, name = (settings.local, local_name) if is_local else (settings.save, saving_name)
+            sources = [ByteMemory(*contents.parts(memory, tier))]
+            sources += [ByteMemory(contents.values)] if contents.values else []
+            folder = os.path.abspath(os.path.join(root or "", name(self.save)))
+            shard = write_shard(folder, rank, sources, partial(contents.sidecar, tier, key), self._check_deadline)
+            place = (self.save, SaveEvent.WRITTEN, tier, rank, settings.node if is_local else "")
+            seconds = monotonic() - self.began
+            self.report(SaveReport(*place, self.context.world_size, shard.nbytes, shard.digest, seconds))

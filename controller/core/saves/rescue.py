@@ -1,0 +1,218 @@
+"""Decides on the *rescue*: the checkpoint of the last finished step that the survivors of a fault save.
+
+Rules:
+1. The decision is made once, when every rank has sent an offer, has left the round without one, or is dead.
+2. The step is the highest one that each rank can provide, by itself or through a replica that has its capsule.
+3. Nothing is saved if the state may be wrong. A rescue is deleted again if a health check fails after it.
+4. A rescue goes to the local tier. It also goes to the durable tier if the job may end, if a node is leaving, or if the
+   fault has prevented a periodic durable checkpoint, which frequent faults would otherwise starve.
+5. If the trainer has begun to save the same step, the survivors complete that checkpoint instead.
+6. A rescue is no progress (`ledger.py`) and displaces no other checkpoint (`retention.py`). After a failure that bad
+   state can cause, a step that was reached before is not rescued. So quarantine and the restart budget work as if there
+   were no rescues.
+"""
+
+from ....protocol.checkpoints import SaveId, Tier
+from ....protocol.faults import DEVICE_FAULT, Fault, FaultKind
+from ....protocol.log_events.checkpoints import NoRescueEvent, RescueEvent
+from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
+from ....protocol.reports.rescue import RescueOffer, RescueOrder
+from ..state import wording
+from ..state.job_state import JobState
+from ..state.phase import Timer
+from ..state.roster import ALIVE, Standing
+from ..state.saves import CheckpointRecord
+from . import quarantine, retention
+
+_WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
+_DEVICE_ERRORS = frozenset({DEVICE_FAULT, "AcceleratorError"})
+
+
+class _NoRescue(Exception):
+    """Nothing can be saved. The message says why."""
+
+
+def decide(job: JobState) -> bool:
+    """Answer the offers of an aborting round, once no more of them can arrive."""
+    round, rescue = job.round, job.round.rescue
+    if rescue.order is not None or not rescue.offers or len(round.to_settle) > len(rescue.offers):
+        return False
+    if not round.to_settle <= rescue.offers.keys():
+        return False
+    rescue.order = RescueOrder(round.index)
+    job.touch_all()
+    newest = max(offer.step for offer in rescue.offers.values())
+    try:
+        _refuse_suspect_state(job, newest)
+        rescue.order = _order(job, {rank: rescue.offers[rank] for rank in sorted(round.to_settle)})
+    except _NoRescue as why:
+        if newest < 0 or _usable_step(job) < newest:
+            _log_fallback(job, newest, str(why))
+    job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
+    if rescue.order.step >= 0:
+        job.arm(Timer.BARRIER, rescue.order.limit_s + job.settings.barrier_timeout)
+        _log_order(job, rescue.order)
+    return False
+
+
+def conclude(job: JobState) -> None:
+    """Check the rescue of a round whose ranks have all left."""
+    round, order = job.round, job.round.rescue.order
+    if order is None or order.step < 0:
+        return
+    record = job.saves.records.get(SaveId(order.step, job.epoch, round.index))
+    faults = ((rank, seat.state.fault) for rank, seat in round.seats.items())
+    why = next((_doubt(fault, rank) for rank, fault in faults if fault and fault.kind is FaultKind.HEALTH_CHECK), "")
+    for tier, on in record.on.items() if record is not None and why else ():
+        if record is not None and on.in_use and not on.dropped:
+            retention.drop(job, record, tier)
+    if not why and (record is None or not any(record.on[tier].complete for tier in Tier)):
+        written = record.on[order.tiers[0]].digests if record is not None else {}
+        why = f"the shards of {wording.ranks(rank for rank in round.seats if rank not in written)} were not written"
+    if why:
+        _log_fallback(job, order.step, why)
+
+
+# ---- whether the state may be saved ---------------------------------------------------------------------------
+
+
+def _refuse_suspect_state(job: JobState, step: int) -> None:
+    round = job.round
+    for finding in round.faults.findings.values():
+        if why := _doubt(finding.fault, finding.rank):
+            raise _NoRescue(why)
+    if round.validation.dispute is not None or round.validation.unaccepted or job.saves.doubted:
+        raise _NoRescue("a device may have computed wrong results")
+    for rank, offer in sorted(round.rescue.offers.items()):
+        if offer.refusal:
+            raise _NoRescue(f"rank {rank} {offer.refusal}")
+    is_repeated = (job.completed, step) <= job.saves.furthest_offer and round.faults.findings
+    if is_repeated and quarantine.may_come_from_state(round.faults.attribute().cause.fault):
+        raise _NoRescue("the job has reached that step before, and its state may be the cause of the failure")
+
+
+def _doubt(fault: Fault, rank: int) -> str:
+    """Return why a fault puts the training state in doubt, or an empty string."""
+    if fault.kind is FaultKind.WRONG_PARAMETERS:
+        return "the parameters of replicas differ"
+    if fault.error in _WRONG_RESULTS:
+        return "a result was rejected"
+    if fault.error in _DEVICE_ERRORS or (fault.kind is FaultKind.EXCEPTION and "CUDA error" in fault.message):
+        return f"the device of rank {rank} has failed"
+    return f"rank {rank} has failed its health check" if fault.kind is FaultKind.HEALTH_CHECK else ""
+
+
+# ---- what to save, and where ----------------------------------------------------------------------------------
+
+
+def _order(job: JobState, offers: dict[int, RescueOffer]) -> RescueOrder:
+    """Return the order for the highest step that can be saved. Raises _NoRescue for the lowest step."""
+    steps = sorted({step for offer in offers.values() for step in (offer.step, offer.next_step) if step >= 0})
+    if not steps:
+        raise _NoRescue("no rank that has finished a step has survived")
+    for step in reversed(steps[1:]):
+        try:
+            return _order_for(job, offers, step)
+        except _NoRescue:
+            continue
+    return _order_for(job, offers, steps[0])
+
+
+def _order_for(job: JobState, offers: dict[int, RescueOffer], step: int) -> RescueOrder:
+    round, settings = job.round, job.settings
+    is_overdue = _is_overdue(job, step)
+    needs_durable = settings.save is not None and (is_overdue or _may_lose_local_tier(job))
+    if _usable_step(job, durable=needs_durable) >= step:
+        return RescueOrder(round.index)
+    able = {rank: offer for rank, offer in offers.items() if step in (offer.step, offer.next_step)}
+    absent = [rank for rank in round.seats if rank not in able]
+    record = job.saves.records.get(SaveId(step, job.epoch, round.index))
+    joins = record is not None or any(offer.saving and offer.step == step for offer in able.values())
+    tiers = _tiers(job, record, durable=needs_durable, joins=joins)
+    unwritten = [rank for rank in absent if record is None or rank not in record.on[tiers[0]].digests]
+    holders = {rank: holder for holder, offer in reversed(able.items()) for rank, at in offer.capsules if at == step}
+    if lost := [rank for rank in unwritten if rank not in holders]:
+        raise _NoRescue(f"no surviving replica has the state of {wording.ranks(lost)}")
+    limit_s = min(settings.barrier_timeout, settings.save_timeout)
+    round.rescue.is_periodic = joins or is_overdue
+    stand_ins = tuple((rank, holders[rank]) for rank in unwritten)
+    return RescueOrder(round.index, step, tiers, tuple(absent), stand_ins, joins, limit_s)
+
+
+def _tiers(job: JobState, record: CheckpointRecord | None, *, durable: bool, joins: bool) -> tuple[Tier, ...]:
+    """Return the tiers to write. A checkpoint that the trainer has begun is completed on one tier only."""
+    if job.settings.non_persistent_local_ckpt_dir is None:
+        tiers = (Tier.DURABLE,)
+    elif not joins:
+        return (Tier.LOCAL, Tier.DURABLE) if durable else (Tier.LOCAL,)
+    else:
+        # The controller has recorded the digests of the shards on a lost node, so those cannot be written again.
+        lacks_node = record is not None and not record.local.held.keys() <= job.depots.reachable()
+        if lacks_node and job.settings.save is None:
+            raise _NoRescue("its checkpoint has shards on a lost node")
+        tiers = (Tier.DURABLE,) if durable or lacks_node else (Tier.LOCAL,)
+    if record is not None and (record.on[tiers[0]].failed or record.on[tiers[0]].dropped):
+        raise _NoRescue("a rank has failed to write its checkpoint, or has skipped it")
+    return tiers
+
+
+def _usable_step(job: JobState, *, durable: bool = False) -> int:
+    """Return the highest step that the round has saved or has resumed from. durable: ignore the local tier."""
+    round, reachable = job.round, job.depots.reachable()
+    resumed = round.resumes_from.resume.save if round.resumes_from is not None else None
+    steps = (
+        record.step
+        for record in job.saves.records.values()
+        if record.save == resumed or (record.ours and record.save.round == round.index)
+        if record.durable.sound or (not durable and record.local_is_good(reachable))
+    )
+    return max(steps, default=-1)
+
+
+def _is_overdue(job: JobState, step: int) -> bool:
+    """Whether a durable checkpoint was due or begun by `step`, and has not been completed."""
+    if job.settings.save is None:
+        return False
+    records = [record for record in job.saves.records.values() if record.function == job.completed]
+    last = max((record.step for record in records if record.durable.sound and record.step <= step), default=0)
+    if isinstance(every := job.settings.save_interval, int):
+        return step // every > last // every
+    begun = (record for record in records if record.ours and record.save.round == job.round.index)
+    return any(record.step > last and record.alone is not Tier.LOCAL for record in begun)
+
+
+def _may_lose_local_tier(job: JobState) -> bool:
+    """Whether the job may end after this round, or continue without one of the nodes that would write a shard."""
+    round, settings, roster = job.round, job.settings, job.roster
+    if job.stop.request is not None or settings.num_in_job_restarts == 0 or job.depots.drained() or job.evictions:
+        return True
+    if settings.max_iterations is not None and round.index + 1 >= settings.max_iterations:
+        return True
+    culprits = 1 + len(round.faults.attribute().companions)
+    if settings.max_rank_faults is not None and job.budget.rank_faults + culprits > settings.max_rank_faults:
+        return True
+    broken = roster.broken_nodes() if settings.granularity == "node" and not settings.respawn else set[str]()
+    left = sum(
+        record.standing in ALIVE or (settings.respawn and record.standing is not Standing.LOST)
+        for record in roster.slots()
+        if not record.suspect and record.node not in broken
+    )
+    return left < max(settings.min_world_size, settings.world_size_multiple_of)
+
+
+# ---- the log --------------------------------------------------------------------------------------------------
+
+
+def _log_order(job: JobState, order: RescueOrder) -> None:
+    tiers = [tier.value for tier in order.tiers]
+    text = f"saving step {order.step} at the fault, to the {' and '.join(tiers)} tier"
+    absent = [rank for rank, _ in order.stand_ins]
+    if absent:
+        replicas = sorted({replica for _, replica in order.stand_ins})
+        text += f"; the state of {wording.ranks(absent)} comes from {wording.ranks(replicas)}"
+    job.log(RescueEvent(text, step=order.step, tiers=tiers, from_replicas=absent))
+
+
+def _log_fallback(job: JobState, step: int, why: str) -> None:
+    what = f"step {step} is not" if step >= 0 else "no step is"
+    job.log(NoRescueEvent(f"{what} saved at the fault: {why}", level="warning", step=step, reason=why))

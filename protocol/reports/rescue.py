@@ -1,0 +1,52 @@
+"""The messages of a *rescue*: the checkpoint of the last finished step that surviving ranks save after a fault.
+
+Each survivor sends a `RescueOffer` and waits. When the controller has all offers, it sends one `RescueOrder` to all.
+"""
+
+import msgspec
+
+from ..checkpoints import Tier
+
+
+class CanRescue(msgspec.Struct, frozen=True, tag="can_rescue"):
+    """The trainer marks its optimizer updates in `round`. Rank 0 sends this at its first update."""
+
+    round: int
+
+
+class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults=True):
+    """What one rank can save after a fault in `round`.
+
+    step: The step of the rank's last finished update, or -1.
+    next_step: The step whose gradients are complete and whose update the rank can still run, or -1.
+    capsules: The (rank, step) of each data-parallel replica's per-rank state that this rank holds.
+    saving: The trainer has called `save` for `step`.
+    refusal: Why the state must not be saved, as a phrase that follows "rank N"; empty if it may be.
+    """
+
+    round: int
+    step: int = -1
+    next_step: int = -1
+    capsules: tuple[tuple[int, int], ...] = ()
+    saving: bool = False
+    refusal: str = ""
+
+
+class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults=True):
+    """The controller's decision on the offers of `round`.
+
+    step: The step to save; -1 to save nothing.
+    tiers: Where to write the shards, in order.
+    absent: The ranks that write no shard themselves.
+    stand_ins: Pairs of an absent rank and the replica that writes its shard.
+    joins: The trainer's own checkpoint of `step` is unfinished, and only its missing shards are written.
+    limit_s: The timeout for writing.
+    """
+
+    round: int
+    step: int = -1
+    tiers: tuple[Tier, ...] = ()
+    absent: tuple[int, ...] = ()
+    stand_ins: tuple[tuple[int, int], ...] = ()
+    joins: bool = False
+    limit_s: float = 0.0

@@ -1,0 +1,166 @@
+"""A trainer that marks its updates, and fails at chosen places or at random moments. Ranks import it; tests do not.
+
+The model has dropout and batch norm, and each rank has its own generators and data. After the last fault, the ranks
+train again from the first step, and report the digests of both runs.
+"""
+
+import hashlib
+import os
+import random
+import signal
+import threading
+import time
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+from trainer_kit import emit, set_flag, wait_flag
+
+import perdure
+from perdure.checkpoint_io.saving import rescue
+from perdure.worker_runtime.rescue import capsules
+
+WIDTH = 160
+"""Makes the weight matrices too large to be copied in each step."""
+STEPS_OF_A_ROUND = 3
+
+
+class Training:
+    def __init__(self, round, kind, device):
+        torch.manual_seed(0)
+        layers = [nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH)]
+        self.model, self.device = nn.Sequential(*layers).to(device), device
+        samples = torch.randn(80, WIDTH)
+        if kind == "ddp":
+            self.model = nn.parallel.DistributedDataParallel(self.model)
+        else:
+            from torch.distributed.fsdp import fully_shard
+
+            shape, names = ((2, round.world_size // 2), ("r", "s")) if kind == "hsdp" else ((round.world_size,), ("s",))
+            fully_shard(self.model, mesh=dist.init_device_mesh(device.type, shape, mesh_dim_names=names))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.999)
+        loader = perdure.ResumableLoader(DataLoader(samples, 4, sampler=DistributedSampler(samples)))
+        torch.manual_seed(100 + round.rank)
+        self.state = perdure.exact_state(
+            model=self.model, optimizer=self.optimizer, scheduler=self.scheduler, loader=loader, seen={"batches": 0}
+        )
+        self.data = loader.cycle()
+
+    def forward(self):
+        self.optimizer.zero_grad()
+        return self.model(next(self.data).to(self.device)).square().mean()
+
+    def update(self):
+        self.optimizer.step()
+        self.scheduler.step()
+        self.state["seen"]["batches"] += 1
+
+    def digest(self):
+        tensors = [*self.model.parameters(), *self.model.buffers(), torch.rand(4)]
+        local = (each.to_local() if hasattr(each, "to_local") else each for each in tensors)
+        data = b"".join(each.detach().cpu().clone().numpy().tobytes() for each in local)
+        return hashlib.sha1(data + repr(self.state["seen"]).encode()).hexdigest()
+
+
+def strike(round, how):
+    emit("strikes", round, how=how)
+    if how == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif how == "node":
+        wait_flag("never", round)  # the test ends the agent
+    elif how == "raise":
+        raise ValueError(f"planned for round {round.index}")
+    elif how == "device":
+        torch._assert_async(torch.zeros(1, device="cuda"))
+        torch.cuda.synchronize()
+    else:
+        with round.section("stall"):
+            time.sleep(1000)
+
+
+class Faults:
+    """The faults of one round, each as (place, how, rank)."""
+
+    current = None
+
+    def __init__(self, round, faults, step):
+        self.round, self.faults, self.step, self.is_armed = round, faults, step, False
+        Faults.current = self
+
+    def at(self, place):
+        for where, how, rank in self.faults if self.is_armed else ():
+            if (where, rank) != (place, self.round.rank):
+                continue
+            if how == "random":
+                delay_s = random.Random(self.round.index).uniform(0, 2 * (time.monotonic() - self.began))
+                threading.Timer(delay_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
+            elif how == "late":  # let the other ranks pass the gate, and fail before this rank notices that it has
+                for other in set(range(self.round.world_size)) - {rank}:
+                    wait_flag(f"updated-{self.round.index}-{other}")
+                raise RuntimeError("Connection reset by peer")
+            else:
+                strike(self.round, how)
+
+
+def _with_places(function, before, after=None):
+    def call(*args, **kwargs):
+        Faults.current.at(before)
+        result = function(*args, **kwargs)
+        Faults.current.at(after)
+        return result
+
+    return call
+
+
+def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None):
+    """plans: for each round its faults, which occur in its third step. change: runs after each update's block."""
+    capsules.CapsuleExchange._exchange = _with_places(capsules.CapsuleExchange._exchange, "capsule")
+    capsules.maximum = _with_places(capsules.maximum, "gate", "passed")
+    rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
+
+    @perdure.resilient
+    def train(round):
+        emit("entered", round)
+        where = torch.device("cpu") if device == "cpu" else torch.device(device, round.local_rank)
+        if device == "cuda":
+            torch.cuda.set_device(where)
+        dist.init_process_group("gloo" if device == "cpu" else "nccl")
+        training = Training(round, kind, where)
+        step = round.checkpointer.restore(training.state) or 0
+        emit("resumed", round, step=step)
+        faults = Faults(round, plans[round.index] if round.index < len(plans) else (), step + STEPS_OF_A_ROUND)
+        while faults.faults or step < (steps or faults.step):
+            step += 1
+            _step(round, training, faults, step)
+            change(training, step)
+            round.ping(step)
+            if round.checkpointer.due(step):
+                round.checkpointer.save(step, training.state)
+            faults.at("saved")
+        digest, reference = training.digest(), Training(round, kind, where)
+        for each in range(1, step + 1):
+            reference.forward().backward()
+            reference.update()
+            change(reference, each)
+        emit("finished", round, step=step, digest=digest, reference=reference.digest())
+
+    train()
+
+
+def _step(round, training, faults, step):
+    faults.is_armed = step == faults.step
+    faults.at("start")
+    faults.began = time.monotonic()
+    loss = training.forward()
+    faults.at("forward")
+    loss.backward()
+    faults.at("backward")
+    with round.update(step, training.state):
+        faults.at("update")
+        training.update()
+    emit("updated", round, step=step)
+    if faults.is_armed:
+        set_flag(f"updated-{round.index}-{round.rank}")
+    faults.at("updated")

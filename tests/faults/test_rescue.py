@@ -1,0 +1,149 @@
+"""Saving at the fault (`round.update`): real jobs lose no finished step, or fall back and log why."""
+
+import os
+import random
+import signal
+
+import pytest
+
+pytestmark = pytest.mark.fault
+
+KILLS = ["forward", "backward", "capsule", "gate", "passed", "update", "updated"]
+
+
+@pytest.fixture
+def start(launch, tmp_path):
+    local_tier = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 99_999}
+
+    def start(kind, plans, options="", *, local=True, **knobs):
+        folders = {"save": tmp_path / "save", **(local_tier if local else {})}
+        knobs = {
+            **folders,
+            "save_interval": 100_000,
+            "rank_section_timeouts": "stall=0.2",
+            "nproc": 2,
+            "section_warmup_timeout": 0,
+            **knobs,
+        }
+        return launch(f"import torch, rescue_kit\nrescue_kit.run({kind!r}, {plans!r}, {options})", **knobs)
+
+    return start
+
+
+def lost_steps(job):
+    """Return, for each round but the first, how many steps that some rank had finished it computes again."""
+    finished, resumed = {}, {each.round: each.more["step"] for each in job.events("resumed")}
+    for each in job.events("updated"):
+        finished[each.round] = max(finished.get(each.round, 0), each.more["step"])
+    return [max(finished.get(index - 1, 0) - step, 0) for index, step in sorted(resumed.items()) if index]
+
+
+def assert_same_bits(job):
+    assert job.wait_end(float(os.environ.get("RESCUE_FAULTS", 0)) + 120) == 0, job.output()
+    ends = job.events("finished")
+    assert ends
+    assert [each.more["digest"] for each in ends] == [each.more["reference"] for each in ends]
+
+
+def reasons(job):
+    return [each["reason"] for each in job.log("no_rescue")]
+
+
+def test_ddp_loses_no_step_wherever_a_rank_fails(start):
+    plans = [[(place, "kill", number % 2)] for number, place in enumerate(KILLS)]
+    plans += [[("forward", "raise", 0)], [("backward", "hang", 1)], [("updated", "raise", 1)], [("passed", "late", 0)]]
+    job = start("ddp", plans)
+    assert_same_bits(job)
+    assert (lost_steps(job), reasons(job)) == ([0] * len(plans), [])
+    assert [each["from_replicas"] for each in job.log("rescue")] == [[0], [1]] * 3 + [[0]] + [[]] * 4
+    assert len(os.listdir(job.folder.parent / "local" / "n0")) <= 2, "only the newest rescue is kept"
+
+
+def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
+    both = [("backward", "kill", 1), ("backward", "kill", 3)]
+    plans = [[("backward", "kill", 1), ("backward", "kill", 2)], [("gate", "kill", 0)], [("update", "kill", 3)], both]
+    job = start("hsdp", plans, nproc=4)
+    assert_same_bits(job)
+    assert lost_steps(job) == [0, 0, 0, 2]
+    assert reasons(job) == ["no surviving replica has the state of ranks 1, 3"]
+
+
+def test_fsdp_loses_no_step_while_all_processes_survive(start):
+    job = start("fsdp", [[("forward", "raise", 1)], [("backward", "hang", 0)], [("forward", "kill", 1)]])
+    assert_same_bits(job)
+    assert lost_steps(job) == [0, 0, 2]
+    assert reasons(job) == ["no surviving replica has the state of rank 1"]
+
+
+def test_a_torn_update_and_a_second_fault_fall_back_to_the_last_checkpoint(start):
+    second = [("forward", "raise", 1), ("rescue", "kill", 0)]
+    job = start("ddp", [[("forward", "kill", 1)], second, [("update", "raise", 0)]])
+    assert_same_bits(job)
+    assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, 2, 2, 2]
+    assert reasons(job) == ["the shards of rank 0 were not written", "rank 0 did not finish the update of step 5"]
+
+
+@pytest.mark.parametrize("local", [True, False])
+def test_a_fault_at_a_periodic_checkpoint_completes_it(start, tmp_path, local):
+    plans = [[("updated", "kill", 1)], [("saved", "kill", 0)], [("saved", "raise", 1)]]
+    job = start(
+        "ddp", plans, local=local, save_interval=6 if local else 3, non_persistent_save_interval=local * 3 or None
+    )
+    assert_same_bits(job)
+    assert (lost_steps(job), reasons(job)) == ([0, 0, 0], [])
+    assert [each["step"] for each in job.log("checkpoint")] == ([6, 12] if local else [3, 6, 9, 12])
+
+
+def test_a_lost_node_loses_no_step_and_the_next_job_resumes_from_the_durable_tier(start):
+    job = start("ddp", [[("forward", "node", 3)]], nodes=("n0", "n1"), min_world_size=4, replacement_timeout=0)
+    lost = job.wait_event("strikes")
+    for rank in range(4):
+        job.wait_for(lambda rank=rank: len(job.events("updated", rank=rank)) == 2, "two steps")
+    job.agents[lost.slot.partition("/")[0]].kill()
+    job.wait_for(lambda: all(each.poll() is not None for each in job.processes()), "the end of the job")
+    (order,) = job.log("rescue")
+    assert (order["step"], order["tiers"], order["from_replicas"]) == (2, ["local", "durable"], [2, 3])
+    again = start("ddp", [], nproc=4, local=False)
+    assert_same_bits(again)
+    assert {each.more["step"] for each in again.events("resumed")} == {2}
+
+
+def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_one_is_saved(start):
+    job = start("fsdp", [[("forward", "node", 1)]], preempt_time=12)
+    job.wait_event("strikes")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_end() == 128 + signal.SIGTERM
+    assert [each["step"] for each in job.log("checkpoint")] == [2]
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ("training.model.module[0].weight.data.mul_(0.9)", "changes outside of round.update"),
+        ("torch.rand(1)", "changes 'perdure.random.generators.2' between round.update and its checkpoint"),
+    ],
+)
+def test_state_that_changes_after_the_block_is_not_rescued(start, change, why):
+    job = start("ddp", [[("forward", "kill", 1)]], f"change=lambda training, step: {change}")
+    assert_same_bits(job)
+    assert lost_steps(job) == [2]
+    (reason,) = reasons(job)
+    assert why in reason
+
+
+def test_a_failure_that_recurs_ends_the_job_as_without_rescues(start):
+    fails = "change=lambda training, step: 1 / (step < 4 or step > 5), steps=9"
+    job = start("ddp", [], fails, save_interval=4, non_persistent_save_interval=2)
+    assert job.wait_end() == 93
+    assert len(job.rounds()) < 12
+
+
+@pytest.mark.timeout(3600)
+def test_kills_at_random_moments_lose_no_step(start):
+    """Set RESCUE_FAULTS=1000 for a long run, and RESCUE_KIND=hsdp for four ranks."""
+    count, kind = int(os.environ.get("RESCUE_FAULTS", 8)), os.environ.get("RESCUE_KIND", "ddp")
+    ranks, victims = 2 if kind == "ddp" else 4, random.Random(0)
+    job = start(kind, [[("start", "random", victims.randrange(ranks))] for _ in range(count)], nproc=ranks)
+    assert_same_bits(job)
+    print(f"{count} faults, {len(job.log('rescue'))} rescues, {sum(lost_steps(job))} steps lost:", reasons(job))
+    assert (lost_steps(job), reasons(job)) == ([0] * count, [])

@@ -1,0 +1,192 @@
+"""A rank's part in a *rescue*: the checkpoint of the last finished step that the survivors of a fault save.
+
+`Round.update` keeps that step's state available (`rescue/updates.py`). After the abort, and before the process groups
+and the model are freed, the rank sends an offer to the controller and waits for its order. It then writes its own shard
+and those of the dead replicas that it stands in for. Any error only loses the rescue: the job then resumes from the
+last checkpoint.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from queue import Empty, SimpleQueue
+from threading import get_ident, main_thread
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
+from ...protocol.messages.agent_rank import Enter
+from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
+from ..collectives.deadlines import StepDeadlines
+from .checkpoints import Checkpoints
+from .interrupt import FunctionCall
+
+if TYPE_CHECKING:
+    from ..rescue.updates import State, Updates
+
+POLL_S = 0.05
+"""The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
+DOUBTED_UPDATE_S = 60.0
+"""How long an update that the controller has ordered after a fault may run."""
+
+
+@dataclass(slots=True)
+class RescueServices:
+    """What the rescues of all rounds of a resilient function use.
+
+    send: sends a message to the agent.
+    note: logs a line, given its level.
+    warn_once: logs a warning that appears once for the whole job.
+    refusal: why no rescue would be exact. It outlasts the round, because it is about the trainer's code.
+    """
+
+    send: Callable[[CanRescue | RescueOffer], None]
+    note: Callable[[str, str], None]
+    warn_once: Callable[[str], None]
+    checkpoints: Checkpoints
+    refusal: str = ""
+
+
+class Update:
+    """The context manager of `Round.update`. Without `updates` it does nothing."""
+
+    __slots__ = ("_state", "_step", "_updates")
+
+    def __init__(self, updates: "Updates | None", step: int, state: "State") -> None:
+        self._updates, self._step, self._state = updates, step, state
+
+    def __enter__(self) -> None:
+        if get_ident() != main_thread().ident:
+            raise RuntimeError("round.update() works in the main thread only: other threads are never interrupted")
+        if self._updates is not None:
+            self._updates.enter(self._step, self._state)
+
+    def __exit__(self, kind: object, error: object, at: object) -> None:
+        if self._updates is not None:
+            self._updates.leave(failed=kind is not None)
+
+
+class Rescuing:
+    """The rescue of one round. `obey` runs in the runtime thread, and the other methods in the main thread."""
+
+    def __init__(
+        self,
+        enter: Enter,
+        call: FunctionCall,
+        services: RescueServices,
+        deadlines: StepDeadlines,
+        end_round: Callable[[BaseException], None],
+    ) -> None:
+        """end_round: reports an error of the gate as this rank's fault, and aborts the communicators."""
+        self.call, self.rank, self.world_size, self.node = call, enter.rank, enter.world_size, enter.node
+        self._enter, self._services, self._deadlines, self._end_round = enter, services, deadlines, end_round
+        self._updates: Updates | None = None
+        self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
+        self._order: RescueOrder | None = None
+
+    # ---- in the training function ---------------------------------------------------------------------------------
+
+    def update(self, step: int, state: "State") -> Update:
+        services = self._services
+        if self._updates is None and services.checkpoints.keeps:
+            from ..rescue.updates import Updates  # the trainer has imported torch by now
+
+            if not callable(state):
+                services.checkpoints.require_restored_entries(state)
+            self._updates = Updates(self)
+            if self.rank == 0:
+                services.send(CanRescue(self._enter.round))
+        return Update(self._updates, step, state)
+
+    def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
+        if self._updates is not None:
+            self._updates.compare(step, saved)
+
+    @property
+    def refusal(self) -> str:
+        return self._services.refusal
+
+    def refuse(self, why: str) -> None:
+        if not self.refusal:
+            self._services.refusal = why = shortened(clean(why), USER_TEXT_LIMIT)
+            self.warn(f"faults will lose the steps since the last checkpoint, because the trainer {why}")
+
+    def warn(self, text: str) -> None:
+        self._services.warn_once(text)
+
+    def is_to_update(self, step: int, error: BaseException) -> bool:
+        """After the gate of `step` has failed, ask the controller whether to run the update. If so, it is shielded."""
+        if self._order is not None:
+            return False  # the trainer has ignored the end of the round
+        self.call.shield(self._patience_s + DOUBTED_UPDATE_S, even_if_wanted=True)
+        try:
+            self._end_round(error)
+            order = self._ask()
+        finally:
+            self.call.unshield()
+        if order.step != step or self.rank in order.absent:
+            return False
+        self.call.shield(DOUBTED_UPDATE_S, even_if_wanted=True)
+        return True
+
+    # ---- after a fault --------------------------------------------------------------------------------------------
+
+    def obey(self, order: RescueOrder) -> None:
+        if order.round == self._enter.round:
+            self._orders.put(order)
+
+    def save(self) -> None:
+        """Offer this rank's state, and write the shards that the controller orders. Call this after the abort."""
+        updates = self._updates
+        if updates is None:
+            return
+        order = self._order or self._ask()
+        if order.step < 0 or self.rank in order.absent:
+            return
+        ranks = [self.rank, *(absent for absent, replica in order.stand_ins if replica == self.rank)]
+        try:
+            if not updates.can_save(order.step):
+                raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
+            replicas = updates.replicas(on_this_node=self._services.checkpoints.stays_local(order))
+            writers = [] if order.joins else sorted(set(replicas).difference(order.absent))
+            self._services.checkpoints.rescue(order, ranks, updates.state_of, writers)
+        except Exception as error:
+            why = shortened(clean(str(error) or type(error).__name__), USER_TEXT_LIMIT)
+            self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
+
+    def release(self) -> None:
+        """Drop all references to the trainer's state."""
+        self._updates = None
+
+    @property
+    def _patience_s(self) -> float:
+        """The controller decides after `barrier_timeout` at the latest, or a failover controller does after its own."""
+        return 2 * self._enter.settings.barrier_timeout
+
+    def _ask(self) -> RescueOrder:
+        """Send the offer, and return the controller's order."""
+        self._order = RescueOrder(self._enter.round)
+        offer = self._offer()
+        if offer == RescueOffer(self._enter.round):
+            return self._order
+        self._services.send(offer)
+        until = monotonic() + self._patience_s
+        while monotonic() < until:
+            with suppress(Empty):
+                self._order = self._orders.get(timeout=POLL_S)
+                return self._order
+        text = f"the controller has not ordered within {self._patience_s:g} s what to save at the fault"
+        self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
+        return self._order
+
+    def _offer(self) -> RescueOffer:
+        assert self._updates is not None
+        try:
+            with self._deadlines.step("the check of its state"):
+                offer = self._updates.offer(self._enter.round)
+        except Exception as error:
+            why = shortened(clean(f"{type(error).__name__}: {error}"), USER_TEXT_LIMIT)
+            return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")
+        return msgspec.structs.replace(offer, saving=self._services.checkpoints.has_saved(offer.step))

@@ -1,0 +1,255 @@
+"""Records a trainer's state at an optimizer update, without copying its large tensors.
+
+Parameters and optimizer moments change only in an update, so they stay valid until the next one and are kept by
+reference. Everything else may change during the next forward pass, and is pickled: random number generators, the
+loader's position, small buffers, the optimizer's hyperparameters, and other values.
+
+This runs twice in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
+buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
+"""
+
+import io
+import pickle
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from ...checkpoint_io.format.sidecar import SMALL_BYTES
+from ...checkpoint_io.state.statefuls import is_stateful
+
+_SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
+
+
+class Saved(NamedTuple):
+    """Stands in for an object with `state_dict`, and returns the state dict that the object had."""
+
+    value: Any
+
+    def state_dict(self) -> Any:
+        return self.value
+
+    def load_state_dict(self, state: Any) -> None:
+        raise NotImplementedError
+
+
+class Live(NamedTuple):
+    """Stands in for the module or optimizer `Snapshot.objects[number]`. `value` holds its small state."""
+
+    number: int
+    value: Any
+
+
+class ModuleParts(NamedTuple):
+    """The contents of a module.
+
+    buffers: the owner and the name of each persistent buffer, by its qualified name.
+    has_custom_state: its state dict has more than parameters and buffers.
+    """
+
+    module: nn.Module
+    parameters: list[Tensor]
+    buffers: dict[str, tuple[Any, str]]
+    has_custom_state: bool
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """A trainer's state at one moment.
+
+    data: the pickled part, which refers to `objects` and `large` by index.
+    objects: the modules, as `ModuleParts`, and the optimizers.
+    large: the other tensors that are kept by reference.
+    wrappers: the other objects with a state dict. They may hold parameters.
+    schedules: the pickled state of each learning rate scheduler and gradient scaler, by name.
+    """
+
+    data: bytes = b""
+    objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
+    large: list[Tensor] = field(default_factory=list[Tensor])
+    wrappers: list[Any] = field(default_factory=list[Any])
+    schedules: dict[str, bytes] = field(default_factory=dict[str, bytes])
+
+    def tree(self, data: bytes | None = None) -> Any:
+        """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
+        pickled, small = pickle.loads(self.data if data is None else data)
+        return _Unpickler(pickled, small, self.large).load()
+
+
+def is_copied(tensor: Tensor) -> bool:
+    """Whether a snapshot copies the tensor, as opposed to keeping a reference."""
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
+    return is_plain and tensor.nbytes <= SMALL_BYTES
+
+
+class Snapshots:
+    """Takes the snapshots of one round."""
+
+    def __init__(self) -> None:
+        self._modules: dict[int, ModuleParts] = {}
+
+    def forget_modules(self) -> None:
+        """Look for the modules' parameters and buffers again in the next snapshot."""
+        self._modules = {}
+
+    def take(self, state: Mapping[str, Any]) -> Snapshot:
+        """Raises TypeError if `state` cannot be pickled."""
+        snapshot = Snapshot()
+        tree = {key: self._view(each, str(key), snapshot) for key, each in state.items()}
+        file = io.BytesIO()
+        pickler = _Pickler(file, snapshot.large)
+        try:
+            pickler.dump(tree)
+        except (pickle.PicklingError, TypeError, AttributeError) as error:
+            raise TypeError(f"round.update: values in the state must be picklable: {error}") from error
+        snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
+        return snapshot
+
+    def _view(self, value: Any, name: str, snapshot: Snapshot) -> Any:
+        """Return `value` with each stateful object replaced by `Saved` or `Live`."""
+        if is_stateful(value):
+            return self._stateful(value, name, snapshot)
+        entries: Iterable[tuple[Any, Any]]
+        if isinstance(value, Mapping):
+            entries = cast("Mapping[Any, Any]", value).items()
+        elif isinstance(value, list) and not set(map(type, cast("list[Any]", value))) <= _SCALARS:
+            entries = enumerate(cast("list[Any]", value))
+        else:
+            return cast("Any", value)
+        given = dict(entries)
+        viewed = {key: self._view(each, f"{name}.{key}", snapshot) for key, each in given.items()}
+        if all(viewed[key] is each for key, each in given.items()):
+            return cast("Any", value)
+        return list(viewed.values()) if isinstance(value, list) else viewed
+
+    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
+        number = len(snapshot.objects)
+        if isinstance(value, nn.Module) and not (parts := self._parts_of(value)).has_custom_state:
+            snapshot.objects.append(parts)
+            buffers = {key: owner._buffers.get(inner) for key, (owner, inner) in parts.buffers.items()}
+            return Live(number, {key: each for key, each in buffers.items() if each is None or is_copied(each)})
+        if isinstance(value, Optimizer) and _inherits(value, Optimizer, "state_dict"):
+            snapshot.objects.append(value)
+            groups = enumerate(value.param_groups)
+            return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
+        saved = Saved(value.state_dict())
+        if isinstance(value, LRScheduler | torch.GradScaler):
+            snapshot.schedules[name] = repr(saved.value).encode()
+        else:
+            snapshot.wrappers.append(value)
+        return saved
+
+    def _parts_of(self, module: nn.Module) -> ModuleParts:
+        if id(module) not in self._modules:
+            inside: dict[str, Any] = dict(cast("Any", module).named_modules())
+            buffers = {
+                f"{prefix}.{name}".removeprefix("."): (owner, name)
+                for prefix, owner in inside.items()
+                for name in owner._buffers
+                if name not in owner._non_persistent_buffers_set
+            }
+            methods = ("state_dict", "get_extra_state", "_save_to_state_dict")
+            is_usual = all(_inherits(each, nn.Module, method) for each in inside.values() for method in methods)
+            self._modules[id(module)] = ModuleParts(module, list(module.parameters()), buffers, not is_usual)
+        return self._modules[id(module)]
+
+
+def _inherits(value: object, base: type, method: str) -> bool:
+    return getattr(type(value), method) is getattr(base, method)
+
+
+def rewound(tree: Any, snapshot: Snapshot) -> Any:
+    """Return a state for `save` from an unpickled snapshot. Writes the small state into its modules and optimizers."""
+    if isinstance(tree, Live):
+        owner = snapshot.objects[tree.number]
+        if isinstance(owner, Optimizer):
+            for number, group in tree.value.items():
+                cast("Any", owner).param_groups[number].update(group)
+            return owner
+        for name, saved in tree.value.items():
+            _set_buffer(*owner.buffers[name], saved)
+        return owner.module
+    if type(tree) is dict:
+        return {key: rewound(each, snapshot) for key, each in cast("dict[Any, Any]", tree).items()}
+    return [rewound(each, snapshot) for each in cast("list[Any]", tree)] if type(tree) is list else tree
+
+
+def _set_buffer(owner: Any, name: str, saved: Tensor | None) -> None:
+    """Keep the buffer's memory if possible, because the module may outlive the round."""
+    buffer = owner._buffers.get(name)
+    if buffer is None or saved is None or (buffer.shape, buffer.dtype) != (saved.shape, saved.dtype):
+        owner._buffers[name] = saved
+    else:
+        with torch.inference_mode():
+            buffer.copy_(saved)
+
+
+# ---- pickling ---------------------------------------------------------------------------------------------------
+
+
+def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
+    """Return the bytes of each tensor, with one copy from each GPU."""
+    found = [b""] * len(tensors)
+    by_device: dict[torch.device, list[int]] = {}
+    for number, tensor in enumerate(tensors):
+        if tensor.numel():
+            by_device.setdefault(tensor.device, []).append(number)
+    for numbers in by_device.values():
+        parts = [_as_bytes(tensors[number]) for number in numbers]
+        data, at = torch.cat(parts).cpu().numpy().tobytes(), 0
+        for number, part in zip(numbers, parts, strict=True):
+            found[number] = data[at : at + len(part)]
+            at += len(part)
+    return found
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    flat = tensor.resolve_conj().resolve_neg().reshape(-1)
+    if flat.stride(0) != 1:  # `contiguous` accepts any stride for a single element
+        flat = flat.clone(memory_format=torch.contiguous_format)
+    return flat.view(torch.uint8)
+
+
+def _small(number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
+    raise NotImplementedError  # a name for the pickle; `_Unpickler` resolves it
+
+
+def _large(number: int) -> Tensor:
+    raise NotImplementedError
+
+
+class _Pickler(pickle.Pickler):
+    """Leaves tensors out of the pickle: those to copy go to `small`, and the others to `large`."""
+
+    def __init__(self, file: io.BytesIO, large: list[Tensor]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.small: list[Tensor] = []
+        self._large = large
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if not isinstance(obj, Tensor):
+            return NotImplemented
+        if is_copied(obj):
+            self.small.append(obj)
+            return _small, (len(self.small) - 1, obj.dtype, tuple(obj.shape), obj.device.type)
+        self._large.append(obj)
+        return _large, (len(self._large) - 1,)
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, small: list[bytes], large: list[Tensor]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._small = small
+        self._own: dict[str, Callable[..., Tensor]] = {"_small": self._copy, "_large": large.__getitem__}
+
+    def find_class(self, module: str, name: str, /) -> Any:
+        return self._own[name] if module == __name__ and name in self._own else super().find_class(module, name)
+
+    def _copy(self, number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
+        data = self._small[number]
+        flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
+        return flat.reshape(shape).to(device, copy=True)

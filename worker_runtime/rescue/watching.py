@@ -1,0 +1,102 @@
+"""Detects changes to the tensors that a snapshot keeps by reference, which must change only inside an update.
+
+Hashing them in every step would cost as much as a checkpoint. Three cheaper checks are combined:
+
+- The version counters of all tensors. They miss writes through `.data`.
+- A sample of the elements of a few tensors, different ones in each step. In an *audit*, all tensors are sampled.
+- A hash of the large buffers, which must not change at all, at the first update of a round and after a fault.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from xxhash import xxh3_64_intdigest
+
+from ...checkpoint_io.restore.allocate import address_of, tensors_held_by
+from ..results.reading import read
+from ..results.signature import local_part, signature
+from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
+
+SAMPLED_TENSORS = 4
+SAMPLED_ELEMENTS = 256
+
+
+class TensorWatch:
+    """The version counters and a sample of a snapshot's referenced tensors, at the end of an update."""
+
+    def __init__(self, snapshot: Snapshot, turn: int | None) -> None:
+        """turn: selects the tensors to sample; None samples all."""
+        self._tensors = tensors = referenced(snapshot)
+        stride = max(-(-len(tensors) // SAMPLED_TENSORS), 1)
+        self._sampled = tensors if turn is None else tensors[turn % stride :: stride]
+        self._addresses = set(map(address_of, snapshot.large))
+        self._versions = _versions(tensors)
+        self._sample = _sample(self._sampled)
+
+    def is_unchanged(self) -> bool:
+        return self._versions == _versions(self._tensors) and self._sample == _sample(self._sampled)
+
+    def fingerprint(self, snapshot: Snapshot) -> int:
+        """Return a number that is equal on replicas at the next update, whose snapshot is `snapshot`."""
+        new = [each for each in snapshot.large if address_of(each) not in self._addresses]
+        return xxh3_64_intdigest(b"%d %d" % (self._sample, _sample([*_gradients(self._sampled), *new])))
+
+
+def referenced(snapshot: Snapshot) -> list[Tensor]:
+    """Return the parameters, the optimizers' tensors, and the other large tensors of a snapshot."""
+    tensors = list(snapshot.large)
+    for each in snapshot.objects:
+        if isinstance(each, Optimizer):
+            tensors += [value for state in each.state.values() for value in _tensors_in(state)]
+        else:
+            tensors += each.parameters
+    return tensors
+
+
+def _tensors_in(state: object) -> Iterable[Tensor]:
+    values: Iterable[object] = getattr(state, "values", tuple)()
+    return [value for value in values if isinstance(value, Tensor)]
+
+
+def hash_large_buffers(snapshot: Snapshot) -> int:
+    parts = (each for each in snapshot.objects if isinstance(each, ModuleParts))
+    buffers = (owner._buffers.get(name) for each in parts for owner, name in each.buffers.values())
+    return _hash([each for each in buffers if each is not None and not is_copied(each)])
+
+
+def hash_inputs(snapshot: Snapshot) -> int:
+    """Hash the tensors that an update reads. Ranks with the same hash are data-parallel replicas."""
+    tensors = referenced(snapshot)
+    held = [each for wrapper in snapshot.wrappers for each in tensors_held_by(wrapper)]
+    return _hash([*tensors, *_gradients([*tensors, *held])])
+
+
+def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:
+    return [each.grad for each in tensors if isinstance(each, nn.Parameter) and each.grad is not None]
+
+
+def _hash(tensors: Sequence[Tensor]) -> int:
+    """Return a 63-bit hash of the shapes and all bits of the tensors' local parts."""
+    parts = _readable(tensors)
+    values = read([signature(each) for each in parts])
+    return xxh3_64_intdigest(f"{[(each.dtype, each.shape) for each in parts]} {values}".encode()) >> 1
+
+
+def _sample(tensors: Sequence[Tensor]) -> int:
+    flat = (each.reshape(-1) for each in _readable(tensors))
+    return xxh3_64_intdigest(b"".join(read_bytes([each[:: len(each) // SAMPLED_ELEMENTS + 1] for each in flat])))
+
+
+def _readable(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the local parts that have dense data. FSDP frees the storage of the parameters that it has gathered."""
+    parts = (local_part(each) for each in tensors if each.layout is torch.strided and not nn.parameter.is_lazy(each))
+    return [each for each in parts if type(each) is Tensor and not each.is_meta and each.untyped_storage().nbytes()]
+
+
+def _versions(tensors: Sequence[Tensor]) -> int:
+    with suppress(RuntimeError):  # inference tensors have no version counter
+        return sum(each._version for each in tensors)  # pyright: ignore[reportPrivateUsage]
+    return 0
