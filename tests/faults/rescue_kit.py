@@ -157,6 +157,8 @@ def _step(round, training, faults, step):
     faults.at("forward")
     loss.backward()
     faults.at("backward")
+    if faults.is_armed and ("backward", "nan", None) in faults.faults:
+        next(training.model.parameters()).grad.fill_(torch.nan)
     with round.update(step, training.state):
         faults.at("update")
         training.update()

@@ -131,11 +131,19 @@ def test_state_that_changes_after_the_block_is_not_rescued(start, change, why):
     assert why in reason
 
 
-def test_a_failure_that_recurs_ends_the_job_as_without_rescues(start):
-    fails = "change=lambda training, step: 1 / (step < 4 or step > 5), steps=9"
-    job = start("ddp", [], fails, save_interval=4, non_persistent_save_interval=2)
+def test_a_trainer_that_notices_nan_after_its_update_goes_back_to_the_last_checkpoint(start):
+    fails = "change=lambda training, step: int(next(training.model.parameters()).sum())"
+    job = start("ddp", [[("backward", "nan", None)]], fails)
+    assert_same_bits(job)
+    (reason,) = reasons(job)
+    assert "has NaN in its parameters" in reason
+
+
+def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
+    job = start("ddp", [], "change=lambda training, step: 1 / (step < 3), steps=9")
     assert job.wait_end() == 93
-    assert len(job.rounds()) < 12
+    assert [each["step"] for each in job.log("rescue")] == [3]
+    assert [each["step"] for each in job.log("struck")] == [3]
 
 
 @pytest.mark.timeout(3600)

@@ -137,12 +137,15 @@ class Rescuing:
         if order.round == self._enter.round:
             self._orders.put(order)
 
-    def save(self) -> None:
-        """Offer this rank's state, and write the shards that the controller orders. Call this after the abort."""
+    def save(self, *, has_raised: bool) -> None:
+        """Offer this rank's state, and write the shards that the controller orders. Call this after the abort.
+
+        has_raised: the training function has failed with an error that no other rank has caused.
+        """
         updates = self._updates
         if updates is None:
             return
-        order = self._order or self._ask()
+        order = self._order or self._ask(has_raised=has_raised)
         if order.step < 0 or self.rank in order.absent:
             return
         ranks = [self.rank, *(absent for absent, replica in order.stand_ins if replica == self.rank)]
@@ -165,10 +168,10 @@ class Rescuing:
         """The controller decides after `barrier_timeout` at the latest, or a failover controller does after its own."""
         return 2 * self._enter.settings.barrier_timeout
 
-    def _ask(self) -> RescueOrder:
+    def _ask(self, *, has_raised: bool = False) -> RescueOrder:
         """Send the offer, and return the controller's order."""
         self._order = RescueOrder(self._enter.round)
-        offer = self._offer()
+        offer = self._offer(has_raised=has_raised)
         if offer == RescueOffer(self._enter.round):
             return self._order
         self._services.send(offer)
@@ -181,11 +184,11 @@ class Rescuing:
         self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
         return self._order
 
-    def _offer(self) -> RescueOffer:
+    def _offer(self, *, has_raised: bool) -> RescueOffer:
         assert self._updates is not None
         try:
             with self._deadlines.step("the check of its state"):
-                offer = self._updates.offer(self._enter.round)
+                offer = self._updates.offer(self._enter.round, has_raised=has_raised)
         except Exception as error:
             why = shortened(clean(f"{type(error).__name__}: {error}"), USER_TEXT_LIMIT)
             return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")

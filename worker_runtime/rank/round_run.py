@@ -368,7 +368,7 @@ class RoundRun:
         self._abort.run()
         timings["abort"] = self._abort.seconds
         if rescues:
-            self.rescuing.save()
+            self.rescuing.save(has_raised=self.fault is not None and not self.fault.peer_error)
         self.rescuing.release()
         around.checkpoints.end_round()
         self._connections.close()

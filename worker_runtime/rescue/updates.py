@@ -28,7 +28,7 @@ from ..results.device import compute_device
 from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
 from .merging import first_difference, merged
 from .snapshot import Snapshot, Snapshots, rewound
-from .watching import TensorWatch, hash_inputs, hash_large_buffers, referenced
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
@@ -220,8 +220,13 @@ class Updates:
     def _finished_step(self) -> int:
         return -1 if self._finished is None else self._finished.step
 
-    def offer(self, round: int) -> RescueOffer:
-        """Return what this rank can save. Reads tensors, and so raises an error if the device is broken."""
+    def offer(self, round: int, *, has_raised: bool) -> RescueOffer:
+        """Return what this rank can save. Reads tensors, and so raises an error if the device is broken.
+
+        has_raised: the trainer has raised an exception of its own, perhaps because it has noticed a bad step.
+        """
+        if has_raised and self._finished is not None and has_nan(self._finished.after):
+            return RescueOffer(round, self._finished.step, refusal="has NaN in its parameters or its optimizer")
         kept = {} if self._exchange is None else self._exchange.kept
         capsules = tuple((rank, step) for step, ranks in kept.items() for rank in ranks)
         return RescueOffer(round, self._finished_step, self._doubted_step, capsules, refusal=self.objection())

@@ -22,6 +22,7 @@ from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
 
 SAMPLED_TENSORS = 4
 SAMPLED_ELEMENTS = 256
+_FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class TensorWatch:
@@ -72,6 +73,11 @@ def hash_inputs(snapshot: Snapshot) -> int:
     tensors = referenced(snapshot)
     held = [each for wrapper in snapshot.wrappers for each in tensors_held_by(wrapper)]
     return _hash([*tensors, *_gradients([*tensors, *held])])
+
+
+def has_nan(snapshot: Snapshot) -> bool:
+    parts = (each for each in _readable(referenced(snapshot)) if each.numel() and each.dtype in _FLOATS)
+    return any(read([each.amax().isnan() for each in parts]))
 
 
 def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:

@@ -8,8 +8,8 @@ Rules:
    fault has prevented a periodic durable checkpoint, which frequent faults would otherwise starve.
 5. If the trainer has begun to save the same step, the survivors complete that checkpoint instead.
 6. A rescue is no progress (`ledger.py`) and displaces no other checkpoint (`retention.py`). After a failure that bad
-   state can cause, a step that was reached before is not rescued. So quarantine and the restart budget work as if there
-   were no rescues.
+   state can cause, a step is not rescued if it was reached before, or if the step before it failed in the same way.
+   So a job cannot evade quarantine and the restart budget by advancing one step in each round.
 """
 
 from ....protocol.checkpoints import SaveId, Tier
@@ -49,6 +49,7 @@ def decide(job: JobState) -> bool:
         if newest < 0 or _usable_step(job) < newest:
             _log_fallback(job, newest, str(why))
     job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
+    job.saves.offer_cause = round.faults.attribute().cause.fault.signature if round.faults.findings else ""
     if rescue.order.step >= 0:
         job.arm(Timer.BARRIER, rescue.order.limit_s + job.settings.barrier_timeout)
         _log_order(job, rescue.order)
@@ -86,9 +87,12 @@ def _refuse_suspect_state(job: JobState, step: int) -> None:
     for rank, offer in sorted(round.rescue.offers.items()):
         if offer.refusal:
             raise _NoRescue(f"rank {rank} {offer.refusal}")
-    is_repeated = (job.completed, step) <= job.saves.furthest_offer and round.faults.findings
-    if is_repeated and quarantine.may_come_from_state(round.faults.attribute().cause.fault):
+    if not round.faults.findings or not quarantine.may_come_from_state(cause := round.faults.attribute().cause.fault):
+        return
+    if (job.completed, step) <= job.saves.furthest_offer:
         raise _NoRescue("the job has reached that step before, and its state may be the cause of the failure")
+    if (job.completed, step - 1) == job.saves.furthest_offer and cause.signature == job.saves.offer_cause:
+        raise _NoRescue("the step before ended with the same failure, so the state may be its cause")
 
 
 def _doubt(fault: Fault, rank: int) -> str:
