@@ -30,7 +30,7 @@ def main():
     torch.manual_seed(0)
     loader = DataLoader(torch.randn(1, 64, 128).expand(4096, -1, -1), batch_size=8, shuffle=True)
     saving = ModelCheckpoint(steps.FOLDER, every_n_train_steps=steps.SAVE_EVERY, save_top_k=0, save_last=True)
-    quiet = {"logger": False, "enable_progress_bar": False}
+    quiet = {"logger": False, "enable_progress_bar": False, "default_root_dir": steps.FOLDER}
     trainer = lightning.Trainer(accelerator="cpu", devices=2, max_steps=steps.FOREVER, callbacks=[saving], **quiet)
     trainer.fit(Network(), loader, ckpt_path="last")
 
