@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from ..warm import run_warm
+
 TRAINER = """
 import megatron_on_cpu
 import torch, torch.distributed as dist
@@ -30,9 +32,14 @@ filesystem_async._get_write_results_queue = lambda: torch.multiprocessing.get_co
 class Training:
     '''A GPT with gated layers, whose weights are saved through factories.'''
 
+    layout = None
+
     def __init__(self, tp, pp, seed, words=512):
-        parallel_state.destroy_model_parallel()
-        parallel_state.initialize_model_parallel(tp, pp)
+        layout = perdure.current_round().index, tp, pp
+        if Training.layout != layout:  # creating Megatron's process groups takes longer than all the rest
+            parallel_state.destroy_model_parallel()
+            parallel_state.initialize_model_parallel(tp, pp)
+            Training.layout = layout
         torch.manual_seed(seed)
         tensor_parallel.model_parallel_cuda_manual_seed(seed)
         config = TransformerConfig(
@@ -172,7 +179,8 @@ def test_layouts_and_both_directions(launch, tmp_path):
 
     assert perdure("checkpoints", "copy", "--save", "ours", "--step", "4", "copy").returncode == 0
     folders = ("theirs/iter_0000003", "ours/iter_0000003", "copy/iter_0000004")
-    subprocess.run([sys.executable, "-c", COMPARE, *folders], cwd=tmp_path, check=True, timeout=300)
+    compared = run_warm([sys.executable, "-c", COMPARE, *folders], cwd=tmp_path)
+    assert compared.returncode == 0, compared.stderr
     assert perdure("checkpoints", "verify", "--save", "copy").returncode == 0
     (tmp_path / "copy/iter_0000004/common.pt").write_bytes(b"damaged")
     damaged = perdure("checkpoints", "verify", "--save", "copy")
