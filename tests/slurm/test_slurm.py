@@ -384,7 +384,9 @@ def test_srun_is_killed(submit: Callable[..., SlurmJob]) -> None:
 
 def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., SlurmJob]) -> None:
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=40")
-    job = submit(*trainer, options=("--nodes=3",), ranks=1, active_world_size=2, save="ckpt", save_interval="5", **IN_PLACE)
+    job = submit(
+        *trainer, options=("--nodes=3",), ranks=1, active_world_size=2, save="ckpt", save_interval="5", **IN_PLACE
+    )
     plan = job.folder / "plan.toml"
     plan.write_text('[[fault]]\nkind = "sigkill"\nrank = 0\nstep = 12')
     perdure = Path(sys.executable).with_name("perdure")
