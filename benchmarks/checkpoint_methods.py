@@ -23,7 +23,6 @@ METHODS = (
     "dcp_async_process",
     "dcp_async_process_shm",
     "nvrx_torch_temporal",
-    "nvrx_torch_persistent",
     "nvrx_fs_temporal",
     "nvrx_fs_persistent",
     "nvrx_local",

@@ -22,15 +22,14 @@ WRITER_THREADS = 2
 
 
 class TorchAsync(Method):
-    """`TorchAsyncCheckpoint`: torch.save in another process. It syncs nothing."""
+    """`TorchAsyncCheckpoint`: torch.save in another process. It syncs nothing.
 
-    persistent = False
+    Its persistent writer is left out, because version 0.7.0 cannot pickle the function that it sends to the writer.
+    """
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
         self.saver = TorchAsyncCheckpoint(persistent_queue=False)
-        # The class has no argument for `cpu_shm_mode`.
-        self.saver._async_calls_queue = AsyncCallsQueue(persistent=self.persistent, cpu_shm_mode=self.persistent)
 
     def save(self, step: int) -> None:
         folder = self.directory_of(step)
@@ -46,10 +45,6 @@ class TorchAsync(Method):
 
     def close(self) -> None:
         self.saver.finalize_async_save(blocking=True, no_dist=True, terminate=True)
-
-
-class TorchAsyncPersistent(TorchAsync):
-    persistent = True
 
 
 class Queued(Method):
@@ -138,7 +133,6 @@ class Local(Queued):
 
 METHODS: dict[str, type[Method]] = {
     "nvrx_torch_temporal": TorchAsync,
-    "nvrx_torch_persistent": TorchAsyncPersistent,
     "nvrx_fs_temporal": FileSystem,
     "nvrx_fs_persistent": FileSystemPersistent,
     "nvrx_local": Local,
