@@ -9,6 +9,7 @@ At the same world size, a run with faults ends with bitwise the same parameters 
 - The training function can be restarted at any time: it builds all its state or restores it from a checkpoint.
 - `exact_state` adds the random number generators and DDP's bucket layout to the model, optimizer and loader.
 - `round.checkpointer` commits checkpoints atomically, and all ranks resume from the same one.
+- `round.update` lets the survivors of a fault save the last finished step, so that no step is computed twice.
 - `round.replayable` reruns a step with an implausible loss before the optimizer uses its gradients.
 """
 
@@ -115,7 +116,8 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
                 loss = parallel(next(batches).to(device))
                 loss.backward()
                 round.validate("loss", loss, rejects=lambda value: value > UNLIKELY_LOSS, fatal=False)
-            optimizer.step()
+            with round.update(step, state):
+                optimizer.step()
         round.ping(step)
         stopping = round.should_stop(step)
         if stopping or step == options.steps or round.checkpointer.due(step):

@@ -6,6 +6,8 @@ import signal
 
 import pytest
 
+from .rescue_results import assert_same_bits, lost_steps, reasons
+
 pytestmark = pytest.mark.fault
 
 KILLS = ["forward", "backward", "capsule", "gate", "passed", "update", "updated"]
@@ -28,25 +30,6 @@ def start(launch, tmp_path):
         return launch(f"import torch, rescue_kit\nrescue_kit.run({kind!r}, {plans!r}, {options})", **knobs)
 
     return start
-
-
-def lost_steps(job):
-    """Return, for each round but the first, how many steps that some rank had finished it computes again."""
-    finished, resumed = {}, {each.round: each.more["step"] for each in job.events("resumed")}
-    for each in job.events("updated"):
-        finished[each.round] = max(finished.get(each.round, 0), each.more["step"])
-    return [max(finished.get(index - 1, 0) - step, 0) for index, step in sorted(resumed.items()) if index]
-
-
-def assert_same_bits(job):
-    assert job.wait_end(float(os.environ.get("RESCUE_FAULTS", 0)) + 120) == 0, job.output()
-    ends = job.events("finished")
-    assert ends
-    assert [each.more["digest"] for each in ends] == [each.more["reference"] for each in ends]
-
-
-def reasons(job):
-    return [each["reason"] for each in job.log("no_rescue")]
 
 
 def test_ddp_loses_no_step_wherever_a_rank_fails(start):

@@ -21,7 +21,7 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..collectives.deadlines import StepDeadlines
 from .checkpoints import Checkpoints
-from .interrupt import FunctionCall
+from .interrupt import FunctionCall, RoundInterrupted
 
 if TYPE_CHECKING:
     from ..rescue.updates import State, Updates
@@ -118,8 +118,9 @@ class Rescuing:
 
     def is_to_update(self, step: int, error: BaseException) -> bool:
         """After the gate of `step` has failed, ask the controller whether to run the update. If so, it is shielded."""
-        if self._order is not None:
-            return False  # the trainer has ignored the end of the round
+        if self._order is not None or not isinstance(error, RuntimeError | RoundInterrupted):
+            self.call.unshield()
+            return False
         self.call.shield(self._patience_s + DOUBTED_UPDATE_S, even_if_wanted=True)
         try:
             self._end_round(error)

@@ -9,7 +9,7 @@ any rank has begun, or can still run it.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -76,7 +76,9 @@ class CapsuleExchange:
     kept: the capsules of other ranks, by step and rank.
     """
 
-    def __init__(self, rank: int, node: str, device: torch.device) -> None:
+    def __init__(self, rank: int, node: str, device: torch.device, check: Callable[[], None]) -> None:
+        """check: raises an exception if the results of a collective are not valid, as after an abort of NCCL."""
+        self._check = check
         self._own = Replica(rank, xxh3_64_intdigest(node.encode()) >> 1)
         self._device = device
         self._capacity = 0
@@ -88,6 +90,7 @@ class CapsuleExchange:
     def find_replicas(self, identity: int, nbytes: int) -> None:
         """Find the ranks with the same `identity`. This is a collective call. nbytes: the size of the next capsule."""
         rows = gather([identity, self._own.node, nbytes], self._device)
+        self._check()
         self._use([Replica(rank, node) for rank, (theirs, node, _) in enumerate(rows) if theirs == identity])
         self._grow(max(size for _, _, size in rows))
 
@@ -112,6 +115,7 @@ class CapsuleExchange:
             diverged = self._exchange(step, capsule, fingerprint)
             nbytes = len(capsule) if len(capsule) <= CAPSULE_LIMIT else 0
             first, last, *rest = maximum([-step, step, nbytes, diverged, refused], self._device)
+            self._check()
             gate = Gate(-first, last, rest[0], bool(rest[1]), bool(rest[2]))
             if not self._grow(gate.nbytes):
                 return gate
@@ -129,8 +133,8 @@ class CapsuleExchange:
         received = [torch.empty_like(sent) for _ in self._from]
         distributed: Any = dist
         pairs = zip(received, self._from, strict=True)
-        operations = [distributed.P2POp(distributed.irecv, tensor, rank, tag=TAG) for tensor, rank in pairs]
-        operations += [distributed.P2POp(distributed.isend, sent, rank, tag=TAG) for rank in self._to]
+        operations = [distributed.P2POp(distributed.isend, sent, rank, tag=TAG) for rank in self._to]
+        operations += [distributed.P2POp(distributed.irecv, tensor, rank, tag=TAG) for tensor, rank in pairs]
         for work in distributed.batch_isend_irecv(operations):
             work.wait()
         agree = [self._keep(step, *each, fingerprint) for each in zip(self._from, received, strict=True)]

@@ -77,7 +77,7 @@ class Snapshot:
     def tree(self, data: bytes | None = None) -> Any:
         """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
         pickled, small = pickle.loads(self.data if data is None else data)
-        return _Unpickler(pickled, small, self.large).load()
+        return _SnapshotReader(pickled, small, self.large).load()
 
 
 def is_copied(tensor: Tensor) -> bool:
@@ -101,7 +101,7 @@ class Snapshots:
         snapshot = Snapshot()
         tree = {key: self._view(each, str(key), snapshot) for key, each in state.items()}
         file = io.BytesIO()
-        pickler = _Pickler(file, snapshot.large)
+        pickler = _SnapshotWriter(file, snapshot.large)
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -215,14 +215,14 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 
 
 def _small(number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:
-    raise NotImplementedError  # a name for the pickle; `_Unpickler` resolves it
+    raise NotImplementedError  # a name for the pickle; `_SnapshotReader` resolves it
 
 
 def _large(number: int) -> Tensor:
     raise NotImplementedError
 
 
-class _Pickler(pickle.Pickler):
+class _SnapshotWriter(pickle.Pickler):
     """Leaves tensors out of the pickle: those to copy go to `small`, and the others to `large`."""
 
     def __init__(self, file: io.BytesIO, large: list[Tensor]) -> None:
@@ -240,7 +240,7 @@ class _Pickler(pickle.Pickler):
         return _large, (len(self._large) - 1,)
 
 
-class _Unpickler(pickle.Unpickler):
+class _SnapshotReader(pickle.Unpickler):
     def __init__(self, data: bytes, small: list[bytes], large: list[Tensor]) -> None:
         super().__init__(io.BytesIO(data))
         self._small = small

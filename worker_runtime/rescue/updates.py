@@ -22,7 +22,6 @@ import torch.distributed as dist
 from ...protocol.host.text import size
 from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
-from ..rank.interrupt import FunctionCall, RoundInterrupted
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
@@ -45,14 +44,24 @@ _MOVE = "move that code into the block, or to the start of the next step"
 _CHANGED = f"has a parameter or another large tensor that changes outside of round.update: {_MOVE}"
 
 
+class InterruptControl(Protocol):
+    """The part of `FunctionCall` that defers and raises the round's interrupt."""
+
+    def await_device(self) -> None: ...
+    def shield(self, limit_s: float) -> None: ...
+    def unshield(self) -> None: ...
+    def raise_if_wanted(self) -> None: ...
+
+
 class RoundHooks(Protocol):
     """What the updates need from the round; see `rank/rescuing.py`."""
 
-    call: FunctionCall
     rank: int
     world_size: int
     node: str
 
+    @property
+    def call(self) -> InterruptControl: ...
     @property
     def refusal(self) -> str:
         """Why no rescue would be exact, as in `RescueOffer`; empty if none is known."""
@@ -132,13 +141,15 @@ class Updates:
         exchange.kept = {at: kept for at, kept in exchange.kept.items() if at == self._finished_step != step}
         try:
             gate = self._communicate(exchange, step, before, fingerprint)
-            call.await_device()
             usual_s = LEAST_SHIELD_S + SHIELD_FACTOR * self._fastest_s
             call.shield(usual_s if self._count else FIRST_SHIELD_S)
-        except (RuntimeError, RoundInterrupted) as error:
+        except BaseException as error:
             self._doubted_step = step
-            if not self._hooks.is_to_update(step, error):
-                raise
+            try:
+                if not self._hooks.is_to_update(step, error):
+                    raise
+            finally:
+                self._doubted_step = -1  # the update cannot be run later
             self._gate_error = error
             return None
         return gate
@@ -151,7 +162,9 @@ class Updates:
                 "torch.distributed.init_process_group() first"
             )
         self._large_buffers = hash_large_buffers(before)
-        self._exchange = CapsuleExchange(hooks.rank, hooks.node, compute_device(referenced(before)))
+        self._exchange = CapsuleExchange(
+            hooks.rank, hooks.node, compute_device(referenced(before)), hooks.call.await_device
+        )
         return self._exchange
 
     def _communicate(self, exchange: CapsuleExchange, step: int, before: Snapshot, fingerprint: int) -> Gate:

@@ -1,0 +1,120 @@
+"""The controller's decision on what the survivors of a fault save."""
+
+import msgspec
+import pytest
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.faults import DEVICE_FAULT, FaultKind
+from perdure.protocol.reports.rescue import RescueOffer
+
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+
+
+def start(**settings):
+    return SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, **settings)).open()
+
+
+def offer(job, *slots, **fields):
+    for slot in slots or job.seats:
+        job.report(slot, rescue=RescueOffer(job.index, **fields))
+
+
+def leave(job):
+    for slot, state in job.states.items():
+        job.states[slot] = msgspec.structs.replace(state, rescue=None)
+    job.settle()
+
+
+def rescue(job, step):
+    job.fault("n1/0", error=f"Error{step}")
+    offer(job, step=step)
+    order = job.order("n0").rescue
+    for tier in order.tiers:
+        job.published(step) if tier is DURABLE else job.written(step, tier)
+    leave(job)
+    return order
+
+
+def test_the_order_waits_for_every_survivor_and_names_the_replica_of_a_dead_rank():
+    job = start()
+    job.gone("n1/0")
+    offer(job, "n0/0", step=7)
+    assert job.order("n0").rescue is None
+    offer(job, "n2/0", step=7, capsules=((1, 7),))
+    order = job.order("n0").rescue
+    assert (order.step, order.tiers, order.absent, order.stand_ins) == (7, (LOCAL,), (1,), ((1, 2),))
+
+
+@pytest.mark.parametrize(("last", "step"), [({"step": 7}, 7), ({"step": 7, "next_step": 8}, 8), ({"step": 8}, 8)])
+def test_ranks_in_doubt_advance_only_if_all_ranks_can(last, step):
+    job = start()
+    job.fault("n2/0")
+    offer(job, "n0/0", "n1/0", step=7, next_step=8)
+    offer(job, "n2/0", **last)
+    assert job.order("n0").rescue.step == step
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{"error": "ResultRejected"}, {"error": "AcceleratorError"}, {"kind": FaultKind.WRONG_PARAMETERS}],
+    ids=str,
+)
+def test_state_that_may_be_wrong_is_not_saved(fault):
+    job = start()
+    job.fault("n1/0", **fault)
+    offer(job, step=7)
+    assert job.order("n0").rescue.step == -1
+
+
+def test_a_rescue_is_deleted_if_a_device_fails_its_health_check_afterwards():
+    job = start()
+    job.fault("n1/0")
+    offer(job, step=7)
+    job.written(7, LOCAL)
+    job.fault("n2/0", FaultKind.HEALTH_CHECK, error=DEVICE_FAULT)
+    job.gone("n2/0", 1)
+    job.gate("n0/0", "n1/0")
+    assert (job.pruned("n0", LOCAL), job.resumed) == ([7], None)
+
+
+@pytest.mark.parametrize("settings", [{"num_in_job_restarts": 0}, {"max_iterations": 1}, {"max_rank_faults": 0}])
+def test_the_last_round_saves_to_the_durable_tier(settings):
+    job = start(**settings)
+    job.fault("n1/0")
+    offer(job, step=7)
+    assert job.order("n0").rescue.tiers == (LOCAL, DURABLE)
+
+
+def test_frequent_faults_do_not_starve_durable_checkpoints():
+    job = start(save_interval=10)
+    assert [DURABLE in rescue(job, step).tiers for step in (7, 12, 16, 20)] == [False, True, False, True]
+
+
+def test_rescues_replace_each_other_but_no_periodic_checkpoint():
+    job = start(non_persistent_local_ckpt_dir=None, most_recent_k=1, save_interval=100)
+    job.published(100)
+    rescue(job, 103)
+    rescue(job, 107)
+    assert (job.pruned("n0", DURABLE), job.resumed) == ([103], (107, "durable"))
+
+
+def test_a_rank_that_never_leaves_is_killed_and_its_replica_stands_in():
+    job = start()
+    job.fault("n0/0")
+    offer(job, "n0/0", "n2/0", step=7, capsules=((1, 7),))
+    job.wait()
+    assert [each.slot for agent in job.nodes for each in job.order(agent).kill] == ["n1/0"]
+    assert job.order("n0").rescue.stand_ins == ((1, 0),)
+
+
+@pytest.mark.parametrize("stop_first", [True, False])
+def test_a_fault_during_a_stop_ends_the_job_only_after_the_rescue(stop_first):
+    job = start()
+    job.report("n0/0", can_rescue=True)
+    for act in [job.stop, lambda: job.fault("n1/0")][:: 1 if stop_first else -1]:
+        act()
+    offer(job, step=7)
+    assert (job.phase, job.order("n0").rescue.tiers) == (JobPhase.ABORTING, (LOCAL, DURABLE))
+    job.published(7)
+    job.gate(*job.seats)
+    assert (job.phase, job.state.code) == (JobPhase.STOPPING, 143)
