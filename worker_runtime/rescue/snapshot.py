@@ -8,6 +8,7 @@ This runs twice in every step. So an ordinary module or optimizer is not asked f
 buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
 """
 
+import ctypes
 import io
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,6 +21,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ...checkpoint_io.format.sidecar import SMALL_BYTES
+from ...checkpoint_io.saving.copying import is_plain_memory
 from ...checkpoint_io.state.statefuls import is_stateful
 
 _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
@@ -196,7 +198,11 @@ def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
     found = [b""] * len(tensors)
     by_device: dict[torch.device, list[int]] = {}
     for number, tensor in enumerate(tensors):
-        if tensor.numel():
+        if not tensor.numel():
+            continue
+        if tensor.is_cpu and is_plain_memory(tensor):
+            found[number] = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+        else:
             by_device.setdefault(tensor.device, []).append(number)
     for numbers in by_device.values():
         parts = [_as_bytes(tensors[number]) for number in numbers]

@@ -21,7 +21,7 @@ from ..results.signature import local_part, signature
 from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
 
 SAMPLED_TENSORS = 4
-SAMPLED_ELEMENTS = 256
+SAMPLED_ELEMENTS = 1024
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
@@ -92,13 +92,23 @@ def _hash(tensors: Sequence[Tensor]) -> int:
 
 
 def _sample(tensors: Sequence[Tensor]) -> int:
-    flat = (each.reshape(-1) for each in _readable(tensors))
-    return xxh3_64_intdigest(b"".join(read_bytes([each[:: len(each) // SAMPLED_ELEMENTS + 1] for each in flat])))
+    """Hash a piece from the middle of each tensor's memory."""
+    pieces: list[Tensor] = []
+    for each in _readable(tensors):
+        count = each.numel()
+        if count > SAMPLED_ELEMENTS and each.is_contiguous():
+            start = each.storage_offset() + (count - SAMPLED_ELEMENTS) // 2
+            each = each.as_strided((SAMPLED_ELEMENTS,), (1,), start)
+        elif count > SAMPLED_ELEMENTS:
+            each = each.reshape(-1)[:: count // SAMPLED_ELEMENTS]
+        pieces.append(each)
+    return xxh3_64_intdigest(b"".join(read_bytes(pieces)))
 
 
 def _readable(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return the local parts that have dense data. FSDP frees the storage of the parameters that it has gathered."""
-    parts = (local_part(each) for each in tensors if each.layout is torch.strided and not nn.parameter.is_lazy(each))
+    dense = (each for each in tensors if each.layout is torch.strided and not nn.parameter.is_lazy(each))
+    parts = (each if type(each) is Tensor and not each.requires_grad else local_part(each) for each in dense)
     return [each for each in parts if type(each) is Tensor and not each.is_meta and each.untyped_storage().nbytes()]
 
 
