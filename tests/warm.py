@@ -48,6 +48,7 @@ WITH_TORCH = (
     "torch.distributed.tensor.parallel",
     "torch._dynamo",
     "perdure.checkpoint_io.api.checkpointer",
+    "perdure.worker_runtime.rescue.updates",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""

@@ -11,7 +11,8 @@ import ctypes
 import errno
 import mmap
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 import torch
@@ -136,18 +137,28 @@ class Image:
         self._views, self._shapes, self._dtypes = [], [], []
         self._bytes = None
         if self._map is not None and self.pinning.memory is None:
-            self._map.close()
+            with suppress(BufferError):  # a thread that is stuck on a disk still has `memory`
+                self._map.close()
         self._map = None
         self.allocated = 0
 
-    def fill(self, sources: Sequence[Tensor]) -> None:
-        """Copy a state's tensors into this staging buffer, and wait. The first copy from a GPU pins the buffer."""
+    def memory(self) -> memoryview:
+        assert self._map is not None
+        return memoryview(self._map)
+
+    def fill(self, sources: Sequence[Tensor], *, skip: Container[int] = ()) -> None:
+        """Copy a state's tensors into this staging buffer, and wait. The first copy from a GPU pins the buffer.
+
+        skip: the indices of sources that the buffer has already.
+        """
         # Without this check, the copy would silently broadcast or convert.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
         on_cpu: tuple[list[Tensor], list[Tensor]] = ([], [])
-        for view, source in zip(self._views, sources, strict=True):
+        for number, (view, source) in enumerate(zip(self._views, sources, strict=True)):
+            if number in skip:
+                continue
             views, origins = on_cpu if source.is_cpu else by_device.setdefault(source.device, ([], []))
             views.append(view)
             origins.append(source)

@@ -8,21 +8,23 @@ The rank writes by itself and not through its writer process, which knows one sh
 reuses a staging buffer, so a rescue needs no more memory than a save.
 """
 
-import mmap
 import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from time import monotonic
 
+from torch import Tensor
+
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ..format.folder_key import make_key
 from ..format.names import local_name, saving_name
+from ..format.sidecar import SMALL_BYTES
 from ..settings import CheckpointSettings
-from ..state.flatten import Flat
+from ..state.flatten import Flat, is_same_view
 from ..state.layout import Layout, build_layout
 from ..state.ownership import writers_of
 from ..state.round_context import RoundContext
@@ -32,11 +34,12 @@ from ..writer.shard_contents import ShardContents
 from ..writer.shard_file import ByteMemory, write_shard
 from .buffers import Buffers, describe_layout
 from .image import Image
+from .staging import Staging
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RescueWriter:
-    """Writes the shards of one rescue on one rank.
+    """Writes the shards of one rescue on one rank. Call `close` afterwards.
 
     context: the round that has failed. Its hooks must do nothing.
     writers: the replicas that share the large plain tensors. If empty, each shard has all of its tensors.
@@ -51,33 +54,29 @@ class RescueWriter:
     began: float
     until: float
     report: Callable[[SaveReport], None]
+    _buffer: tuple[Staging, Image] | None = None
+    _staged: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+    """The large tensors in the buffer. The next shard has the same ones, so they are copied and hashed only once."""
+    _checksums: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    _writing: Future[None] | None = None
 
     def write(self, rank: int, flat: Flat, tiers: Sequence[Tier]) -> None:
         """Write the shard of `rank` and report it. Raises an exception that says why that has failed."""
-        staging = self.buffers.wait(flat, self.context, self._left_s).staging
-        if (image := staging.acquire(self._left_s)) is None:
-            raise TimeoutError("its staging buffers are in use by earlier checkpoints")
-        staging.hold(image)
-        try:
-            layout = self._stage(rank, flat, image)
-            values, foreign = dump_each(flat.values)
-        except BaseException:
-            staging.release(image.index)
-            raise
+        layout, image = self._stage(rank, flat)
+        values, foreign = dump_each(flat.values)
         pickled = tuple((name, flat.paths[name], data) for name, data in values.items())
         order = WriteSave(self.save, rank, layout.world_size, 0, 0, 0.0, 0.0, pickled, function=self.context.function)
         contents = ShardContents(order, describe_layout(layout, 0, atomic=self.buffers.is_atomic))
-        done: Future[None] = Future()
+        done = self._writing = Future[None]()
 
         def run() -> None:
             try:
+                self._assign_writers(layout, contents, image)
                 self._write_files(rank, contents, image, tiers, seal=bool(foreign))
             except BaseException as error:
                 done.set_exception(error)
-            finally:
-                staging.release(image.index)
-                if not done.done():
-                    done.set_result(None)
+            else:
+                done.set_result(None)
 
         # A thread, because a frozen file system must not block the restart.
         threading.Thread(target=run, name="perdure-rescue", daemon=True).start()
@@ -85,6 +84,17 @@ class RescueWriter:
             done.result(self._left_s)
         except TimeoutError:
             raise self._late() from None
+
+    def close(self) -> None:
+        """Release the staging buffer, as soon as no thread reads it."""
+        self._staged = {}
+        if self._buffer is None:
+            return
+        staging, image = self._buffer
+        if self._writing is None:
+            staging.release(image.index)
+        else:
+            self._writing.add_done_callback(lambda _: staging.release(image.index))
 
     @property
     def _left_s(self) -> float:
@@ -97,28 +107,46 @@ class RescueWriter:
         if not self._left_s:
             raise self._late()
 
-    def _stage(self, rank: int, flat: Flat, image: Image) -> Layout:
-        """Copy the tensors into `image`. Another rank's share of the DTensors needs another layout."""
-        layout, context = image.layout, self.context
-        assert layout is not None
-        if rank != context.rank:
-            own, layout = layout, build_layout(flat, rank, context.world_size, atomic=self.buffers.is_atomic)
-            if layout.items != own.items:
-                image.reserve(layout)
-                image.lay_out(layout)
-        image.fill(layout.sources(flat))
-        return layout
+    def _acquire(self, flat: Flat) -> Image:
+        if self._buffer is None:
+            staging = self.buffers.wait(flat, self.context, self._left_s).staging
+            if (image := staging.acquire(self._left_s)) is None:
+                raise TimeoutError("its staging buffers are in use by earlier checkpoints")
+            staging.hold(image)
+            self._buffer = staging, image
+        return self._buffer[1]
 
-    def _write_files(
-        self, rank: int, contents: ShardContents, image: Image, tiers: Sequence[Tier], *, seal: bool
-    ) -> None:
-        settings = self.settings
-        memory = memoryview(mmap.mmap(image.fd, image.size, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ))
-        checksums, sizes = contents.hash(memory, lambda: False)
+    def _stage(self, rank: int, flat: Flat) -> tuple[Layout, Image]:
+        """Copy the tensors into the buffer. Another rank's share of the DTensors needs another layout."""
+        image, context = self._acquire(flat), self.context
+        layout = image.layout
+        assert layout is not None
+        before = layout
+        if rank != context.rank:
+            layout = build_layout(flat, rank, context.world_size, atomic=self.buffers.is_atomic)
+        if layout.items != before.items:
+            self._staged = {}
+            image.reserve(layout)
+            image.lay_out(layout)
+        sources = dict(zip((item.fqn for item in layout.items if item.nbytes), layout.sources(flat), strict=True))
+        kept = {name for name, old in self._staged.items() if _is_same_memory(old, sources[name])}
+        image.fill(list(sources.values()), skip={number for number, name in enumerate(sources) if name in kept})
+        self._checksums = {name: checksum for name, checksum in self._checksums.items() if name in kept}
+        self._staged = {name: tensor for name, tensor in sources.items() if tensor.nbytes > SMALL_BYTES}
+        return layout, image
+
+    def _assign_writers(self, layout: Layout, contents: ShardContents, image: Image) -> None:
+        checksums, sizes = contents.hash(image.memory(), lambda: False, self._checksums)
+        self._checksums = dict(zip((layout.items[number].fqn for number in layout.shareable), checksums, strict=True))
         if checksums and self.writers:
             replicas = tuple(self.writers)
             assigned = writers_of({each: (replicas, nbytes) for each, nbytes in zip(checksums, sizes, strict=True)})
             contents.assign([assigned[each] for each in checksums])
+
+    def _write_files(
+        self, rank: int, contents: ShardContents, image: Image, tiers: Sequence[Tier], *, seal: bool
+    ) -> None:
+        settings, memory = self.settings, image.memory()
         key = make_key(Path(settings.save or settings.local or "")) if seal else None
         for tier in tiers:
             is_local = tier is Tier.LOCAL
@@ -130,3 +158,7 @@ class RescueWriter:
             place = (self.save, SaveEvent.WRITTEN, tier, rank, settings.node if is_local else "")
             seconds = monotonic() - self.began
             self.report(SaveReport(*place, self.context.world_size, shard.nbytes, shard.digest, seconds))
+
+
+def _is_same_memory(one: Tensor, other: Tensor) -> bool:
+    return one.data_ptr() == other.data_ptr() and is_same_view(one, other)

@@ -12,6 +12,7 @@ Rules:
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from operator import index
 from time import monotonic
@@ -381,10 +382,11 @@ class Saver:
         save, until = SaveId(order.step, context.epoch, context.round), began + order.limit_s
         writer = RescueWriter(save, context, self._settings, self._buffers, writers, began, until, self._send_report)
         begun = self._savings[save][0] if save in self._savings else None
-        for rank in ranks:
-            is_begun = begun is not None and rank == context.rank
-            if tiers := [tier for tier in order.tiers if not (is_begun and begun and tier in begun.tiers)]:
-                writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
+        with closing(writer):
+            for rank in ranks:
+                covered = begun.tiers if begun is not None and rank == context.rank else ()
+                if tiers := [tier for tier in order.tiers if tier not in covered]:
+                    writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
         if begun is not None and not begun.wait_for(order.tiers[0], until - monotonic()):
             raise TimeoutError(f"its own checkpoint was not written within {order.limit_s:g} s")
 

@@ -5,7 +5,7 @@ durable tier gets the image without those. The local tier gets the same, or with
 followed by everything else. The durable file is therefore always a prefix of the local one, and can be copied from it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 from xxhash import xxh3_128
@@ -41,13 +41,21 @@ class ShardContents:
         self._writers = dict.fromkeys(layout.held, -1) | dict(zip(layout.held, layout.writers, strict=False))
         self._checks: dict[str, bytes] = {}
 
-    def hash(self, image: memoryview, stop: Callable[[], bool]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
-        """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once."""
+    def hash(
+        self, image: memoryview, stop: Callable[[], bool], known: Mapping[str, bytes] | None = None
+    ) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once.
+
+        known: checksums that need not be computed again, by name.
+        """
         items = self._share
         for number in self._layout.hashed:
             if stop():
                 return (), ()
             item = items[number]
+            if known and item.fqn in known:
+                items[number] = replace(item, digest=known[item.fqn])
+                continue
             checksum = xxh3_128(repr((item.fqn, item.dtype, item.shape, item.offsets, item.sizes)).encode())
             checksum.update(image[item.data_at : item.data_at + item.nbytes])
             items[number] = replace(item, digest=checksum.digest())

@@ -33,7 +33,13 @@ LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
 BASE = frozenset({"numpy", "torch"})
 """Packages that are preloaded whenever the ranks use them, regardless of the `preload` setting."""
 OURS = ("perdure.worker_runtime.rank.entry",)
-WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo", "perdure.checkpoint_io.api.checkpointer")
+WITH_TORCH = (
+    "numpy",
+    "torch.distributed",
+    "torch._dynamo",
+    "perdure.checkpoint_io.api.checkpointer",
+    "perdure.worker_runtime.rescue.updates",
+)
 """Modules preloaded with torch, which ranks import on first use. Every optimizer needs torch._dynamo (800 modules)."""
 AUTO = "auto"
 
