@@ -103,7 +103,10 @@ def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_
     ("change", "why"),
     [
         ("training.model.module[0].weight.data.mul_(0.9)", "changes outside of round.update"),
-        ("torch.rand(1)", "changes 'perdure.random.generators.2' between round.update and its checkpoint"),
+        (
+            "step == 2 and torch.rand(1)",
+            "changes 'perdure.random.generators.2' between round.update and its checkpoint",
+        ),
     ],
 )
 def test_state_that_changes_after_the_block_is_not_rescued(start, change, why):
@@ -112,6 +115,13 @@ def test_state_that_changes_after_the_block_is_not_rescued(start, change, why):
     assert lost_steps(job) == [2]
     (reason,) = reasons(job)
     assert why in reason
+
+
+def test_a_fault_in_an_evaluation_that_draws_random_numbers_is_not_rescued(start):
+    evaluate = 'change=lambda training, step: step == 3 and (torch.rand(1), rescue_kit.Faults.current.at("evaluation"))'
+    job = start("ddp", [[("evaluation", "raise", 1)]], evaluate)
+    assert_same_bits(job)
+    assert lost_steps(job) == [3]
 
 
 def test_a_trainer_that_notices_nan_after_its_update_goes_back_to_the_last_checkpoint(start):

@@ -34,7 +34,9 @@ State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 AUDIT_EVERY = 100
 """The number of updates between two audits; see `watching.py`. The first update of a round is an audit."""
 COMPARED_UPDATES = 2
-"""For this many updates of a round, `Checkpointer.due` checks that the state has not changed since the update."""
+LONG_TAIL_S = 0.02
+"""`Checkpointer.due` checks that the state has not changed since the update: in the first COMPARED_UPDATES steps of a
+round, and whenever the trainer has spent LONG_TAIL_S in between, as in an evaluation."""
 SEARCHES = 3
 """How often replicas are searched for in a round. They are searched for again when those found have diverged."""
 FIRST_SHIELD_S, LEAST_SHIELD_S, SHIELD_FACTOR = 10.0, 1.0, 4
@@ -81,6 +83,9 @@ class _Finished:
     before: Snapshot
     after: Snapshot
     watch: TensorWatch
+    at: float
+    is_asked: bool = False
+    """Whether the trainer has reached its call of `Checkpointer.due` for this step."""
 
 
 class Updates:
@@ -97,7 +102,7 @@ class Updates:
         self._gate_error: BaseException | None = None
         """The error of a failed gate, which is raised after the update."""
         self._is_off = False
-        self._count = self._searches = self._large_buffers = 0
+        self._count = self._asked = self._searches = self._large_buffers = 0
         self._began, self._fastest_s = 0.0, inf
 
     # ---- in every step --------------------------------------------------------------------------------------------
@@ -107,7 +112,7 @@ class Updates:
             return
         if self._count % AUDIT_EVERY == 0:
             self._snapshots.forget_modules()
-        before = self._snapshots.take(_entries(state, is_first=not self._count))
+        before = self._snapshots.take(entries_of_state(state))
         self._hooks.call.await_device()
         fingerprint = self._check_unchanged(before)
         gate = self._pass_gate(step, before, fingerprint)
@@ -203,13 +208,13 @@ class Updates:
 
     def _finish(self, step: int, state: State, before: Snapshot, *, is_aborted: bool) -> None:
         """is_aborted: the abort was complete before the update, so a collective in it would have raised an error."""
-        after = self._snapshots.take(_entries(state))
+        after = self._snapshots.take(entries_of_state(state))
         watch = TensorWatch(after, self._count if self._count % AUDIT_EVERY else None)
         if await_queued_work() and not is_aborted:
             self._hooks.call.await_device()
         self._count += 1
         self._fastest_s = min(self._fastest_s, monotonic() - self._began)
-        self._finished, self._open = _Finished(step, state, before, after, watch), None
+        self._finished, self._open = _Finished(step, state, before, after, watch, monotonic()), None
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         """Refuse rescues if the trainer's own checkpoint of `step` differs from the state after its update.
@@ -219,13 +224,20 @@ class Updates:
         finished = self._finished
         if finished is None or finished.step != step or self._open is not None or self._hooks.refusal:
             return
-        if saved is None and self._count > COMPARED_UPDATES:
-            return
+        if saved is None:
+            self._asked += not finished.is_asked
+            finished.is_asked = True
+            if self._count > COMPARED_UPDATES and monotonic() - finished.at < LONG_TAIL_S:
+                return
+        self._refuse_if_changed(finished, entries_of_state(finished.state) if saved is None else saved)
+
+    def _refuse_if_changed(self, finished: _Finished, state: Mapping[str, Any]) -> None:
         then = finished.after.tree()
-        state = _entries(finished.state) if saved is None else saved
         now = self._snapshots.take({key: each for key, each in state.items() if key in then}).tree()
         if name := first_difference({key: then[key] for key in now}, now, large=False):
-            self._hooks.refuse(f"changes {name!r} between round.update and its checkpoint of step {step}: {_MOVE}")
+            self._hooks.refuse(
+                f"changes {name!r} between round.update and its checkpoint of step {finished.step}: {_MOVE}"
+            )
 
     # ---- after a fault --------------------------------------------------------------------------------------------
 
@@ -238,8 +250,12 @@ class Updates:
 
         has_raised: the trainer has raised an exception of its own, perhaps because it has noticed a bad step.
         """
-        if has_raised and self._finished is not None and has_nan(self._finished.after):
-            return RescueOffer(round, self._finished.step, refusal="has NaN in its parameters or its optimizer")
+        finished = self._finished
+        if finished is not None and has_raised and has_nan(finished.after):
+            return RescueOffer(round, finished.step, refusal="has NaN in its parameters or its optimizer")
+        is_in_tail = finished is not None and not finished.is_asked and 0 < self._asked == self._count - 1
+        if finished is not None and is_in_tail and self._open is None and self._doubted_step < 0:
+            self._refuse_if_changed(finished, entries_of_state(finished.state))  # a resume would skip that code
         kept = {} if self._exchange is None else self._exchange.kept
         capsules = tuple((rank, step) for step, ranks in kept.items() for rank in ranks)
         return RescueOffer(round, self._finished_step, self._doubted_step, capsules, refusal=self.objection())
@@ -278,7 +294,8 @@ class Updates:
         return [each.rank for each in self._exchange.replicas if each.node == node or not on_this_node]
 
 
-def _entries(state: State, *, is_first: bool = False) -> Mapping[str, Any]:
+def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:
+    """Return the dict that `state` is or returns. Raises TypeError. is_first: also check its entries."""
     entries = cast("object", state() if callable(state) and not isinstance(state, Mapping) else state)
     if not isinstance(entries, Mapping):
         raise TypeError(f"round.update(step, state) takes the dict that you save, not a {type(entries).__name__}")
