@@ -61,6 +61,17 @@ RULES = _digest_of_rules()
 """Computed at import, so that it describes the running code even after an upgrade has replaced the files."""
 
 
+class _StatePickler(pickle.Pickler):
+    def reducer_override(self, obj: object, /) -> Any:
+        if isinstance(obj, enum.Enum):
+            # Some versions of Python, such as 3.11.2, pickle a member as a call of `getattr`, which the loader refuses.
+            return type(obj), (obj.value,)
+        if type(obj) is types.GenericAlias:
+            # `OrderedDict[K, V]()` keeps its annotation in an attribute, which is not state.
+            return tuple, ()
+        return NotImplemented
+
+
 class _StateLoader(pickle.Unpickler):
     def find_class(self, module: str, name: str, /) -> Any:
         found: Any = vars(sys.modules[module]).get(name) if module in sys.modules else None
@@ -84,10 +95,7 @@ def encode_state(job: Job) -> bytes:
     state = copy.copy(job.state)
     state.commands = []
     data = io.BytesIO()
-    pickler = pickle.Pickler(data, protocol=5)
-    # `OrderedDict[K, V]()` keeps its annotation in an attribute, which is not state.
-    pickler.dispatch_table = {types.GenericAlias: lambda _: (tuple, ())}
-    pickler.dump(state)
+    _StatePickler(data, protocol=5).dump(state)
     return data.getvalue()
 
 
