@@ -32,6 +32,7 @@ from ..protocol.control.signal_task import receive_signals
 from ..protocol.exit_codes import code_of_signal
 from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
+from ..protocol.host.syscalls import pidfd_open
 from ..protocol.log_events.job import EndedEvent, InspectEvent, LimitsEvent, NoticeEvent, TimeLimitEvent
 from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent
 from ..protocol.messages.controller_agent import (
@@ -260,7 +261,7 @@ class Controller:
             return
         with suppress(ProcessLookupError):
             # If the owner is still the parent after the pidfd was opened, its pid cannot have been reused.
-            pidfd = os.pidfd_open(owner)
+            pidfd = pidfd_open(owner)
             try:
                 if os.getppid() == owner:
                     await trio.lowlevel.wait_readable(pidfd)

@@ -268,6 +268,26 @@ def test_every_word_of_the_heartbeat_page_is_read() -> None:
     assert {node.id for node in words} == read
 
 
+@shares_parsed_files
+def test_names_that_some_builds_of_python_lack_come_from_syscalls() -> None:
+    """conda-forge's Python 3.11 lacks these names, so only protocol/host/syscalls.py may use them."""
+    optional = re.compile(
+        r"(os|signal|fcntl)\.(pidfd_\w+|P_PIDFD|memfd_create|MFD_\w+|F_\w*SEAL\w*|copy_file_range|RWF_\w+)"
+    )
+    wrong: list[str] = []
+    for path in set(files_of(*PACKAGE_FOLDERS, "tests")) - {ROOT / "protocol/host/syscalls.py"}:
+        for node in nodes_of(path):
+            match node:
+                case ast.Attribute(value=ast.Name(module), attr=name):
+                    used = [f"{module}.{name}"]
+                case ast.ImportFrom(module=module, names=aliases):
+                    used = [f"{module}.{alias.name}" for alias in aliases]
+                case _:
+                    continue
+            wrong += [f"{name_of(path)}:{node.lineno} {each}" for each in used if optional.fullmatch(each)]
+    assert wrong == []
+
+
 def functions_of(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
     for node in nodes_of(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):

@@ -22,6 +22,7 @@ from contextlib import nullcontext, suppress
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.host.children import collect, has_ended, kill, start
+from ...protocol.host.syscalls import pidfd_open
 from ..fetch.task import PACKET_LIMIT, BadFetchPacket, FetchAnswer, FetchTask, decode_answer, encode
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
@@ -131,7 +132,7 @@ class _FetchProcess:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
-                self._pidfd = os.pidfd_open(start(COMMAND, stdin=theirs.fileno(), stdout=subprocess.DEVNULL))
+                self._pidfd = pidfd_open(start(COMMAND, stdin=theirs.fileno(), stdout=subprocess.DEVNULL))
         except BaseException:
             ours.close()
             raise

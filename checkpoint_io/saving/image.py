@@ -20,6 +20,7 @@ from torch import Tensor
 
 from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
+from ...protocol.host.syscalls import memfd_create
 from ..state.layout import PAGE, Layout
 from .copying import as_plain_data, copy_all, copying
 from .pinning import Pinning
@@ -48,7 +49,7 @@ class Image:
 
     def __init__(self, index: int) -> None:
         self.index = index
-        self.fd = os.memfd_create(f"perdure-image-{index}", os.MFD_CLOEXEC)
+        self.fd = memfd_create(f"perdure-image-{index}")
         self.layout: Layout | None = None
         self.size = self.known_size = self.allocated = 0
         self._map: mmap.mmap | None = None

@@ -36,6 +36,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
+from ...protocol.host.syscalls import pidfd_open
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..writer.messages import (
@@ -130,7 +131,7 @@ class Child:
         try:
             with theirs:
                 self.pid = _launch(theirs.fileno(), agent)
-            self.pidfd = os.pidfd_open(self.pid)
+            self.pidfd = pidfd_open(self.pid)
         except BaseException:
             ours.close()
             raise

@@ -15,6 +15,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import read_at, write_all
+from ...protocol.host.syscalls import memfd_create
 from ...protocol.messages.log_line import LogLine
 from ..format.sidecar import Item
 
@@ -219,7 +220,7 @@ def send(end: socket.socket, data: bytes, descriptor: int = -1) -> None:
     if len(data) <= PACKET_LIMIT:
         _send_packet(end, data, descriptor)
         return
-    memory = os.memfd_create("perdure-message", os.MFD_CLOEXEC)
+    memory = memfd_create("perdure-message")
     try:
         write_all(memory, data)
         _send_packet(end, _encoder.encode(Large(len(data))), memory)

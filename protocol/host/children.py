@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
+from .syscalls import P_PIDFD, pidfd_send_signal
 from .text import signal_name
 
 
@@ -69,7 +70,7 @@ def exit_code(pidfd: int, options: int = 0) -> int | None:
 
     Pass `os.WNOWAIT` in `options` to leave the child a zombie. Raises ChildProcessError if it was already reaped.
     """
-    result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG | options)
+    result = os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG | options)
     if result is None:
         return None
     return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
@@ -96,7 +97,7 @@ def has_ended(pidfd: int, within_s: float = 0.0) -> bool:
 def kill(pidfd: int) -> None:
     """Send SIGKILL. Do nothing if the process is gone or may not be signalled."""
     try:
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        pidfd_send_signal(pidfd, signal.SIGKILL)
     except OSError:
         pass
 

@@ -14,6 +14,8 @@ import time
 import weakref
 from contextlib import suppress
 
+from .syscalls import memfd_create
+
 VARIABLE = "_PERDURE_LINE_STATE"
 """The environment variable in which the agent passes `state_path()` to its controller."""
 
@@ -28,7 +30,7 @@ def create_state() -> None:
     """In the agent, create the shared byte that records which writer left an output line unfinished."""
     if not _created:
         with suppress(OSError):
-            _created.append(os.memfd_create(_NAME))
+            _created.append(memfd_create(_NAME))
 
 
 def state_path() -> str:

@@ -16,6 +16,7 @@ from perdure.checkpoint_io.format.sidecar import CHUNK, Item, Sidecar, decode_si
 from perdure.checkpoint_io.saving.writer_client import Outcome, Writer
 from perdure.checkpoint_io.writer.messages import Failed, ImageReleased, UseLayout, Value, WriteSave, Written
 from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.host.syscalls import memfd_create
 
 SIZE = 3 << 20
 SHARE = 2 << 20
@@ -35,7 +36,7 @@ class Image:
 
     def __init__(self, size: int = SIZE) -> None:
         self.size = size
-        self.fd = os.memfd_create("image")
+        self.fd = memfd_create("image")
         os.ftruncate(self.fd, size)
         self.memory = mmap.mmap(self.fd, size)
 

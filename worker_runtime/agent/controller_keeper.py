@@ -16,6 +16,7 @@ import trio
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.children import RestartLimiter, exit_code, start
 from ...protocol.host.line_state import VARIABLE, state_path
+from ...protocol.host.syscalls import pidfd_open, pidfd_send_signal
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED
 from .processes.reaper import claim_child, reap
 
@@ -96,7 +97,7 @@ async def _open(pid: int) -> int:
     """Return a pidfd for the child `pid`, retrying until a descriptor is available."""
     while True:
         try:
-            return os.pidfd_open(pid)
+            return pidfd_open(pid)
         except OSError:
             await trio.sleep(RETRY_S)
 
@@ -111,7 +112,7 @@ async def _wait(pid: int, stop_signal: Callable[[], int | None], is_over: Callab
         number = stop_signal()
         if number is not None:
             with suppress(OSError):
-                signal.pidfd_send_signal(pidfd, number)
+                pidfd_send_signal(pidfd, number)
         with trio.move_on_after(CLOSE_WAIT_S if is_over() else EXIT_WAIT_S, shield=True):
             await trio.lowlevel.wait_readable(pidfd)
         raise

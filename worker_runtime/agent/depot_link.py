@@ -32,6 +32,7 @@ from ...protocol.checkpoints import (
 )
 from ...protocol.host.children import RestartLimiter, exit_code, start
 from ...protocol.host.process_id import this_process
+from ...protocol.host.syscalls import pidfd_open
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
@@ -209,7 +210,7 @@ class DepotLink:
             self.pid, ours = self._launch()
         except OSError as error:
             return f"could not be started: {error}"
-        pidfd = os.pidfd_open(self.pid)
+        pidfd = pidfd_open(self.pid)
         ours.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
         code: int | None = None

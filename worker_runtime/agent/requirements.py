@@ -7,12 +7,21 @@ the death of a rank that uses much memory is detected later.
 import errno
 import os
 import resource
-import signal
 import socket
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
+from ...protocol.host.syscalls import (
+    MFD_ALLOW_SEALING,
+    MFD_CLOEXEC,
+    P_PIDFD,
+    MissingFromPythonError,
+    memfd_create,
+    pidfd_open,
+    pidfd_send_signal,
+)
 from .processes.reaper import become_subreaper
 
 FILES = 64
@@ -24,17 +33,17 @@ LEAST_KERNEL = "5.4"
 
 
 def _try_pidfd_send_signal() -> None:
-    handle = os.pidfd_open(os.getpid())
+    handle = pidfd_open(os.getpid())
     try:
-        signal.pidfd_send_signal(handle, 0)
+        pidfd_send_signal(handle, 0)
     finally:
         os.close(handle)
 
 
 def _try_pidfd_wait() -> None:
-    handle = os.pidfd_open(os.getpid())
+    handle = pidfd_open(os.getpid())
     try:
-        os.waitid(os.P_PIDFD, handle, os.WEXITED | os.WNOHANG)
+        os.waitid(P_PIDFD, handle, os.WEXITED | os.WNOHANG)
     except ChildProcessError:
         pass  # expected, because a process is not its own child; the kernel supports the call
     finally:
@@ -43,10 +52,10 @@ def _try_pidfd_wait() -> None:
 
 NEEDED: Mapping[str, Callable[[], object]] = MappingProxyType(
     {
-        "pidfd_open": lambda: os.close(os.pidfd_open(os.getpid())),
+        "pidfd_open": lambda: os.close(pidfd_open(os.getpid())),
         "pidfd_send_signal": _try_pidfd_send_signal,
         "waitid(P_PIDFD)": _try_pidfd_wait,
-        "memfd_create": lambda: os.close(os.memfd_create("perdure-try", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)),
+        "memfd_create": lambda: os.close(memfd_create("perdure-try", MFD_CLOEXEC | MFD_ALLOW_SEALING)),
         "socketpair(SOCK_SEQPACKET)": lambda: [end.close() for end in socket.socketpair(type=socket.SOCK_SEQPACKET)],
         "eventfd": lambda: os.close(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)),
         "prctl(PR_SET_CHILD_SUBREAPER)": become_subreaper,
@@ -73,13 +82,19 @@ def too_few_files(slots: int) -> str:
 def missing() -> str:
     """Return an error message that names the missing system calls and the fix; empty if none is missing."""
     lacking: dict[str, str] = {}
+    not_in_python: list[str] = []
     for name, attempt in NEEDED.items():
         try:
             attempt()
-        except AttributeError:
-            lacking[name] = "not in this build of Python"
+        except (AttributeError, MissingFromPythonError):
+            not_in_python.append(name)
         except OSError as error:
             lacking[name] = errno.errorcode.get(error.errno or 0, str(error))
+    if not_in_python:
+        return (
+            f"cannot supervise ranks here: {sys.executable} was built without {', '.join(not_in_python)}; "
+            "use a Python that was built against a newer glibc, such as your distribution's"
+        )
     if not lacking:
         return ""
     names = ", ".join(f"{name} ({why})" for name, why in lacking.items())

@@ -32,6 +32,15 @@ from typing import NamedTuple
 
 from ...protocol.config.knobs import LIMIT_NAME_BYTES, MAX_SECTIONS, limits_of
 from ...protocol.config.section_limits import shortest_timeout
+from ...protocol.host.syscalls import (
+    F_ADD_SEALS,
+    F_SEAL_GROW,
+    F_SEAL_SEAL,
+    F_SEAL_SHRINK,
+    MFD_ALLOW_SEALING,
+    MFD_CLOEXEC,
+    memfd_create,
+)
 from ...protocol.messages.controller_agent import SAVES_REMEMBERED
 from ...protocol.settings import Settings
 
@@ -284,10 +293,10 @@ class BeatPage:
     @classmethod
     def create(cls, name: str = "perdure-beat") -> "BeatPage":
         """Create a heartbeat page, in the agent. Its descriptor is not inheritable."""
-        fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = memfd_create(name, MFD_CLOEXEC | MFD_ALLOW_SEALING)
         try:
             os.ftruncate(fd, PAGE_BYTES)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+            fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
             page = cls(fd)
         except BaseException:
             os.close(fd)

@@ -17,6 +17,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from ...protocol.host.syscalls import memfd_create
+
 _FILE_NAME = "perdure-stacks"
 
 _THREAD = re.compile(r"^(?:Current t|T)hread 0x", re.MULTILINE)
@@ -38,7 +40,7 @@ class StacksChannel(NamedTuple):
 
 def register() -> StacksChannel:
     """Create an in-memory file for stack dumps, and make a free real-time signal dump all threads' stacks to it."""
-    file = os.memfd_create(_FILE_NAME, os.MFD_CLOEXEC)
+    file = memfd_create(_FILE_NAME)
     # With O_APPEND the next dump starts at offset 0 after the agent has truncated the file.
     fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) | os.O_APPEND)
     for number in range(signal.SIGRTMIN + 1, signal.SIGRTMAX):

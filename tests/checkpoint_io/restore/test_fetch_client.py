@@ -33,6 +33,7 @@ from perdure.protocol.checkpoints import (
     Tier,
     holders_of,
 )
+from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, Interrupter, RoundInterrupted
 
@@ -160,7 +161,7 @@ def kill(pid: int) -> None:
 @contextmanager
 def dying(pid: int) -> Iterator[None]:
     """The fetch process exits soon after this block ends."""
-    descriptor = os.pidfd_open(pid)
+    descriptor = pidfd_open(pid)
     try:
         yield
         assert select.select([descriptor], [], [], DEADLINE_S)[0]

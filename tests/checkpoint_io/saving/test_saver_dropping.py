@@ -18,6 +18,7 @@ from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.saving.writer_client import Writer
 from perdure.checkpoint_io.writer.messages import Failed, ImageReleased, Written
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.agreed_stop import AgreedStop
@@ -161,7 +162,7 @@ def test_a_process_whose_saves_are_all_done_is_not_stuck(
         trainer.write(2, tmp_path / "l", small, 1)
         trainer.until(lambda: trainer.notes)
         trainer.writer.abandon(9, 5)
-        process = os.pidfd_open(trainer.pid())
+        process = pidfd_open(trainer.pid())
         wait_s = max(late - time.monotonic(), writer_client.ABANDON_LIMIT_S) + 0.5
         assert select.select([process], [], [], wait_s)[0] == [], trainer.notes
         os.close(process)

@@ -22,6 +22,7 @@ from perdure.checkpoint_io.writer.messages import (
     Written,
 )
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT
 from perdure.protocol.messages.codec import decode_from_rank
 
@@ -286,7 +287,7 @@ os._exit(0)
     assert run.stdout is not None
     pid, child = map(int, run.stdout.readline().split())
     try:
-        writer = os.pidfd_open(pid)
+        writer = pidfd_open(pid)
         assert select.select([writer], [], [], 10)[0]
         os.close(writer)
     except ProcessLookupError:

@@ -9,6 +9,7 @@ from math import inf
 import pytest
 
 from perdure.protocol.host.children import RestartLimiter, collect, exit_code, has_ended, kill, start
+from perdure.protocol.host.syscalls import pidfd_open
 
 
 @pytest.mark.parametrize(
@@ -21,7 +22,7 @@ from perdure.protocol.host.children import RestartLimiter, collect, exit_code, h
     ],
 )
 def test_the_exit_status_of_a_child_is_reported(script: str, code: int, text: str) -> None:
-    pidfd = os.pidfd_open(start(["/bin/sh", "-c", script]))
+    pidfd = pidfd_open(start(["/bin/sh", "-c", script]))
     try:
         gc.collect()
         assert has_ended(pidfd, 60)
@@ -36,7 +37,7 @@ def test_the_exit_status_of_a_child_is_reported(script: str, code: int, text: st
 
 def test_a_running_child_can_be_killed() -> None:
     pid = start(["sleep", "60"], stdout=subprocess.DEVNULL, own_session=True)
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     assert os.getsid(pid) == pid
     assert not has_ended(pidfd)
     assert exit_code(pidfd) is None

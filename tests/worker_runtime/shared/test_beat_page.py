@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from perdure.protocol.host.syscalls import memfd_create
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, check_hang, progress_of
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
@@ -161,7 +162,7 @@ def test_a_corrupted_page_does_not_break_the_reader(page: BeatPage) -> None:
 
 
 def test_an_invalid_page_is_refused() -> None:
-    fd = os.memfd_create("not-a-page")
+    fd = memfd_create("not-a-page")
     with pytest.raises(ValueError, match="0 bytes"):
         BeatPage.attach(fd)
     os.ftruncate(fd, PAGE_BYTES)

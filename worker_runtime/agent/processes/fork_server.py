@@ -30,6 +30,7 @@ import msgspec
 import trio
 
 from ....protocol.host.children import shared_stdin, start
+from ....protocol.host.syscalls import pidfd_open
 from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .preload import Preload, is_late
 from .reaper import claim_child, reap
@@ -147,7 +148,7 @@ class ForkServer:
         """Let the child `pid` preload and serve. After a rejection, return the backup that continues, or 0."""
         entry = read_entry(pid)
         self.pid, self._start = pid, entry.start if entry else 0
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
         try:
             reply = await self._preload()
             if not reply["failed"]:

@@ -4,7 +4,7 @@ The guard reads a pipe from the agent, which the kernel closes however the agent
 first, the guard sends SIGTERM, and after a grace period SIGKILL, to every process that has the agent's token in its
 environment.
 
-The agent's side is `guarding.py`. The guard process loads only this module and `tree.py`.
+The agent's side is `guarding.py`. The guard process loads only this module, `tree.py` and `syscalls.py`.
 """
 
 import os
@@ -46,7 +46,12 @@ def kill_marked(mark: bytes) -> None:
 
 
 BOOT = (
-    "import sys, types; p = types.ModuleType('perdure_guard'); p.__path__ = [sys.argv[1]]; "
-    "sys.modules['perdure_guard'] = p; from perdure_guard.guard import main; main()"
+    "import sys, types; root = types.ModuleType('perdure_guard'); root.__path__ = [sys.argv[1].rsplit('/', 3)[0]]; "
+    "here = types.ModuleType('perdure_guard.worker_runtime.agent.processes'); here.__path__ = [sys.argv[1]]; "
+    "sys.modules.update({root.__name__: root, here.__name__: here}); "
+    "from perdure_guard.worker_runtime.agent.processes.guard import main; main()"
 )
-"""The guard's `-c` program. It loads this directory as a standalone package, because `perdure` would import more."""
+"""The guard's `-c` program, whose argument is this directory.
+
+Empty packages stand in for `perdure` and for this directory, because importing the real ones would load much more.
+"""

@@ -9,6 +9,7 @@ from contextlib import suppress
 import trio
 
 from ....protocol.host.children import RestartLimiter, has_ended, start
+from ....protocol.host.syscalls import pidfd_open
 from .guard import BOOT, GOODBYE
 from .reaper import claim_child, reap, release_child
 
@@ -42,7 +43,7 @@ async def keep_guard(
             log(f"cannot start the guard process ({error}): if this agent is killed, its ranks may keep running")
             task_status.started()
             return
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
         try:
             _send(write, token.encode() + b"\n")
             task_status.started()

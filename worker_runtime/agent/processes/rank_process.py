@@ -20,6 +20,7 @@ import trio
 from ....protocol.host.children import exit_code, shared_stdin, start
 from ....protocol.host.process_id import ProcessId, identify
 from ....protocol.host.signals import WARNINGS
+from ....protocol.host.syscalls import pidfd_open
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
 from ....protocol.settings import Settings
@@ -194,7 +195,7 @@ async def spawn(
             beats=beats,
             stdout=streams.stdout,
             stderr=streams.stderr,
-            pidfd=os.pidfd_open(pid),
+            pidfd=pidfd_open(pid),
             marks=rank_marks(env["PERDURE_TOKEN"], slot, generation),
             oom=OomWatch(pid),
             dying=dying,

@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from ....protocol.host.syscalls import pidfd_open, pidfd_send_signal
+
 PF_DYING = 0x4 | 0x8 | 0x200
 """Flags of a thread that never runs user code again: PF_EXITING, PF_POSTCOREDUMP, PF_DUMPCORE (linux/sched.h)."""
 
@@ -177,7 +179,7 @@ def open_process(key: tuple[int, int]) -> int | None:
     """Return a pidfd for the process `key` (pid, start time), or None if it is gone or its pid was reused."""
     pid, start = key
     try:
-        handle = os.pidfd_open(pid)
+        handle = pidfd_open(pid)
     except OSError:
         return None
     # A pidfd always refers to the same process, so one check of the start time after opening is enough.
@@ -194,7 +196,7 @@ def send(key: tuple[int, int], number: int) -> bool:
     if handle is None:
         return False
     try:
-        signal.pidfd_send_signal(handle, number)
+        pidfd_send_signal(handle, number)
     except OSError:
         return False
     finally:

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from perdure.protocol.host.children import exit_code
+from perdure.protocol.host.syscalls import pidfd_open
 from perdure.worker_runtime.agent.processes.reaper import children, claim_child, reap_orphans, release_child
 
 Run = Callable[[Callable[[], Any]], Any]
@@ -32,7 +33,7 @@ def test_orphans_are_reaped_on_sigchld(run: Run, until: Until) -> None:
     async def main() -> None:
         process = subprocess.Popen([sys.executable, "-S", "-c", ORPHANS])  # noqa: ASYNC220
         claim_child(process.pid)
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = pidfd_open(process.pid)
         await trio.lowlevel.wait_readable(pidfd)
         await until(lambda: children() == [process.pid])  # The reaper is woken by each of them.
         assert exit_code(pidfd, os.WNOWAIT) == 0

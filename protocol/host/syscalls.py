@@ -1,0 +1,73 @@
+"""The pidfd and memfd system calls and their constants, on every build of Python.
+
+A Python that was built against an old glibc, such as conda-forge's 3.11, lacks these names although the kernel has the
+calls. Each function uses Python's own version if it exists, and otherwise makes the system call through ctypes. Only
+then is ctypes imported, because small helper processes import this module too.
+"""
+
+import errno
+import functools
+import os
+import signal
+from collections.abc import Callable
+
+# These values are part of the kernel's ABI, and the same on all architectures.
+P_PIDFD = 3
+MFD_CLOEXEC = 1
+MFD_ALLOW_SEALING = 2
+F_ADD_SEALS = 1033
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
+
+_NUMBERS = {
+    "x86_64": {"pidfd_open": 434, "pidfd_send_signal": 424, "memfd_create": 319},
+    "aarch64": {"pidfd_open": 434, "pidfd_send_signal": 424, "memfd_create": 279},
+}.get(os.uname().machine, {})
+
+
+class MissingFromPythonError(OSError):
+    """This build of Python lacks a system call, and the call's number on this architecture is unknown."""
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a close-on-exec descriptor that refers to the process `pid`. Raises OSError."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call("pidfd_open", pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send the signal `number` to the process that `pidfd` refers to. Raises OSError."""
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, number)
+    else:
+        _call("pidfd_send_signal", pidfd, number, 0, 0)
+
+
+def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
+    """Return the descriptor of a new in-memory file, which /proc lists as `/memfd:NAME`. Raises OSError."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    return _call("memfd_create", os.fsencode(name), flags)
+
+
+def _call(name: str, *arguments: int | bytes) -> int:
+    import ctypes
+
+    if name not in _NUMBERS:
+        raise MissingFromPythonError(errno.ENOSYS, f"this build of Python lacks {name}; use another build")
+    # `syscall` reads every argument as a long, but ctypes would pass a Python integer as an int.
+    words = [each if isinstance(each, bytes) else ctypes.c_long(each) for each in (_NUMBERS[name], *arguments)]
+    result = _libc_syscall()(*words)
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
+
+
+@functools.cache
+def _libc_syscall() -> Callable[..., int]:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True).syscall
