@@ -144,6 +144,7 @@ def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: 
             reference.forward().backward()
             reference.update()
             change(reference, each)
+            round.ping(step)
         emit("finished", round, step=step, digest=digest, reference=reference.digest())
 
     train()
