@@ -5,8 +5,10 @@ The adapter wraps methods of the trainer instead of adding a callback, because n
 boundary is the call of `get_batch_samples`.
 """
 
+import copy
 import dataclasses
 import json
+import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,6 +21,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from .common import files
 from .common.patches import FrameworkPatches, ignored, require
 from .common.training import FrameworkRound, SavedProgress, resilient_main
+from .common.updates import StateParts
 from .pytorch.loader import ResumableLoader
 from .pytorch.random_state import RandomSnapshot, get_random, set_random
 from .pytorch.seeking import is_plain_loader
@@ -37,12 +40,14 @@ TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step
 """The attributes from which the trainer computes the logged losses and the result of `train`."""
 
 
-def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate the function that builds a `Trainer` and calls `train`, so that the training survives faults.
 
     Args:
         function: Must create the `TrainingArguments`, the model and the trainer. It receives the `Round` only if it has
             a parameter `round`.
+        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU two
+            waits for the current stream.
         **hooks: The keyword arguments of `perdure.resilient`.
 
     Returns:
@@ -55,7 +60,7 @@ def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
             Trainer(build_model(), TrainingArguments("out"), train_dataset=dataset).train()
         ```
     """
-    return resilient_main(function, hooks, "transformers", _attach)
+    return resilient_main(function, hooks, "transformers", _attach, rescue=rescue)
 
 
 def _attach(training: FrameworkRound) -> None:
@@ -95,12 +100,15 @@ class _TrainerAdapter:
         self._began = time.monotonic()
         self._earlier_s = 0.0
         """How long the restored steps took."""
+        self._unlogged = (0.0, 0.0)
+        """This rank's sums of losses and of floating-point operations before the latest update."""
         patches = training.patches
         patches.wrap(trainer, "get_train_dataloader", self._get_loader)
         patches.wrap(trainer, "_init_training_state", self._initialize)
         patches.wrap(trainer, "_prepare_for_training", self._prepare)
         patches.wrap(trainer, "_run_epoch", self._run_epoch)
         patches.wrap(trainer, "get_batch_samples", self._get_batches)
+        patches.after(trainer.callback_handler, "on_pre_optimizer_step", self._begin_update)
         patches.wrap(trainer, "_load_rng_state", self._load_random)
         patches.wrap(trainer, "_save_checkpoint", partial(_save_atomically, training, trainer))
         patches.wrap(trainer, "_evaluate", self._evaluate)
@@ -123,32 +131,55 @@ class _TrainerAdapter:
     # ---- saving -----------------------------------------------------------------------------------------------
 
     def state(self) -> Mapping[str, Any]:
+        return self.assemble(self.parts(is_updated=True), get_random())
+
+    def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
         tracked = self._position
         if tracked is not None and not self._batches:
             tracked.end_epoch()
         elif tracked is not None and not (self._is_tracked and tracked.running):
             tracked = None  # the trainer has skipped batches by itself, or has not yet noticed the end of a stream
-        callbacks = [each.state() for each in self._stateful_callbacks()]
+        sums = trainer._tr_loss.item(), trainer.current_flos
+        # Logging resets the sums on all ranks. That is recorded apart, so that it can be repeated for a dead rank.
+        is_reset = is_updated and sums == (0, 0) and math.isfinite(self._unlogged[0])
+        if not is_updated:
+            self._unlogged = sums
+        own = {
+            "sums": self._unlogged if is_reset else sums,
+            # accelerate loads one batch ahead.
+            "loader": None if tracked is None else tracked.state_dict(tracked.position - self._batches),
+        }
         progress = {
-            "state": json.dumps(dataclasses.asdict(trainer.state)),
-            "callbacks": [each.get("attributes", {}) for each in callbacks],
+            "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks()],
             "persistent": list(getattr(trainer, "_eval_dataloaders", ())),
-            "flos": trainer.current_flos,
             "totals": {name: getattr(trainer, name) for name in TOTALS},
-            "loss": trainer._tr_loss.item(),
-            "seconds": self._earlier_s + time.monotonic() - self._began,
+            "seconds": self._earlier_s + time.monotonic() - self._began if is_updated else None,
             "epoch": self._epoch,
             "batches": self._batches,
             "batches_per_epoch": self._batches_per_epoch,
-            # accelerate loads one batch ahead.
-            "loader": None if tracked is None else tracked.state_dict(tracked.position - self._batches),
-            "random": get_random(),
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
         }
-        return {**self._objects(), "trainer": SavedProgress(progress)}
+        shared = {
+            "progress": progress,
+            "is_reset": is_reset,
+            # A dead rank gets a replica's TrainerState, as all ranks get that of rank 0 in the trainer's own resume.
+            "state": vars(trainer.state) | {"log_history": None} if is_updated else None,
+            # The history only grows, and may be long.
+            "log_history": (len(trainer.state.log_history), is_updated),
+        }
+        return StateParts(self._objects(), own, shared)
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+        objects, own, shared = parts
+        state = copy.copy(self._trainer.state)
+        vars(state).update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
+        loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
+        progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
+        progress["state"] = json.dumps(dataclasses.asdict(state))
+        return {**self._without_frozen(objects), "trainer": SavedProgress(progress)}
 
     def save_natively(self) -> None:
         if not getattr(self._trainer, "is_distributed_loading_by_transformers", False):  # the trainer cannot save these
@@ -156,14 +187,27 @@ class _TrainerAdapter:
 
     def _objects(self) -> dict[str, Any]:
         trainer = self._trainer
-        model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
         objects = {
-            "model": _trained_tensors(model) if getattr(model, "peft_config", None) else model,
+            "model": self._model(),
             "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
         }
         return {name: each for name, each in objects.items() if each is not None}
+
+    def _model(self) -> Any:
+        return self._trainer.accelerator.unwrap_model(self._trainer.model, keep_torch_compile=False)
+
+    def _without_frozen(self, objects: dict[str, Any]) -> dict[str, Any]:
+        """Keep only the tensors of a PEFT model that training changes. The script loads the others in every round."""
+        model = self._model()
+        if not getattr(model, "peft_config", None):
+            return objects
+        trained = {name for name, each in model.named_parameters() if each.requires_grad}
+        trained |= {name for name, _ in model.named_buffers()}
+        return objects | {
+            "model": {name: each for name, each in objects["model"].state_dict().items() if name in trained}
+        }
 
     def _stateful_callbacks(self) -> list[Any]:
         callbacks = self._trainer.callback_handler.callbacks
@@ -208,7 +252,7 @@ class _TrainerAdapter:
 
     def _restore(self, max_steps: int) -> tuple[int, int]:
         trainer, saved = self._trainer, SavedProgress()
-        self._training.round.checkpointer.restore({**self._objects(), "trainer": saved})
+        self._training.round.checkpointer.restore({**self._without_frozen(self._objects()), "trainer": saved})
         progress = saved.value
         for name in self._buckets.keys() & progress["buckets"].keys():
             self._buckets[name].load_state_dict(progress["buckets"][name])
@@ -288,6 +332,9 @@ class _TrainerAdapter:
         self._batches += len(result[0])
         return result
 
+    def _begin_update(self) -> None:
+        self._training.begin_update(self._trainer.state.global_step + 1, self)
+
     def _finish(self, original: Any, trial: Any, samples: int, start_time: float) -> Any:
         restored, self._restored = self._restored, None
         if restored is not None:  # the restored training was already finished
@@ -296,13 +343,6 @@ class _TrainerAdapter:
         self._is_finished = True
         self._training.end_last_step(self._trainer.state.global_step, self)
         return original(trial, samples, start_time - self._earlier_s)
-
-
-def _trained_tensors(model: Any) -> dict[str, Any]:
-    """Return the tensors of a PEFT model that training changes. The script loads the frozen ones in every round."""
-    trained = {name for name, each in model.named_parameters() if each.requires_grad}
-    trained |= {name for name, _ in model.named_buffers()}
-    return {name: each for name, each in model.state_dict().items() if name in trained}
 
 
 def _save_atomically(

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from .common import files
 from .common.patches import FrameworkPatches, ignored
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
+from .common.updates import StateParts
 from .pytorch.loader import ResumableLoader
 from .pytorch.random_state import RandomSnapshot, get_random, preserved_random, set_random
 from .pytorch.state import bucket_layouts
@@ -35,11 +36,13 @@ PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 """The two names under which Lightning is distributed. Their classes are distinct."""
 
 
-def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate the function that builds a `Trainer` and calls `fit`, so that the training survives faults.
 
     Args:
         function: Must create the module and the trainer. It receives the `Round` only if it has a parameter `round`.
+        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU two
+            waits for the current stream.
         **hooks: The keyword arguments of `perdure.resilient`.
 
     Returns:
@@ -52,7 +55,7 @@ def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
             lightning.Trainer(max_epochs=10).fit(MyModule(), loader)
         ```
     """
-    return resilient_main(function, hooks, "Lightning", _attach)
+    return resilient_main(function, hooks, "Lightning", _attach, rescue=rescue)
 
 
 def _attach(training: FrameworkRound) -> None:
@@ -106,6 +109,9 @@ class _FitAdapter:
         """The epoch and the generators with which `train_dataloader` was last called."""
         self._reload_callbacks: Callable[[], None] = ignored
         self._package = package
+        bases = (package.LightningModule, package.plugins.Precision, package.Callback)
+        self._plain_hooks = {each.on_save_checkpoint.__module__ for each in bases}
+        """The modules that define an `on_save_checkpoint` which does nothing."""
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
         known = (package.strategies.SingleDeviceStrategy, package.strategies.DDPStrategy)
@@ -134,36 +140,76 @@ class _FitAdapter:
     # ---- saving -----------------------------------------------------------------------------------------------
 
     def state(self) -> Mapping[str, Any]:
-        trainer, loop = self._trainer, self._trainer.fit_loop
+        checkpoint = self._dump(with_tensors=not self._is_sharded)
+        progress = self._progress() | {"loaders": self._positions(), "random": get_random()}
+        return _state(self._sharded_objects(), checkpoint, progress)
+
+    def parts(self, *, is_updated: bool) -> StateParts:
+        trainer = self._trainer
+        for each in (trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks):
+            # The hook would run twice in every step, and on a checkpoint without tensors.
+            hook = getattr(each.on_save_checkpoint, "__module__", "")
+            if hook not in self._plain_hooks:
+                raise TypeError(f"{type(each).__name__} defines on_save_checkpoint, which needs the whole checkpoint")
+        checkpoint, progress = self._dump(with_tensors=False), self._progress()
+        if not is_updated:
+            # The end of the batch will publish the values that this rank's step has logged.
+            progress["metrics"] |= trainer.fit_loop.epoch_loop._results.metrics(on_step=True)["callback"]
+            for each in trainer.callbacks:
+                if isinstance(each, self._package.callbacks.Timer):  # a dead rank gets a replica's time
+                    checkpoint["callbacks"][each.state_key] = None
+        objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}
+        return StateParts(objects, {"loaders": self._positions()}, {"checkpoint": checkpoint, "progress": progress})
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+        objects, own, shared = parts
+        checkpoint = dict(shared["checkpoint"])
+        if not self._is_sharded:
+            checkpoint["state_dict"] = objects["model"].state_dict()
+            checkpoint["optimizer_states"] = [each.state_dict() for each in objects["optimizers"]]
+        return _state(objects if self._is_sharded else {}, checkpoint, shared["progress"] | own | {"random": random})
+
+    def _dump(self, *, with_tensors: bool) -> dict[str, Any]:
+        """Return Lightning's checkpoint. For the tensors, ModelParallelStrategy would copy or gather the shards."""
         with FrameworkPatches() as patches:
-            if self._is_sharded:  # the strategy would copy or gather the shards
-                patches.replace(trainer.strategy, "lightning_module_state_dict", dict)
-                patches.replace(trainer.strategy, "optimizer_state", ignored)
-            checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
-        unused = len(getattr(loop._data_fetcher, "batches", ())) if self._in_epoch else 0
+            if not with_tensors:
+                patches.replace(self._trainer.strategy, "lightning_module_state_dict", dict)
+                patches.replace(self._trainer.strategy, "optimizer_state", ignored)
+            return self._trainer._checkpoint_connector.dump_checkpoint(False)
+
+    def _positions(self) -> list[dict[str, Any]]:
+        unused = len(getattr(self._trainer.fit_loop._data_fetcher, "batches", ())) if self._in_epoch else 0
+        return [each.state_dict(unused if each.running else 0) for each in self._loaders]
+
+    def _progress(self) -> dict[str, Any]:
+        trainer, loop = self._trainer, self._trainer.fit_loop
         results = loop.epoch_loop._results.items() if self._in_epoch else ()
-        progress = {
+        return {
             "in_epoch": self._in_epoch,
-            "loaders": [each.state_dict(unused if each.running else 0) for each in self._loaders],
-            "random": get_random(),
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             "persistent": [getattr(each, "_iterator", None) is not None for each in self._validation_loaders()],
             "should_stop": trainer.should_stop,
             "accumulation": trainer.accumulate_grad_batches,
             "created": self._loaders_created,
             "reloaded": loop._last_train_dl_reload_epoch,
-            "metrics": {
-                name: each.detach().cpu() for name, each in trainer._logger_connector._callback_metrics.items()
-            },
+            "metrics": {name: each.detach() for name, each in trainer._logger_connector._callback_metrics.items()},
             "sums": self._partial_metrics | {name: _sums(each) for name, each in results if each.is_tensor},
         }
-        tensors = {name: checkpoint.pop(name) for name in ("state_dict", "optimizer_states")}
-        return {
-            **self._sharded_objects(),
-            "tensors": SavedValue(tensors),
-            "trainer": SavedValue(checkpoint),
-            "progress": SavedProgress(progress),
-        }
+
+    def _check_updates(self) -> None:
+        """Leave the updates unmarked if they do not fit into one block, or if `assemble` would not match `state`."""
+        trainer, base = self._trainer, self._package.strategies.Strategy
+        kind, methods = type(trainer.strategy), ("lightning_module_state_dict", "optimizer_state")
+        if not trainer.lightning_module.automatic_optimization:
+            self._training.forgo_rescue("with manual optimization, perdure cannot know when an update begins")
+        elif not self._is_sharded and any(getattr(kind, name) is not getattr(base, name) for name in methods):
+            self._training.forgo_rescue(f"{kind.__name__} collects the state in its own way")
+        else:
+            self._training.patches.after(trainer.precision_plugin, "_after_closure", self._begin_update)
+
+    def _begin_update(self) -> None:
+        self._in_epoch = True
+        self._training.begin_update(self._trainer.global_step + 1, self)
 
     def save_natively(self) -> None:
         self._trainer.save_checkpoint(str(Path(self._trainer.default_root_dir, "stopped.ckpt")))
@@ -314,6 +360,7 @@ class _FitAdapter:
         training, trainer, saved = self._training, self._trainer, self._restored
         if training.saves and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
             training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
+        self._check_updates()
         self._buckets = bucket_layouts("model", trainer.strategy.model)
         training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
         self._find_abandoned()
@@ -400,8 +447,23 @@ def _kept_hyperparameters(optimizers: list[Any]) -> Generator[None]:
         group.update(options)
 
 
+def _state(objects: dict[str, Any], checkpoint: dict[str, Any], progress: dict[str, Any]) -> dict[str, Any]:
+    """Return the state for perdure's checkpoint. Takes the tensors out of Lightning's `checkpoint`."""
+    tensors = {name: checkpoint.pop(name) for name in ("state_dict", "optimizer_states")}
+    on_cpu = {
+        "metrics": _on_cpu(progress["metrics"]),
+        "sums": {n: _on_cpu(each) for n, each in progress["sums"].items()},
+    }
+    saved = {"tensors": SavedValue(tensors), "trainer": SavedValue(checkpoint)}
+    return {**objects, **saved, "progress": SavedProgress(progress | on_cpu)}
+
+
+def _on_cpu(tensors: dict[str, Any]) -> dict[str, Any]:
+    return {name: each.cpu() for name, each in tensors.items()}
+
+
 def _sums(metric: Any) -> dict[str, Any]:
-    return {name: getattr(metric, name).detach().cpu() for name in metric._defaults}
+    return {name: getattr(metric, name).detach() for name in metric._defaults}
 
 
 def _has_length(loader: Any) -> bool:

@@ -15,8 +15,10 @@ import torch.distributed as dist
 
 from .common.patches import FrameworkPatches, require
 from .common.training import FrameworkRound, resilient_main
+from .common.updates import RecordedState, StateParts
 from .pytorch.loader import ResumableLoader
-from .pytorch.state import exact_state
+from .pytorch.random_state import RandomSnapshot
+from .pytorch.state import ADDED, exact_state
 
 __all__ = ["resilient"]
 
@@ -27,11 +29,13 @@ MARKERS = (".metadata", "model.safetensors.index.json")
 """torchtitan takes a directory with one of these files for a complete checkpoint."""
 
 
-def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
+def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
     """Decorate torchtitan's `main`, or a function that builds a `Trainer` and trains, so that it survives faults.
 
     Args:
         function: Must create the trainer. It receives the `Round` only if it has a parameter `round`.
+        rescue: Save the last finished step at a fault. This adds a small collective to every step, and on a GPU two
+            waits for the current stream.
         **hooks: The keyword arguments of `perdure.resilient`.
 
     Returns:
@@ -44,7 +48,7 @@ def resilient(function: Main | None = None, /, **hooks: Any) -> Main:
         perdure.torchtitan.resilient(main)(Trainer)
         ```
     """
-    return resilient_main(function, hooks, "torchtitan", _attach)
+    return resilient_main(function, hooks, "torchtitan", _attach, rescue=rescue)
 
 
 def _attach(training: FrameworkRound) -> None:
@@ -86,17 +90,40 @@ class _TitanAdapter:
         patches.wrap(trainer, "batch_generator", self._batches)
         patches.wrap(trainer, "should_continue_training", self._continues)
         patches.before(trainer, "forward_backward_step", phases.progress)
+        if type(trainer.optimizers).__name__ == "OptimizersInBackwardContainer":
+            training.forgo_rescue("optimizer.early_step_in_backward updates the parameters during the backward pass")
+        patches.before(trainer.optimizers, "step", lambda: training.begin_update(trainer.step, self))
         if validator := getattr(trainer, "validator", None):
             patches.inside(validator, "validate", phases.evaluating)
 
     def state(self) -> dict[str, Any]:
+        return self._state(self._trainer.model_parts, self._others(), self._loader)
+
+    def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
+        # With the optimizers themselves in the parts, a rescue rewinds them, and their container then reads them.
+        objects = {
+            "models": list(trainer.model_parts),
+            "optimizers": list(trainer.optimizers),
+            "others": self._others(),
+        }
+        return StateParts(objects, {"loader": self._loader.state_dict()}, {})
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> dict[str, Any]:
+        state = self._state(parts.objects["models"], parts.objects["others"], RecordedState(parts.own["loader"]))
+        state[ADDED]["random"] = RecordedState({"generators": random})
+        return state
+
+    def _others(self) -> dict[str, Any]:
+        """Return the small states, including those that a subclass has added to the manager."""
+        added = getattr(self._manager, "states", {})
+        others = {name: each for name, each in added.items() if name not in ("model", "optimizer", "dataloader")}
+        return others | {"lr_scheduler": self._trainer.lr_schedulers, "train_state": self._trainer}
+
+    def _state(self, models: list[Any], others: dict[str, Any], loader: Any) -> dict[str, Any]:
         # Names are unique over the pipeline stages, so the checkpoint also fits another layout.
-        model = {name: each for part in trainer.model_parts for name, each in part.state_dict().items()}
-        own = {"optimizer": trainer.optimizers, "lr_scheduler": trainer.lr_schedulers, "train_state": trainer}
-        # The manager also has the states that a subclass has added.
-        entries = {**getattr(self._manager, "states", {}), **own, "model": model, "dataloader": self._loader}
-        return exact_state(**entries)
+        model = {name: each for part in models for name, each in part.state_dict().items()}
+        return exact_state(model=model, optimizer=self._trainer.optimizers, dataloader=loader, **others)
 
     def save_natively(self) -> None:
         manager = self._manager

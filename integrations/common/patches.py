@@ -44,6 +44,16 @@ class FrameworkPatches(ExitStack):
 
         self.wrap(owner, name, around)
 
+    def after(self, owner: Any, name: str, action: Callable[[], object]) -> None:
+        """Call `action` after each call of a function or method that has returned."""
+
+        def around(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+            result = original(*args, **kwargs)
+            action()
+            return result
+
+        self.wrap(owner, name, around)
+
     def inside(self, owner: Any, name: str, context: Callable[[], Any]) -> None:
         """Run each call of a function or method in the context manager that `context` returns."""
 

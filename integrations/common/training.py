@@ -5,7 +5,8 @@ own save, at which no gradient is pending. Only there does perdure save or stop.
 
 With a checkpoint directory (`save`, or the local tier), perdure saves the whole state asynchronously and restores it
 exactly. It also saves whenever the framework has, so that a restart never goes back further than it would without
-perdure. Without a directory, a restart uses the framework's own checkpoints.
+perdure. Between `begin_update` and the boundary, the update is marked, so that a fault loses no finished step
+(`updates.py`). Without a directory, a restart uses the framework's own checkpoints.
 """
 
 import functools
@@ -22,6 +23,7 @@ from .files import FrameworkSaves
 from .patches import FrameworkPatches
 from .phases import TrainingPhases
 from .reuse import InitialWeights
+from .updates import MarkedUpdates, UpdateSource
 
 _calls = itertools.count()
 """Numbers the calls of decorated functions, which all processes make in the same order."""
@@ -49,7 +51,7 @@ class FrameworkRound:
         step: The step of the latest boundary, or at which training began.
     """
 
-    def __init__(self, round: Round, framework: str, call: int, initial: InitialWeights) -> None:
+    def __init__(self, round: Round, framework: str, call: int, initial: InitialWeights, *, rescue: bool) -> None:
         settings = round.settings
         self.round = round
         self.patches = FrameworkPatches()
@@ -60,6 +62,8 @@ class FrameworkRound:
         self._framework, self._call, self._initial = framework, call, initial
         self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
+        self._rescues, self._updates = rescue, MarkedUpdates(round)
+        self.patches.callback(self._updates.abandon)
 
     @property
     def resumes(self) -> bool:
@@ -89,6 +93,12 @@ class FrameworkRound:
         self.saves = False
         self.log(f"restarts use the checkpoints of {self._framework}, which may not resume exactly, because {reason}")
 
+    def forgo_rescue(self, reason: str) -> None:
+        """Leave the updates unmarked. All ranks must call this alike."""
+        if self.saves and self._rescues:
+            self.log(f"faults will lose the steps since the last checkpoint, because {reason}")
+        self._rescues = False
+
     def log(self, text: str) -> None:
         if self.round.rank == 0:
             self.round.log(text)
@@ -103,6 +113,7 @@ class FrameworkRound:
         finished_steps: returns the framework's count of optimizer updates.
         model: the model, if the script has created it.
         """
+        self._updates.abandon()
         self.step = self._saved_step = finished_steps()
         if model is not None and not self.step:
             self._initial.check(model)
@@ -110,8 +121,14 @@ class FrameworkRound:
 
     def _report_early(self, step: int) -> None:
         """Report a step before its boundary, so that a fault in its evaluation or save does not hide the progress."""
+        self._updates.note_long_work()
         if step > self.step:
             self.round.ping(step)
+
+    def begin_update(self, step: int, source: UpdateSource) -> None:
+        """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
+        if self.saves and self._rescues:
+            self._updates.begin(step, source)
 
     def end_step(self, step: int, source: StepSource) -> None:
         """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.
@@ -123,6 +140,7 @@ class FrameworkRound:
         if step == self.step:
             return
         round, self.step = self.round, step
+        self._updates.end(step)
         self.phases.end_step()
         round.ping(step)
         stops = round.should_stop(step)
@@ -139,6 +157,7 @@ class FrameworkRound:
     def end_last_step(self, step: int, source: StepSource) -> None:
         """Save the finished training, so that a fault in the rest of the script repeats no step."""
         self.step = step
+        self._updates.end(step)
         self.phases.end_step()
         self.round.ping(step)
         if self.saves and step != self._saved_step:
@@ -184,10 +203,12 @@ def resilient_main(
     hooks: Mapping[str, Any],
     framework: str,
     attach: Callable[[FrameworkRound], None],
+    *,
+    rescue: bool = True,
 ) -> Any:
     """Implement an adapter's `resilient`. `attach` patches the framework at the start of each round."""
     if function is None:
-        return functools.partial(resilient_main, hooks=hooks, framework=framework, attach=attach)
+        return functools.partial(resilient_main, hooks=hooks, framework=framework, attach=attach, rescue=rescue)
     takes_round = "round" in inspect.signature(function).parameters
 
     @functools.wraps(function)
@@ -206,7 +227,9 @@ def resilient_main(
             call = functools.partial(function, *args, **kwargs)
             if takes_round:
                 call = functools.partial(_call_with_round, function, round, args, kwargs)
-            return _run(FrameworkRound(round, framework, number, initial), attach, call) if round.supervised else call()
+            if not round.supervised:
+                return call()
+            return _run(FrameworkRound(round, framework, number, initial, rescue=rescue), attach, call)
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
         return resilient(**hooks)(attempt)()

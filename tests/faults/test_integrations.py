@@ -121,7 +121,10 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     assert not list(run.work.glob("digest-*")), "the rest of the script does not run after a stop"
     stopped = run.last_step()
     first = run.first_steps()
-    assert first[0] == 1 < first[-1] <= 13
+    assert len(first) == 5
+    assert (first[:2], first[4]) == ([1, 5], 14), "the exception and the hang repeat no finished step"
+    assert first[2] == 8 or framework == "torchtitan", "with DDP, a replica has the state of the killed rank"
+    assert first[3] <= 10, "a step is finished only after its save"
     run.run_job({"end 0": "raise 0"})
     assert run.first_steps() == [stopped + 1], "neither the stop nor the fault after the training repeats a step"
     assert run.digests() == run.run_alone()
@@ -174,7 +177,7 @@ CASES = [
 def test_other_configurations_resume_exactly(script, framework, options):
     run = script(framework, **options)
     run.run_job({"step 5": "raise 1", "step 8": "raise 0", "step 16": "raise 1", "end 0": "raise 1"})
-    assert run.first_steps() == [1, 4, 7, 16]
+    assert run.first_steps() == ([1, 4, 7, 16] if options.get("average") else [1, 5, 8, 16])
     assert run.digests() == run.run_alone()
 
 
@@ -239,7 +242,7 @@ def test_torchtitans_unfinished_checkpoints_mislead_no_later_load(script):
 def test_lightning_repeats_averaging_reloads_and_its_own_saves_exactly(script):
     """The first fault follows Lightning's save of step 6, and precedes perdure's."""
     reloads = {"reload_dataloaders_every_n_epochs": 2, "max_steps": -1, "max_epochs": 4}
-    run = script("lightning", 1, swa=True, resampled=True, last=True, args=reloads)
+    run = script("lightning", 1, swa=True, resampled=True, last=True, args=reloads, rescue=False)
     run.run_job({"evaluation 6": "raise 0", "step 11": "raise 0", "step 19": "raise 0", "step 23": "raise 0"})
     assert run.first_steps() == [1, 4, 10, 19, 22]
     assert run.digests() == run.run_alone()

@@ -91,9 +91,11 @@ class Rescuing:
     def update(self, step: int, state: "State") -> Update:
         services = self._services
         if self._updates is None and services.checkpoints.keeps:
+            from ..rescue.assembled import is_assembled
             from ..rescue.updates import Updates, entries_of_state  # the trainer has imported torch by now
 
-            services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
+            if not is_assembled(state):
+                services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))
             self._updates = Updates(self)
             if self.rank == 0:
                 services.send(CanRescue(self._enter.round))

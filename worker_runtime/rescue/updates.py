@@ -24,6 +24,7 @@ from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
+from .assembled import AssembledStates, assembled, is_assembled
 from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
 from .merging import first_difference, merged
 from .snapshot import Snapshot, Snapshots, rewound
@@ -94,6 +95,7 @@ class Updates:
     def __init__(self, hooks: RoundHooks) -> None:
         self._hooks = hooks
         self._snapshots = Snapshots()
+        self._assembled = AssembledStates(self._snapshots, hooks.refuse)
         self._exchange: CapsuleExchange | None = None
         self._finished: _Finished | None = None
         self._open: tuple[int, State, Snapshot] | None = None
@@ -112,7 +114,7 @@ class Updates:
             return
         if self._count % AUDIT_EVERY == 0:
             self._snapshots.forget_modules()
-        before = self._snapshots.take(entries_of_state(state))
+        before = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
         self._hooks.call.await_device()
         fingerprint = self._check_unchanged(before)
         gate = self._pass_gate(step, before, fingerprint)
@@ -208,7 +210,7 @@ class Updates:
 
     def _finish(self, step: int, state: State, before: Snapshot, *, is_aborted: bool) -> None:
         """is_aborted: the abort was complete before the update, so a collective in it would have raised an error."""
-        after = self._snapshots.take(entries_of_state(state))
+        after = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
         watch = TensorWatch(after, self._count if self._count % AUDIT_EVERY else None)
         if await_queued_work() and not is_aborted:
             self._hooks.call.await_device()
@@ -223,6 +225,8 @@ class Updates:
         """
         finished = self._finished
         if finished is None or finished.step != step or self._open is not None or self._hooks.refusal:
+            return
+        if is_assembled(finished.state):
             return
         if saved is None:
             self._asked += not finished.is_asked
@@ -285,7 +289,7 @@ class Updates:
         tree = finished.after.tree()
         if rank != self._hooks.rank:
             tree = merged(finished.before.tree(exchange.kept[finished.step][rank]), finished.before.tree(), tree)
-        return rewound(tree, finished.after)
+        return assembled(finished.state, rewound(tree, finished.after))
 
     def replicas(self, *, on_this_node: bool) -> list[int]:
         """Return this rank and its data-parallel replicas."""

@@ -13,7 +13,7 @@ import perdure
 class Faults(transformers.TrainerCallback):
     step = 0
 
-    def on_optimizer_step(self, args, state, control, **kwargs):
+    def on_pre_optimizer_step(self, args, state, control, **kwargs):
         Faults.step = state.global_step + 1
         reach("step", Faults.step)
 

@@ -49,6 +49,7 @@ class Network(pl.LightningModule):
         rows = sum(each for each in batch if each is not None) if isinstance(batch, list) else batch
         loss = self.weight * (self.layers(rows) - rows).square().mean()
         self.log("train", loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=2)
+        self.log("own", loss, batch_size=2)  # differs between the ranks
         return loss
 
     def on_before_optimizer_step(self, optimizer):
@@ -83,7 +84,7 @@ def die_in_save():
     module._atomic_save = half_save
 
 
-@perdure.lightning.resilient
+@perdure.lightning.resilient(rescue=OPTIONS.get("rescue", True))
 def main():
     enter_directory()
     world_size = int(os.environ["WORLD_SIZE"])

@@ -18,13 +18,15 @@ import perdure
 class Trainer(train.Trainer):
     current = 0
 
-    def train_step(self, *args):
-        Trainer.current = self.step
-        super().train_step(*args)
-        noise()
-        reach("step", self.step)
+    def forward_backward_step(self, **batch):
+        if Trainer.current != self.step:
+            Trainer.current = self.step
+            noise()
+            reach("step", self.step)
+        return super().forward_backward_step(**batch)
 
     def train(self):
+        Trainer.current = 0
         validate = self.validator.validate
         self.validator.validate = lambda *args: (reach("evaluation", self.step), validate(*args))
         super().train()

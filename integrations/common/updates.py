@@ -1,0 +1,123 @@
+"""Marks a framework's optimizer updates with `Round.update`, so that a fault loses no finished step.
+
+The block runs from just before the optimizer's step to the step boundary. A rescue therefore saves exactly what a
+periodic checkpoint of that step would hold. A fault inside the block, as in an evaluation, falls back to a checkpoint.
+
+A checkpoint's state is too expensive to build twice in every step. So an adapter returns its cheap `StateParts`, and
+assembles the state from them only for a save.
+
+A dead rank's own state is known only from before the block, and a replica cannot see what happened to it inside. So it
+is rescued only if nothing suggests a change: the replica's own state has not changed, the block has had no evaluation
+and no save, and the two ranks have not differed in whether their earlier blocks drew random numbers.
+"""
+
+import pickle
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any, NamedTuple, Protocol
+
+import torch.distributed as dist
+
+from ... import Round
+from ..pytorch.random_state import RandomSnapshot, get_random
+
+
+class StateParts(NamedTuple):
+    """What a checkpoint's state is assembled from.
+
+    objects: modules, optimizers and other objects with a state dict. In a rescue, use only their `state_dict`.
+    own: values that belong to this rank, such as the loader's position.
+    shared: values that replicas may update alike. They are merged entry by entry.
+    """
+
+    objects: dict[str, Any]
+    own: dict[str, Any]
+    shared: dict[str, Any]
+
+
+class UpdateSource(Protocol):
+    """An adapter's view of its framework around an update."""
+
+    def parts(self, *, is_updated: bool) -> StateParts:
+        """Return the parts at a step boundary, or if not `is_updated`, just before the optimizer's step."""
+        ...
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+        """Return the state for a checkpoint. In a rescue, the framework has moved on since `parts`, and has exited."""
+        ...
+
+
+class RecordedState:
+    """An entry of a state that returns a state dict which was taken earlier."""
+
+    def __init__(self, state: Any) -> None:
+        self._state = state
+
+    def state_dict(self) -> Any:
+        return self._state
+
+    def load_state_dict(self, state: Any) -> None:
+        self._state = state
+
+
+class MarkedUpdates:
+    """The update blocks of one round. This object is also the state function that `Round.update` receives."""
+
+    def __init__(self, round: Round) -> None:
+        self._round = round
+        self._source: UpdateSource | None = None
+        self._block = ExitStack()
+        self._step: int | None = None
+        """The step whose block is open."""
+        self._is_updated = self._had_long_work = self._draws = False
+        self._random_before = b""
+
+    def begin(self, step: int, source: UpdateSource) -> None:
+        """Enter the block of `step`. Does nothing if it is open, because an optimizer may call its closure again."""
+        world_size = self._round.world_size
+        if self._step is not None or world_size != (dist.get_world_size() if dist.is_initialized() else 1):
+            return
+        self._source, self._is_updated, self._had_long_work = source, False, False
+        self._block.enter_context(self._round.update(step, self))
+        self._step = step
+
+    def note_long_work(self) -> None:
+        self._had_long_work = True
+
+    def end(self, step: int) -> None:
+        """Leave the block at the boundary of `step`."""
+        if step != self._step:
+            self.abandon()
+            return
+        self._step, self._is_updated = None, True
+        self._block.close()
+
+    def abandon(self) -> None:
+        """Leave a block that will not reach its boundary. Its step is not rescued."""
+        self._step = None
+        self._block.__exit__(RuntimeError, RuntimeError("the step has not reached its boundary"), None)
+
+    def __call__(self) -> Mapping[str, Any]:
+        assert self._source is not None
+        parts, random = self._source.parts(is_updated=self._is_updated), pickle.dumps(get_random())
+        if not self._is_updated:
+            self._random_before = random
+        elif random != self._random_before and not self._had_long_work:
+            self._draws = True
+        # A tuple is merged as a whole. With the rank in it, a replica's value is never taken for the dead rank's.
+        rank = self._round.rank
+        return {
+            "objects": parts.objects,
+            "shared": RecordedState(parts.shared),
+            "the loader's position or the loss": (rank, parts.own),
+            "the random state": (rank, random),
+            "an evaluation or a save": (rank, self._had_long_work),
+            "the use of random numbers": (self._draws, self._is_updated),
+        }
+
+    def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the state that a rescue saves, given a result of calling this object."""
+        assert self._source is not None
+        own, random = entries["the loader's position or the loss"][1], entries["the random state"][1]
+        parts = StateParts(entries["objects"], own, entries["shared"].state_dict())
+        return self._source.assemble(parts, pickle.loads(random))

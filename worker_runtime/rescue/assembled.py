@@ -1,0 +1,57 @@
+"""State functions of perdure's framework integrations, which return only the parts of a state.
+
+Such a function has a method `assemble`, which builds the state to save from the parts. The integration builds its
+periodic checkpoints from the same parts, so the two need not be compared.
+
+The user has not asked for these snapshots. So a state that cannot be recorded, or only slowly, ends the rescues instead
+of the training.
+"""
+
+from collections.abc import Callable, Mapping
+from math import inf
+from time import monotonic, thread_time
+from typing import Any, cast
+
+from .snapshot import Snapshot, Snapshots
+
+JUDGED_SNAPSHOTS = 20
+FREE_S, AFFORDED_SHARE = 0.01, 0.03
+"""The snapshots of a step are too slow if their CPU time is above both this time and this share of the step."""
+
+
+def is_assembled(state: object) -> bool:
+    return callable(state) and hasattr(type(state), "assemble")
+
+
+def assembled(state: object, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+    return cast("Any", state).assemble(entries) if is_assembled(state) else entries
+
+
+def is_too_slow(cost_s: float, step_s: float) -> bool:
+    return cost_s > max(FREE_S, AFFORDED_SHARE * step_s)
+
+
+class AssembledStates:
+    """Takes the snapshots of such functions in one round, two in each step."""
+
+    def __init__(self, snapshots: Snapshots, refuse: Callable[[str], None]) -> None:
+        self._snapshots, self._refuse = snapshots, refuse
+        self._count, self._began, self._cheapest_s = 0, monotonic(), inf
+
+    def take(self, state: Any) -> Snapshot | None:
+        """Return a snapshot, which is empty after a refusal, or None if `state` is of another kind."""
+        if not is_assembled(state):
+            return None
+        began = thread_time()
+        try:
+            snapshot = self._snapshots.take(state())
+        except (TypeError, ValueError, AttributeError, LookupError) as error:
+            self._refuse(f"has a state that cannot be recorded in every step: {error}")
+            return self._snapshots.take({})
+        self._count, self._cheapest_s = self._count + 1, min(self._cheapest_s, thread_time() - began)
+        if self._count % JUDGED_SNAPSHOTS == 0:
+            cost_s, step_s = 2 * self._cheapest_s, 2 * (monotonic() - self._began) / JUDGED_SNAPSHOTS
+            if is_too_slow(cost_s, step_s):
+                self._refuse(f"has a state that takes {cost_s:.3f} s to record in each step of {step_s:.3f} s")
+            self._began, self._cheapest_s = monotonic(), inf
+        return snapshot
