@@ -162,7 +162,7 @@ class _TrainerAdapter:
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
         }
-        shared = {
+        shared: dict[str, Any] = {
             "progress": progress,
             "is_reset": is_reset,
             # A dead rank gets a replica's TrainerState, as all ranks get that of rank 0 in the trainer's own resume.
@@ -175,7 +175,7 @@ class _TrainerAdapter:
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         objects, own, shared = parts
         state = copy.copy(self._trainer.state)
-        vars(state).update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
+        state.__dict__.update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
         progress["state"] = json.dumps(dataclasses.asdict(state))

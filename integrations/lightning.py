@@ -199,7 +199,7 @@ class _FitAdapter:
     def _check_updates(self) -> None:
         """Leave the updates unmarked if they do not fit into one block, or if `assemble` would not match `state`."""
         trainer, base = self._trainer, self._package.strategies.Strategy
-        kind, methods = type(trainer.strategy), ("lightning_module_state_dict", "optimizer_state")
+        kind, methods = trainer.strategy.__class__, ("lightning_module_state_dict", "optimizer_state")
         if not trainer.lightning_module.automatic_optimization:
             self._training.forgo_rescue("with manual optimization, perdure cannot know when an update begins")
         elif not self._is_sharded and any(getattr(kind, name) is not getattr(base, name) for name in methods):
