@@ -20,7 +20,8 @@ from ..results.reading import read
 from ..results.signature import local_part, signature
 from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
 
-SAMPLED_TENSORS = 4
+SAMPLED_TENSORS = 2
+"""For each module and optimizer, so that a change of a whole model, such as a moving average, is found at once."""
 SAMPLED_ELEMENTS = 1024
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -30,9 +31,9 @@ class TensorWatch:
 
     def __init__(self, snapshot: Snapshot, turn: int | None) -> None:
         """turn: selects the tensors to sample; None samples all."""
-        self._tensors = tensors = referenced(snapshot)
-        stride = max(-(-len(tensors) // SAMPLED_TENSORS), 1)
-        self._sampled = tensors if turn is None else tensors[turn % stride :: stride]
+        groups = _groups(snapshot)
+        self._tensors = tensors = [each for group in groups for each in group]
+        self._sampled = tensors if turn is None else [each for group in groups for each in _some_of(group, turn)]
         self._addresses = set(map(address_of, snapshot.large))
         self._versions = _versions(tensors)
         self._sample = _sample(self._sampled)
@@ -48,13 +49,22 @@ class TensorWatch:
 
 def referenced(snapshot: Snapshot) -> list[Tensor]:
     """Return the parameters, the optimizers' tensors, and the other large tensors of a snapshot."""
-    tensors = list(snapshot.large)
+    return [each for group in _groups(snapshot) for each in group]
+
+
+def _groups(snapshot: Snapshot) -> list[list[Tensor]]:
+    groups = [snapshot.large]
     for each in snapshot.objects:
         if isinstance(each, Optimizer):
-            tensors += [value for state in each.state.values() for value in _tensors_in(state)]
+            groups.append([value for state in each.state.values() for value in _tensors_in(state)])
         else:
-            tensors += each.parameters
-    return tensors
+            groups.append(each.parameters)
+    return groups
+
+
+def _some_of(tensors: list[Tensor], turn: int) -> list[Tensor]:
+    stride = max(-(-len(tensors) // SAMPLED_TENSORS), 1)
+    return tensors[turn % stride :: stride]
 
 
 def _tensors_in(state: object) -> Iterable[Tensor]:
