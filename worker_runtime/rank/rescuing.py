@@ -91,8 +91,8 @@ class Rescuing:
     def update(self, step: int, state: "State") -> Update:
         services = self._services
         if self._updates is None and services.checkpoints.keeps:
-            from ..rescue.assembled import is_assembled
-            from ..rescue.updates import Updates, entries_of_state  # the trainer has imported torch by now
+            from ..rescue.assembled import is_assembled  # the trainer has imported torch by now
+            from ..rescue.updates import Updates, entries_of_state
 
             if not is_assembled(state):
                 services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))

@@ -425,7 +425,9 @@ class Round:
 
         Args:
             step: The number under which `checkpointer.save` would save this step.
-            state: The state that you pass to `restore` and `save`, or a function that returns it.
+            state: The state that you pass to `restore` and `save`, or a function that returns it. A callable
+                object may instead return only cheap parts, from which its method `assemble(parts)` builds the state
+                after a fault. If such parts cannot be recorded, or only slowly, rescues end with a warning.
 
         Returns:
             A context manager.
