@@ -51,6 +51,9 @@ class HostState(BasicTensorAwareStateDict):
 def train(training: Training, ping: Callable[[], None]) -> None:
     options = training.options
     training.build()
+    # An interrupted save leaves this file, and the library would then refuse to save that step in every restart.
+    for leftover in options.checkpoints.glob(f"{training.rank}/*.dirty.pt"):
+        leftover.unlink()
     manager = LocalCheckpointManager(options.checkpoints)
     if (done := manager.find_latest()) > 0:
         state = manager.load()[0].state_dict
