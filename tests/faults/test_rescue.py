@@ -99,22 +99,13 @@ def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_
     assert [each["step"] for each in job.log("checkpoint")] == [2]
 
 
-@pytest.mark.parametrize(
-    ("change", "why"),
-    [
-        ("training.model.module[0].weight.data.mul_(0.9)", "changes outside of round.update"),
-        (
-            "step == 2 and torch.rand(1)",
-            "changes 'perdure.random.generators.2' between round.update and its checkpoint",
-        ),
-    ],
-)
-def test_state_that_changes_after_the_block_is_not_rescued(start, change, why):
-    job = start("ddp", [[("forward", "kill", 1)]], f"change=lambda training, step: {change}")
+def test_a_moving_average_after_the_block_is_not_rescued(start):
+    average = "change=lambda training, step: training.model.module[0].weight.data.mul_(0.9)"
+    job = start("ddp", [[("forward", "kill", 1)]], average)
     assert_same_bits(job)
     assert lost_steps(job) == [2]
     (reason,) = reasons(job)
-    assert why in reason
+    assert "changes outside of round.update" in reason
 
 
 def test_a_fault_in_an_evaluation_that_draws_random_numbers_is_not_rescued(start):

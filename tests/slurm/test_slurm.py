@@ -400,7 +400,7 @@ def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., Slurm
     # Checkpoints may still be in progress when the rank is killed, and training may be a few steps further.
     resumed = job.log("recovered")[0].get("resume_step") or 0
     assert steps[:2] == [(5, 0), (10, 0)]
-    assert [step for step, round in steps if round == 1] == list(range(resumed + 5, 41, 5))
+    assert [step for step, round in steps if round == 1] == [step for step in range(5, 41, 5) if step > resumed]
     safe = [line["step"] for line in job.log("checkpoint") if line["round"] == 0]
     assert resumed >= max(safe, default=0)
     published = [line["text"] for line in job.log("checkpoint")]

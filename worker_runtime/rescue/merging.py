@@ -43,7 +43,8 @@ def merged(theirs: Any, before: Any, after: Any, name: str = "") -> Any:
             for key in dead:
                 result[key] = merged(dead[key], old[key], new[key], _inside(name, key))
             return result
-    raise CannotMerge(f"{name or 'the state'!r} differs between the ranks and also changes inside round.update")
+    what = f"{name or 'the state'!r} differs between the ranks and also changes inside round.update"
+    raise CannotMerge(f"{what}: change it before the block")
 
 
 def first_difference(one: Any, other: Any, name: str = "", *, large: bool = True) -> str:

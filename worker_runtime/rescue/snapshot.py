@@ -67,14 +67,25 @@ class Snapshot:
     objects: the modules, as `ModuleParts`, and the optimizers.
     large: the other tensors that are kept by reference.
     wrappers: the other objects with a state dict. They may hold parameters.
-    schedules: the pickled state of each learning rate scheduler and gradient scaler, by name.
+    schedules: each learning rate scheduler and gradient scaler with the `repr` of its state, by name.
+    rates: the result of `learning_rates`.
     """
 
     data: bytes = b""
     objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
     large: list[Tensor] = field(default_factory=list[Tensor])
     wrappers: list[Any] = field(default_factory=list[Any])
-    schedules: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    schedules: dict[str, tuple[Any, str]] = field(default_factory=dict[str, tuple[Any, str]])
+    rates: list[float] = field(default_factory=list[float])
+
+    def learning_rates(self) -> list[float]:
+        """Return the present learning rates of the optimizers."""
+        groups = (group for each in self.objects if isinstance(each, Optimizer) for group in each.param_groups)
+        return [rate for group in groups if isinstance(rate := cast("Any", group).get("lr"), float)]
+
+    def changed_schedule(self) -> str:
+        """Return the name of a scheduler or scaler that has changed since this snapshot, or an empty string."""
+        return next((name for name, (each, then) in self.schedules.items() if repr(each.state_dict()) != then), "")
 
     def tree(self, data: bytes | None = None) -> Any:
         """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
@@ -109,6 +120,7 @@ class Snapshots:
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise TypeError(f"round.update: values in the state must be picklable: {error}") from error
         snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
+        snapshot.rates = snapshot.learning_rates()
         return snapshot
 
     def _view(self, value: Any, name: str, snapshot: Snapshot) -> Any:
@@ -140,7 +152,7 @@ class Snapshots:
             return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
         saved = Saved(value.state_dict())
         if isinstance(value, LRScheduler | torch.GradScaler):
-            snapshot.schedules[name] = repr(saved.value).encode()
+            snapshot.schedules[name] = value, repr(saved.value)
         else:
             snapshot.wrappers.append(value)
         return saved

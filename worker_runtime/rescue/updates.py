@@ -34,17 +34,16 @@ State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
 AUDIT_EVERY = 100
 """The number of updates between two audits; see `watching.py`. The first update of a round is an audit."""
-COMPARED_UPDATES = 2
-LONG_TAIL_S = 0.02
-"""`Checkpointer.due` checks that the state has not changed since the update: in the first COMPARED_UPDATES steps of a
-round, and whenever the trainer has spent LONG_TAIL_S in between, as in an evaluation."""
 SEARCHES = 3
 """How often replicas are searched for in a round. They are searched for again when those found have diverged."""
 FIRST_SHIELD_S, LEAST_SHIELD_S, SHIELD_FACTOR = 10.0, 1.0, 4
 """How long an interrupt waits for the first update, and for a later one: a multiple of the fastest, plus a second."""
 
 _MOVE = "move that code into the block, or to the start of the next step"
-_CHANGED = f"has a parameter or another large tensor that changes outside of round.update: {_MOVE}"
+_CHANGED = (
+    "has a parameter or another large tensor that changes outside of round.update, for example by a moving average, "
+    "weight clipping or an embedding's max_norm: change it only inside the block"
+)
 
 
 class InterruptControl(Protocol):
@@ -84,7 +83,6 @@ class _Finished:
     before: Snapshot
     after: Snapshot
     watch: TensorWatch
-    at: float
     is_asked: bool = False
     """Whether the trainer has reached its call of `Checkpointer.due` for this step."""
 
@@ -104,6 +102,8 @@ class Updates:
         self._gate_error: BaseException | None = None
         """The error of a failed gate, which is raised after the update."""
         self._is_off = False
+        self._sets_rates = True
+        """Whether the trainer may set learning rates before each update, as it did before the last one."""
         self._count = self._asked = self._searches = self._large_buffers = 0
         self._began, self._fastest_s = 0.0, inf
 
@@ -116,7 +116,7 @@ class Updates:
             self._snapshots.forget_modules()
         before = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
         self._hooks.call.await_device()
-        fingerprint = self._check_unchanged(before)
+        fingerprint = self._check_unchanged(step, before)
         gate = self._pass_gate(step, before, fingerprint)
         if gate is not None and (gate.refused or gate.first != gate.last):
             self._hooks.call.unshield()
@@ -129,17 +129,23 @@ class Updates:
             return
         self._open, self._began = (step, state, before), monotonic()
 
-    def _check_unchanged(self, before: Snapshot) -> int:
+    def _check_unchanged(self, step: int, before: Snapshot) -> int:
         """Check what must not have changed since the last update. Return the fingerprint for this rank's replicas."""
         finished = self._finished
         if finished is None:
             return 0
         if not finished.watch.is_unchanged():
             self._hooks.refuse(_CHANGED)
-        for name, saved in finished.after.schedules.items():
-            if before.schedules.get(name, saved) != saved:
-                self._hooks.refuse(f"changes {name!r} outside of round.update: move its step or update into the block")
+        if step <= finished.step:
+            fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
+            self._hooks.refuse(f"enters round.update for step {step} after step {finished.step}: {fix}")
+        self._check_schedules(finished)
+        self._sets_rates = before.rates != finished.after.rates
         return finished.watch.fingerprint(before)
+
+    def _check_schedules(self, finished: _Finished) -> None:
+        if name := finished.after.changed_schedule():
+            self._hooks.refuse(f"changes {name!r} outside of round.update: move its step or update into the block")
 
     def _pass_gate(self, step: int, before: Snapshot, fingerprint: int) -> Gate | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
@@ -216,7 +222,7 @@ class Updates:
             self._hooks.call.await_device()
         self._count += 1
         self._fastest_s = min(self._fastest_s, monotonic() - self._began)
-        self._finished, self._open = _Finished(step, state, before, after, watch, monotonic()), None
+        self._finished, self._open = _Finished(step, state, before, after, watch), None
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         """Refuse rescues if the trainer's own checkpoint of `step` differs from the state after its update.
@@ -224,23 +230,27 @@ class Updates:
         saved: the state that is being saved, or None if the trainer only asks whether a checkpoint is due.
         """
         finished = self._finished
-        if finished is None or finished.step != step or self._open is not None or self._hooks.refusal:
+        if finished is None or self._open is not None or self._hooks.refusal or is_assembled(finished.state):
             return
-        if is_assembled(finished.state):
+        if step != finished.step:
+            if not finished.is_asked:
+                numbers = f"step {finished.step} to round.update, and then step {step} to due or save"
+                self._hooks.refuse(f"passes {numbers}: use the same number")
             return
-        if saved is None:
-            self._asked += not finished.is_asked
-            finished.is_asked = True
-            if self._count > COMPARED_UPDATES and monotonic() - finished.at < LONG_TAIL_S:
-                return
+        self._asked += saved is None and not finished.is_asked
+        finished.is_asked = True
         self._refuse_if_changed(finished, entries_of_state(finished.state) if saved is None else saved)
 
     def _refuse_if_changed(self, finished: _Finished, state: Mapping[str, Any]) -> None:
-        then = finished.after.tree()
-        now = self._snapshots.take({key: each for key, each in state.items() if key in then}).tree()
-        if name := first_difference({key: then[key] for key in now}, now, large=False):
+        snapshot = self._snapshots.take(state)
+        if snapshot.data == finished.after.data:
+            return
+        then, now = finished.after.tree(), snapshot.tree()
+        both = [key for key in now if key in then]
+        if name := first_difference({key: then[key] for key in both}, {key: now[key] for key in both}, large=False):
+            what = "its random number generators" if ".random.generators" in name else repr(name)
             self._hooks.refuse(
-                f"changes {name!r} between round.update and its checkpoint of step {finished.step}: {_MOVE}"
+                f"changes {what} between round.update and its checkpoint of step {finished.step}: {_MOVE}"
             )
 
     # ---- after a fault --------------------------------------------------------------------------------------------
@@ -269,8 +279,12 @@ class Updates:
         if self._open is not None:
             return f"did not finish the update of step {self._open[0]}"
         finished = self._finished
+        if finished is not None:
+            self._check_schedules(finished)
         if self._hooks.refusal or finished is None:
             return self._hooks.refusal
+        if not self._sets_rates and finished.after.learning_rates() != finished.after.rates:
+            return "has changed a learning rate since its last update, and a resume might skip that change"
         if hash_large_buffers(finished.after) != self._large_buffers:
             return "has a buffer of more than 64 KiB that changes during training, and is not copied in every step"
         return "" if finished.watch.is_unchanged() else _CHANGED

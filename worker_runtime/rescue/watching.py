@@ -22,6 +22,8 @@ from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
 
 SAMPLED_TENSORS = 2
 """For each module and optimizer, so that a change of a whole model, such as a moving average, is found at once."""
+SAMPLED_OTHERS = 16
+"""Of the remaining large tensors, which need not change together."""
 SAMPLED_ELEMENTS = 1024
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -33,7 +35,10 @@ class TensorWatch:
         """turn: selects the tensors to sample; None samples all."""
         groups = _groups(snapshot)
         self._tensors = tensors = [each for group in groups for each in group]
-        self._sampled = tensors if turn is None else [each for group in groups for each in _some_of(group, turn)]
+        self._sampled = tensors
+        if turn is not None:
+            self._sampled = _some_of(groups[0], SAMPLED_OTHERS, turn)
+            self._sampled += [each for group in groups[1:] for each in _some_of(group, SAMPLED_TENSORS, turn)]
         self._addresses = set(map(address_of, snapshot.large))
         self._versions = _versions(tensors)
         self._sample = _sample(self._sampled)
@@ -53,6 +58,7 @@ def referenced(snapshot: Snapshot) -> list[Tensor]:
 
 
 def _groups(snapshot: Snapshot) -> list[list[Tensor]]:
+    """Return the other large tensors, followed by those of each module and optimizer."""
     groups = [snapshot.large]
     for each in snapshot.objects:
         if isinstance(each, Optimizer):
@@ -62,8 +68,8 @@ def _groups(snapshot: Snapshot) -> list[list[Tensor]]:
     return groups
 
 
-def _some_of(tensors: list[Tensor], turn: int) -> list[Tensor]:
-    stride = max(-(-len(tensors) // SAMPLED_TENSORS), 1)
+def _some_of(tensors: list[Tensor], count: int, turn: int) -> list[Tensor]:
+    stride = max(-(-len(tensors) // count), 1)
     return tensors[turn % stride :: stride]
 
 
