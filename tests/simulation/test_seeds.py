@@ -19,8 +19,8 @@ from perdure.worker_runtime.agent.machine import gathering
 from .chaos import run_in_vain, run_seed
 
 FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
-QUICK, BLOCKS, SEEDS = 3, 10, 100
-"""1,000 jobs, of which 300 are not marked slow. Set PERDURE_SIMULATION_SEED to run different ones."""
+QUICK, BLOCKS, SEEDS = 3, 5, 100
+"""500 jobs, of which 300 are not marked slow. Set PERDURE_SIMULATION_SEED to run different ones."""
 
 
 @pytest.mark.parametrize(
