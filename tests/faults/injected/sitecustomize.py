@@ -171,8 +171,11 @@ def note_syncs(folder: str) -> None:
     sync = os.fdatasync
 
     def noting(fd: int) -> None:
-        with open(f"{folder}/synced", "a") as notes:
-            print(os.fstat(fd).st_size, file=notes)
+        if (
+            os.path.basename(os.readlink(f"/proc/self/fd/{fd}")) == "journal"
+        ):  # the history and the lease are synced too
+            with open(f"{folder}/synced", "a") as notes:
+                print(os.fstat(fd).st_size, file=notes)
         sync(fd)
 
     os.fdatasync = noting
