@@ -16,6 +16,8 @@ from urllib.parse import quote
 import pytest
 import yaml
 
+from perdure.worker_runtime.agent.processes.held_port import HeldPort
+
 from ..controller.webhook import SECRET, webhook
 from .harness import processes_with
 
@@ -57,7 +59,11 @@ def command_lines(job):
 
 
 def test_metrics_and_notifications_survive_faults_of_every_process(launch):
-    with webhook() as hook, socket.create_server(("127.0.0.1", 0)) as busy:
+    with (
+        webhook() as hook,
+        contextlib.closing(HeldPort()) as held,  # no other test may get the port while no exporter listens
+        socket.create_server(("127.0.0.1", held.number)) as busy,
+    ):
         port, env = busy.getsockname()[1], {"HOOK": hook.url, "no_proxy": "*"}
         options = {"notify_webhook": "env:HOOK", "notify_interval": 0.1, "metrics_port": port, "takeover_timeout": 2}
         job = launch(TRAINER, nproc=1, nodes=("n0", "n1"), env=env, **options)
@@ -141,10 +147,13 @@ def test_a_stalled_job_fires_an_alert_and_so_does_its_failure(launch, tmp_path):
             assert list(alerts) == ["PerdureJobStalled"]
             assert alerts["PerdureJobStalled"]["labels"]["perdure_job"] == f"faults-{job.mark}"
 
+            # A scrape that times out marks all series as stale, so query just after the last successful one.
+            samples = get(address, "/api/v1/query?query=" + quote("perdure_health[5m]"))["data"]["result"][0]["values"]
+            path = f"/api/v1/query?time={samples[-1][0] + 0.001:.3f}&query="
             empty = set()
             for panel in json.loads((EXAMPLES / "grafana-dashboard.json").read_text())["panels"]:
                 queries = (quote(each["expr"].replace("$job", f"faults-{job.mark}")) for each in panel["targets"])
-                if not any([get(address, f"/api/v1/query?query={query}")["data"]["result"] for query in queries]):  # noqa: C419 - every query must be valid
+                if not any([get(address, path + query)["data"]["result"] for query in queries]):  # noqa: C419 - every query must be valid
                     empty.add(panel["title"].split()[0])
             assert empty <= {"Slowest", "Age", "Incidents", "Time"}  # this job has nothing to show in these panels
 

@@ -28,12 +28,16 @@ def train(round):
     for step in range(1, 100_000):
         with round.section("step"):
             if (round.index, round.rank) == (0, 1) and has_flag("fail"):
+                if OPTION == "queued":  # an earlier interrupt would find no work on the GPU of rank 0
+                    wait_flag(f"queued-{step}")
                 if OPTION == "sticky":
                     torch._assert_async(torch.zeros(1, device=device))
                     one.item()
                 raise ValueError("boom")
             flag = one * has_flag("release")
             dist.all_reduce(flag)
+            if OPTION == "queued" and round.rank == 0:
+                set_flag(f"queued-{step}")
             if flag.item():
                 return
         time.sleep(0.02)
@@ -156,7 +160,7 @@ import torch
 if os.environ["PERDURE_SLOT"] == "n0/0":
     torch.distributed.ProcessGroupNCCL.abort = lambda self: {abort}
 """
-    job = train(before=broken, nproc=2, recovery_timeout=3)
+    job = train("queued", before=broken, nproc=2, recovery_timeout=3)
     job.wait_round(0, "connected")
     assert recover(job)[1] == {1}
     assert why in job.log("killed")[0]["text"]

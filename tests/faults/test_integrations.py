@@ -6,15 +6,15 @@ The reference is the same script without perdure's launcher. Set TESTS_ALL_FRAME
 import json
 import os
 import shutil
-import socket
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from perdure.protocol.exit_codes import ExitCode
+from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 from ..warm import WITH_TORCH, WarmPopen
 
@@ -59,11 +59,16 @@ class Script:
         """Run the script without a launcher in the directory `name`, and return the ranks' digests."""
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
-        env = {**os.environ, **self.env, **place, "TORCHELASTIC_RUN_ID": "alone", "TMPDIR": str(folder)}
+        env = {
+            **os.environ,
+            **self.env,
+            "MASTER_ADDR": "127.0.0.1",
+            "TORCHELASTIC_RUN_ID": "alone",
+            "TMPDIR": str(folder),
+        }
         env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(self.ranks))
         with ExitStack() as stack:
+            env["MASTER_PORT"] = str(stack.enter_context(closing(HeldPort())).number)
             output, ranks = stack.enter_context(open(folder / "output", "w")), []
             for rank in map(str, range(self.ranks)):
                 own = {**env, "RANK": rank, "LOCAL_RANK": rank}
