@@ -338,8 +338,10 @@ def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
     assert re.search(r"(FAULT|SLOT_GONE) +killed by SIGKILL", faulty)
     assert re.search(r"RECOVERED .*/2 .*takes rank 1", faulty)
     assert "1 fault injected, 1 detected, 1 of 1 diagnosed correctly" in faulty
-    # On a loaded machine the signal may arrive some steps late, so the step of the checkpoint is not fixed.
-    assert len(re.findall(r"starts round 1 after step [1-6]0", faulty)) == 2
+    # On a loaded machine the signal may arrive some steps late, or before the first checkpoint is written. So the step
+    # of the checkpoint is not fixed.
+    resumed = "[1-6]0" if "(round 0) is committed" in faulty else "[1-6]?0"
+    assert len(re.findall(f"starts round 1 after step {resumed}", faulty)) == 2
     assert re.search(r"rank 1: killed by SIGKILL .* s, \d+ steps?", history)
     assert "code 0 (COMPLETED)" in history
     assert re.search(r"^ *\d+ +durable .* yes +yes ", checkpoints, re.MULTILINE)

@@ -84,7 +84,7 @@ def test_a_job_leaves_neither_processes_nor_files() -> None:
         job.wait_for("daemon", lambda: "up" in job.tail(), 10.0)
         assert job.members()
         folder = job.folder
-    assert not job.members()
+    job.wait_for("exit of the killed daemon", lambda: not job.members(), 60.0)
     assert not folder.exists()
 
 

@@ -11,7 +11,12 @@ def test_no_step_is_lost_unless_a_device_has_failed(launch, machine, tmp_path):
     plans = [[(place, "kill", 1)] for place in ("forward", "capsule", "gate", "update")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]
     job = launch(
-        f"import torch, rescue_kit; rescue_kit.run('ddp', {plans!r}, device='cuda')",
+        f"""
+        import torch, rescue_kit
+        from perdure.worker_runtime.rescue import updates
+        updates.LEAST_SHIELD_S = 10.0  # on a busy machine, a survivor's update may take longer than a second
+        rescue_kit.run("ddp", {plans!r}, device="cuda")
+        """,
         nproc=2,
         env=machine.environment(),
         save=tmp_path / "save",

@@ -58,6 +58,8 @@ def test_only_waits_of_the_compute_stream_count(run_script):
         torch.cuda._sleep(10**8)
         waits.end(began)
         torch.cuda.synchronize()
+        while not torch.cuda.current_stream().query():  # a simulated stream becomes idle just after its last event
+            os.sched_yield()
         waits.end(waits.begin())
         assert len(found) == 2 and found[0] >= 10**8
         with torch.cuda.graph(torch.cuda.CUDAGraph()):

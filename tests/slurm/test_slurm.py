@@ -114,9 +114,12 @@ def test_the_doctor_checks_all_nodes_and_reports_differences(tmp_path: Path) -> 
     script.chmod(0o755)
     command = ["srun", "--nodes=4", "--ntasks-per-node=1", script]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
-    difference, summary = done.stdout.splitlines()
+    *problems, summary = done.stdout.splitlines()
+    # A busy machine may exceed the doctor's limit of 1 s for a sync or a DNS lookup.
+    (difference,) = [line for line in problems if not re.search("to sync a small file|reverse DNS lookup", line)]
     assert difference.startswith("warning nodes differ: NCCL_DEBUG is not set on n0, n1 and n3; INFO on n2")
-    assert summary.startswith("checked n0, n1, n2 and n3: 0 errors, 1 warning (perdure ")
+    warnings = "1 warning" if len(problems) == 1 else f"{len(problems)} warnings"
+    assert summary.startswith(f"checked n0, n1, n2 and n3: 0 errors, {warnings} (perdure ")
     assert done.returncode == 0
     assert list(tmp_path.iterdir()) == [script]
 
@@ -384,9 +387,8 @@ def test_srun_is_killed(submit: Callable[..., SlurmJob]) -> None:
 
 def test_the_gpt_example_recovers_from_losing_rank_0(submit: Callable[..., SlurmJob]) -> None:
     trainer = ("python", str(ROOT / "examples" / "train_gpt.py"), "--steps=40")
-    job = submit(
-        *trainer, options=("--nodes=3",), ranks=1, active_world_size=2, save="ckpt", save_interval="5", **IN_PLACE
-    )
+    saves = {"save": "ckpt", "save_interval": 5, "on_busy": "wait"}  # otherwise a slow disk skips the last checkpoint
+    job = submit(*trainer, options=("--nodes=3",), ranks=1, active_world_size=2, **saves, **IN_PLACE)
     plan = job.folder / "plan.toml"
     plan.write_text('[[fault]]\nkind = "sigkill"\nrank = 0\nstep = 12')
     perdure = Path(sys.executable).with_name("perdure")

@@ -145,7 +145,8 @@ def test_local_checkpoints_are_replicated_and_survive_a_kill_in_a_save(pretrain,
         "non_persistent_save_interval": 3, "non_persistent_local_ckpt_dir": "local",
         "non_persistent_local_ckpt_algo": algorithm, "replication_jump": 1, "replication_factor": 2,
     }  # fmt: skip
-    given = options("dp", ("lose_disk:1:8", "kill_in_local_save:0:12", "raise:0:18"), checkpoint=checkpoint)
+    faults = ("lose_disk:1:8", "kill_in_local_save:0:12", "raise_after_local_save:0:18")
+    given = options("dp", faults, checkpoint=checkpoint)
     job = pretrain(given, nproc=1, nodes=("n0", "n1"))
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) in ([0, 6, 9, 15], [0, 6, 9, 16]), "the async checkpoint of step 16 may be complete"

@@ -57,6 +57,11 @@ def wait_for(condition):
 def wait_for_shards(step):
     """Wait until both nodes have both ranks' shards of the local checkpoint, and the controller knows that."""
     wait_for(lambda: len(list(Path("local").glob(f"*/iter_{step:07d}.*/__*.shard"))) == 4)
+    wait_for_local_save(step)
+
+
+def wait_for_local_save(step):
+    """Wait until the controller knows that all ranks have written the local checkpoint."""
     wait_for(lambda: any("LOCAL_SAVE" in line and f"step {step} " in line for line in JOB_LOG.read_text().splitlines()))
 
 
@@ -102,6 +107,9 @@ class Faults(Callback):
             raise RuntimeError("on purpose")
         if self.is_due("kill", step):
             os.kill(os.getpid(), signal.SIGKILL)
+        if self.is_due("raise_after_local_save", step):
+            wait_for_local_save(step - 3)
+            raise RuntimeError("on purpose")
         if self.is_due("lose_disk", step):
             wait_for_shards(step // 3 * 3)
             shutil.rmtree(Path("local", os.environ["PERDURE_NODE"]))

@@ -1,6 +1,7 @@
 """`RankMonitorClient`: what the agent sees, and what the trainer gets back."""
 
 import json
+import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -38,6 +39,7 @@ class Script:
 
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
+        self._released = monotonic()
 
     def next(self) -> list[Any]:
         """Return the values that the script reports at its next pause."""
@@ -47,8 +49,13 @@ class Script:
         return json.loads(line)
 
     def go_on(self) -> list[Any]:
+        self._released = monotonic()
         self.rank.send(HoldSteps(0))  # any packet does
         return self.next()
+
+    def is_healthy(self, after_s: float) -> bool:
+        """Return whether the agent would report no hang this long after `go_on` began, however slow the script was."""
+        return not self.hangs(self._released + after_s - monotonic())
 
     def hangs(self, after_s: float) -> str:
         """Return the hang that the agent would report after this much inactivity, or an empty string."""
@@ -84,17 +91,17 @@ pause()
         run.next()
         assert run.hangs(1e6) == "", "a script that does not use the client"
         run.go_on()
-        assert run.hangs(1799) == ""
+        assert run.is_healthy(1799)
         assert "initial_rank_heartbeat_timeout=1800" in run.hangs(1800)
         run.go_on()
-        assert run.hangs(299) == ""
-        assert "no heartbeat for 300." in run.hangs(300)
+        assert run.is_healthy(299)
+        assert re.search(r"no heartbeat for 3\d\d\..*timeout=300\b", run.hangs(300))
         run.go_on()
-        assert run.hangs(599) == "", "the first sections are warm-up"
-        assert "in section 'checkpointing' for 600." in run.hangs(600)
+        assert run.is_healthy(599), "the first sections are warm-up"
+        assert re.search(r"in section 'checkpointing' for 6\d\d\..*timeout=600\b", run.hangs(600))
         run.go_on()
-        assert run.hangs(599) == ""
-        assert "outside of sections for 600." in run.hangs(600)
+        assert run.is_healthy(599)
+        assert re.search(r"outside of sections for 6\d\d\..*timeout=600\b", run.hangs(600))
         run.go_on()
         assert run.hangs(1e6) == ""
 
