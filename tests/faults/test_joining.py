@@ -3,11 +3,13 @@
 import signal
 import socket
 import subprocess
+from contextlib import closing
 
 import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.run_files.keys import new_keys
+from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 from .cluster import lose_node, reserves
 from .harness import PERDURE, SCRIPT, Job, command_line
@@ -34,9 +36,8 @@ UNNAMED = {"PERDURE_JOB": ""}
 
 @pytest.fixture
 def port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    with closing(HeldPort()) as held:  # no other test may get the port while no controller listens
+        yield held.number
 
 
 def launcher(*words, **knobs):
@@ -109,6 +110,7 @@ def test_with_a_shared_run_directory_the_survivors_outlast_the_first_node(launch
     job.wait_log("deputy")
     job.start_agent("n0", 0)
     assert job.wait_round(1)[1].key == before[1].key
+    job.wait_log("running", "round 1 runs")  # a stop while ranks are still entering has no common step
     for agent in job.agents.values():
         agent.terminate()
     assert job.wait_end() == ExitCode.TERMINATED

@@ -163,8 +163,11 @@ def test_the_environment_of_each_attempt(both, line, env):
 # ---- log files and the console ----------------------------------------------------------------------------------
 
 PRINTS = """
-    print(f"@out {RANK} {ATTEMPT}\\n@loss {RANK}", flush=True)
-    print(f"@err {RANK} {ATTEMPT}", file=sys.stderr, flush=True)
+    # Ranks share the console, and an unbuffered `print` would write its newline separately.
+    sys.stdout.write(f"@out {RANK} {ATTEMPT}\\n@loss {RANK}\\n")
+    sys.stdout.flush()
+    sys.stderr.write(f"@err {RANK} {ATTEMPT}\\n")
+    sys.stderr.flush()
     meet()
     sys.exit(RANK == 0 and ATTEMPT < int(os.environ["TORCHELASTIC_MAX_RESTARTS"]))
     """

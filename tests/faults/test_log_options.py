@@ -25,7 +25,8 @@ def test_a_resilient_process_moves_on_to_the_next_attempts_files(launch: Callabl
     pids = set()
     for attempt in (0, 1):
         pattern = f"logs/*/attempt_{attempt}/0/stdout.log"
-        job.wait_for(lambda pattern=pattern: any(path.read_text() for path in job.folder.glob(pattern)), pattern)
+        # An unbuffered `print` writes each of its arguments separately.
+        job.wait_for(lambda pattern=pattern: any("\n" in p.read_text() for p in job.folder.glob(pattern)), pattern)
         (path,) = job.folder.glob(pattern)
         role, index, pid, error_file = path.read_text().split()
         assert (role, index, error_file) == ("trainer", str(attempt), str(path.with_name("error.json")))
