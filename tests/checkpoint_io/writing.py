@@ -128,8 +128,8 @@ class Trainer:
         assert isinstance(self.finish(0)[0], Written)
 
     def pid(self) -> int:
-        """The pid of the current writer process."""
-        return children()[-1]
+        """The pid of the current writer process. Right after its start, /proc may not show its command line yet."""
+        return self.writer._children[-1].pid  # pyright: ignore[reportPrivateUsage]
 
     def close(self) -> None:
         self.writer.close()

@@ -63,7 +63,8 @@ class Watched(Past):
 
 
 @pytest.fixture
-def watch(tmp_path):
+def watch(tmp_path, monkeypatch):
+    monkeypatch.setattr("perdure.controller.monitor.FLUSH_TIMEOUT_S", 60.0)  # a sync of a busy disk takes seconds
     jobs = []
 
     def start(**settings):
@@ -73,7 +74,7 @@ def watch(tmp_path):
     yield start
     for job in jobs:
         job.monitor.close(is_replaced=False)
-        job.logbook.close()
+        job.logbook.close(20)
 
 
 def screen(content, width=None):
@@ -121,7 +122,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health()[1].startswith("waiting for the first step: the ranks restore step 21 (durable tier)")
     job.wait(1000.0)
     assert job.health()[0] == "stalled"
-    job.logbook.close()
+    job.logbook.close(20)
     waits = [line.partition("STILL_WAITING ")[2] for line in job.log.getvalue().splitlines()]
     assert [each[:35] for each in waits] == [
         "waiting for the checkpoint inventor",

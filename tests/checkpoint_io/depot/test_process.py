@@ -196,6 +196,8 @@ def test_the_daemon_exits_promptly_despite_a_hung_file_system(tmp_path: Path) ->
         frozen_sidecar(tmp_path / saving_name(SAVE)),
         DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot,
     ):
+        depot.order()
+        depot.hear(FoundSaves)  # so that the time for the exit does not include the start
         depot.order(DepotOrders(publish=(order,)))
         assert depot.finish(0.3) == 0
 

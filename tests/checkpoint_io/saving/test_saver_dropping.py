@@ -149,13 +149,13 @@ def test_a_dropped_and_abandoned_checkpoint_is_reported_once(trainer: Trainer, t
 
 
 def test_a_process_whose_saves_are_all_done_is_not_stuck(
-    trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    trainer: Trainer, tmp_path: Path, memory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This also holds if a buffer was released early, or the checkpoint's round ended."""
     trainer.warm_up(tmp_path / "warm")
     monkeypatch.setattr(writer_client, "GRACE_S", 0.1)
     monkeypatch.setattr(writer_client, "ABANDON_LIMIT_S", 0.1)
-    trainer.write(1, tmp_path / "l", tmp_path / "d", deadline_s=2.0)
+    trainer.write(1, memory / "l", memory / "d", deadline_s=2.0)
     late = time.monotonic() + 2.0 + writer_client.GRACE_S
     trainer.finish(1)
     with tmpfs(tmp_path / "small", "1m") as small:

@@ -238,6 +238,10 @@ def test_abandon_ends_the_retries_and_frees_the_buffer(trainer: Trainer, tmp_pat
 @pytest.mark.slow
 def test_a_hundred_saves_leak_nothing(trainer: Trainer, memory: Path) -> None:
     def sizes() -> tuple[int, int, int, int]:
+        # The writer closes the local file after its last report. A durable-only save follows that, and opens none.
+        trainer.write(1000, durable=memory / "d")
+        trainer.finish(1000)
+        trainer.told.clear()
         gc.collect()
         pid = trainer.pid()
         status = Path(f"/proc/{pid}/status").read_text()

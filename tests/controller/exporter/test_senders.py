@@ -67,6 +67,7 @@ def test_a_stuck_command_is_killed_with_its_children(tmp_path, monkeypatch):
     monkeypatch.setattr(senders, "COMMAND_TIMEOUT_S", 1.0)
     os.mkfifo(tmp_path / "fifo")
     with open(os.open(tmp_path / "fifo", os.O_RDONLY | os.O_NONBLOCK), "rb") as fifo:
+        (tmp_path / "fifo").write_bytes(b"")  # EOF needs a former writer, and the child may be killed before it opens
         with pytest.raises(NotDelivered, match="killed after 1 s"):
             NotifyCommand(f"sleep 600 >{tmp_path}/fifo & wait", "").run({"text": ""})
         assert select.select([fifo], [], [], 60)[0], "the child still has the FIFO open"

@@ -81,7 +81,8 @@ def test_a_removed_history_is_written_again(start, tmp_path):
     writer, warnings = start(tmp_path)
     reader = HistoryReader(tmp_path)
     reader.read()
-    shutil.rmtree(tmp_path / "history")
+    # Rename it first, because the writer may restore the file before `rmtree` removes the directory.
+    shutil.rmtree((tmp_path / "history").rename(tmp_path / "removed"))
     writer.append(lines(3, 5))
     until(lambda: warnings)
     assert writer.wait(20)

@@ -63,6 +63,7 @@ class Leader:
 @pytest.fixture
 def lead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Leader]]:
     monkeypatch.setattr(replay_module, "SNAPSHOT_RETRY_S", 0.0)
+    monkeypatch.setattr(replay_module, "SYNC_TIMEOUT_S", 30.0)  # a sync of a busy disk takes seconds
     leaders: list[Leader] = []
 
     def start(path: Path = tmp_path / "run") -> Leader:

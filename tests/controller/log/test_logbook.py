@@ -1,11 +1,14 @@
 """The log is complete and readable, and a failing output never blocks the caller."""
 
+import fcntl
 import io
 import json
 import os
 import re
 import select
+import struct
 import subprocess
+import termios
 import threading
 import time
 from collections.abc import Callable
@@ -46,7 +49,7 @@ def test_readable_and_json_formats(tmp_path: Path) -> None:
     log(book, "fault", "exit: killed by SIGKILL", round=7, rank=3, slot="n2/1", host="n2", signal=9)
     log(book, "node_lost", "no sign of life for 60 s", level="error", round=12, host="n7")
     log(book, "slow", "has not quiesced", level="warning", rank=-1, slot="n2/1")
-    book.close()
+    book.close(20)
     lines = texts(tmp_path)
     assert [re.sub(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} ", "", line) for line in lines] == [
         "                                RUNNING    controller 1 leads job llama: 4 agents expected",
@@ -80,7 +83,7 @@ def test_one_record_is_one_line_whatever_the_text(tmp_path: Path, text: str) -> 
     book = Logbook(tmp_path, "llama", "head")
     log(book, "rank", text)
     log(book, "rank", "event", slot=text, host=text)
-    book.close()
+    book.close(20)
     raw = (tmp_path / "perdure.log").read_text(encoding="utf-8")
     assert len(raw.splitlines()) == raw.count("\n") == 2
     assert "\x1b" not in raw
@@ -98,7 +101,7 @@ def test_fields_can_be_anything(tmp_path: Path) -> None:
     log(book, "rank", "nasty", nasty=Nasty(), fine=1)
     log(book, "rank", "huge", huge="h" * 1_000_000)
     log(book, "rank", "t" * 1_000_000)
-    book.close()
+    book.close(20)
     odd, nasty, huge, long = records(tmp_path)
     assert (odd["job"], odd["seq"], odd["nan"], odd["error"]) == ("llama", 1, None, "ValueError('v')")
     assert nasty["left_out"] == "fields nasty, fine: RuntimeError: no repr"
@@ -111,7 +114,7 @@ def test_further_lines_of_a_message_go_to_the_detail_field(tmp_path: Path) -> No
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
     log(book, "ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom")
-    book.close()
+    book.close(20)
     assert texts(tmp_path)[0].endswith("ending the job with code 1: boom [3 more lines in perdure.jsonl]")
     assert stream.getvalue().count("\n") == 1
     (record,) = records(tmp_path)
@@ -124,7 +127,7 @@ def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
     book = Logbook(tmp_path, "llama", "head", stream)
     log(book, "setting", "soft_timeout = 60 s (default)", level="debug")
     log(book, "settings", "all settings have their defaults")
-    book.close()
+    book.close(20)
     assert "soft_timeout" not in stream.getvalue()
     assert [record["event"] for record in records(tmp_path)] == ["setting", "settings"]
     assert "soft_timeout" in texts(tmp_path)[0]
@@ -135,7 +138,7 @@ def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
     log(book, "fault", "rank 3 (n2/1): killed by SIGKILL", round=7, rank=3, slot="n2/1")
     log(book, "killed", "rank 3 (n2/1) was killed: no progress", round=7, rank=3, slot="n2/1")
     log(book, "slot_gone", "n2/15: killed by SIGKILL", slot="n2/1")
-    book.close()
+    book.close(20)
     assert [line[56:] for line in texts(tmp_path)] == [
         "FAULT      killed by SIGKILL",
         "KILLED     was killed: no progress",
@@ -148,7 +151,7 @@ def test_without_a_directory_only_the_stream_is_written() -> None:
     stream = io.StringIO()
     book = Logbook(None, "llama", "head", stream)
     log(book, "running", "hello")
-    book.close()
+    book.close(20)
     assert "RUNNING    hello\n" in stream.getvalue()
     Logbook(None, "llama", "head").close()
 
@@ -178,7 +181,7 @@ def test_half_a_line_of_a_killed_writer_does_not_swallow_the_next(tmp_path: Path
     (tmp_path / "perdure.log").write_text("2026-11-30 03:12:45.120 hal")
     book = Logbook(tmp_path, "llama", "head")
     log(book, "running", "again")
-    book.close()
+    book.close(20)
     assert len(texts(tmp_path)) == 2
     assert texts(tmp_path)[1].endswith("again")
 
@@ -268,6 +271,10 @@ def test_a_stalled_reader_does_not_block_logging(tmp_path: Path) -> None:
     stream.close()
 
 
+def unread_bytes(pipe: int) -> int:
+    return struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))[0]
+
+
 def test_half_a_line_in_a_pipe_is_ended_before_the_next() -> None:
     """JSON lines into a FIFO: they may be longer than what a pipe takes whole."""
     reading, writing = os.pipe()
@@ -275,8 +282,8 @@ def test_half_a_line_in_a_pipe_is_ended_before_the_next() -> None:
         output = Output(target_of(stream), lambda count: f"{count} left out\n".encode())
         for _ in range(20):
             output.put(b"y" * 9_001 + b"\n")
-        until(lambda: output.lost > 0)
-        until(lambda: not output._queue)
+        # Each line is in the pipe or lost: the last one may be under way when the queue is empty.
+        until(lambda: unread_bytes(reading) // 9_002 + output.lost == 20)
         heard = reader.read(1 << 20) or b""
         output.put(b"after\n")
         output.close(time.monotonic() + 20)
@@ -296,7 +303,7 @@ def test_a_long_message_is_one_complete_line(tmp_path: Path, text: str, level: s
     book = Logbook(tmp_path, "llama", "head", stream)
     log(book, "rank", text, level=level, round=12, rank=3, slot="n2/1")
     log(book, "rank", f"{text}\nmore\nand more", level=level)
-    book.close()
+    book.close(20)
     first, second = texts(tmp_path)
     shown = text.replace("\x1b", "\\x1b")
     assert first.endswith(f" RANK       {shown}".rstrip())

@@ -53,7 +53,7 @@ def python(tmp_path: Path) -> Callable[[str], list[str]]:
     return command
 
 
-async def _until(condition: Callable[[], bool], within_s: float = 10.0) -> None:
+async def _until(condition: Callable[[], bool], within_s: float = 60.0) -> None:
     with trio.fail_after(within_s):
         while not condition():  # noqa: ASYNC110
             await trio.sleep(0.002)

@@ -23,7 +23,9 @@ Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SLEEPS = "import time; say('ready'); time.sleep(100)"
 HAS_A_WRITER = f"""
 import subprocess, sys, time
-child = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(100)", "{WRITER}.process"])
+source = "import time; print(flush=True); time.sleep(100)"
+child = subprocess.Popen([sys.executable, "-S", "-c", source, "{WRITER}.process"], stdout=subprocess.PIPE)
+child.stdout.readline()  # Popen returns before /proc shows the command line
 say(child.pid)
 time.sleep(100)
 """

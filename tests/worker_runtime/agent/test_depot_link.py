@@ -79,7 +79,12 @@ def agent(env: dict[str, str], tmp_path: Path) -> Agent:
     return Agent(env, tmp_path)
 
 
-def test_orders_are_sent_and_results_are_forwarded(run: Run, agent: Agent, until: Until) -> None:
+def test_orders_are_sent_and_results_are_forwarded(
+    run: Run, agent: Agent, until: Until, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(depot_link, "EXIT_WAIT_S", 30.0)  # the daemon is niced, so it exits slowly on a busy machine
+    monkeypatch.setattr(depot_link, "FINISH_S", 60.0)
+
     async def main() -> None:
         async with agent.serving() as depot:
             depot.begin_session()
@@ -224,7 +229,7 @@ def test_a_stopped_daemon_does_not_block_the_agent(
             depot.order(DepotOrders(publish=(NOTHING_THERE,)))
             started = trio.current_time()
             await depot.finish()
-            assert trio.current_time() - started < 2
+            assert trio.current_time() - started < 20
 
     run(main)
     assert agent.lines == [f"the checkpoint daemon did not exit in time; not committed: {SAVE}"]

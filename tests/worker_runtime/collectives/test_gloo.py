@@ -175,9 +175,11 @@ def test_sockets_of_the_user_are_left_alone() -> None:
         async def serve():
             server = await asyncio.start_server(lambda reader, writer: writer.write(b"hello"), "127.0.0.1", 0)
             ports.append(server.sockets[0].getsockname()[1])
+            serving.set()
             await asyncio.sleep(1000)
-        ports = []
+        ports, serving = [], threading.Event()
         threading.Thread(target=asyncio.run, args=(serve(),), daemon=True).start()
+        assert serving.wait(60)
         @perdure.resilient
         def train(round):
             dist.init_process_group("gloo")

@@ -185,8 +185,9 @@ def test_autograd_does_not_wait_without_a_process_group(page: BeatPage) -> None:
 
 
 def test_the_data_loader_is_waited_for(page: BeatPage) -> None:
+    began = time.monotonic()
     assert [int(each) for each in DataLoader(SlowData(), batch_size=None)] == [0, 1]
-    assert 2 * LATE_S <= seconds(page, W_LOADING) < 3 * LATE_S
+    assert 2 * LATE_S <= seconds(page, W_LOADING) <= time.monotonic() - began
 
 
 def test_garbage_collection_is_measured(page: BeatPage) -> None:

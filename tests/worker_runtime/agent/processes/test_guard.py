@@ -35,6 +35,7 @@ AGENT = textwrap.dedent(
     if os.fork() == 0:
         os.setsid()
         if os.fork(): os._exit(0)
+    else: os.wait()  # or the process in between may still be counted
     socket.socket(fileno=int(os.environ["PERDURE_RANK_FD"])).send(b"up")
     time.sleep(60)
     '''
@@ -135,14 +136,18 @@ def test_a_guard_that_cannot_run_is_not_started_for_ever(run: Run, monkeypatch: 
     assert seen[-1] == pytest.approx(guarding.FIRST_PAUSE_S, abs=1.0)
 
 
-def test_a_python_that_needs_a_library_path_has_a_guard_too(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_python_that_needs_a_library_path_has_a_guard_too(
+    run: Run, until: Until, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", "/where/python/is")
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(keep_guard, "x", print)
             (pid,) = children()
-            assert Path(f"/proc/{pid}/environ").read_bytes() == b"LD_LIBRARY_PATH=/where/python/is\0"
+            environ = Path(f"/proc/{pid}/environ")
+            await until(lambda: environ.read_bytes() != b"")  # Until it is past exec.
+            assert environ.read_bytes() == b"LD_LIBRARY_PATH=/where/python/is\0"
             nursery.cancel_scope.cancel()
 
     run(main)

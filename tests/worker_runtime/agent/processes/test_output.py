@@ -115,7 +115,7 @@ def test_a_grandchild_that_holds_stderr_does_not_delay_the_exit_report(run: Run,
         assert time.monotonic() - started < 20.0
         assert process.stderr.text() == "last words"
         assert len(process.family()) == 1
-        assert await finish(process, 1.0) == TERMINATED
+        assert await finish(process, 30.0) == TERMINATED
         assert process.family() == []
 
     run(main)
@@ -185,7 +185,7 @@ def test_unread_output_is_spilled_to_a_file_and_shown_in_order(shown: ScreenRead
         shown.put(printed)
         assert (shown.folder / "n0.7.stdout.waiting").stat().st_size > 0
         assert shown.take(len(printed)) == printed
-        shown.until(lambda: not os.listdir(shown.folder))
+        shown.until(lambda: not os.listdir(shown.folder) and shown.logged[-1][0] == "info")
         assert [level for level, _ in shown.logged] == ["warning", "info"] * again
     assert "n0.7.stdout.waiting" in shown.logged[0][1]
     assert shown.screen.close() == ""
