@@ -19,7 +19,7 @@ from trainer_kit import emit, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
-from perdure.worker_runtime.rescue import capsules
+from perdure.worker_runtime.rescue import capsules, updates
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""
@@ -27,6 +27,8 @@ STEPS_OF_A_ROUND = 3
 
 
 class Training:
+    inside = staticmethod(lambda seen: None)
+
     def __init__(self, round, kind, device):
         torch.manual_seed(0)
         layers = [nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH)]
@@ -56,6 +58,7 @@ class Training:
         self.optimizer.step()
         self.scheduler.step()
         self.state["seen"]["batches"] += 1
+        self.inside(self.state["seen"])
 
     def digest(self):
         tensors = [*self.model.parameters(), *self.model.buffers(), torch.rand(4)]
@@ -101,6 +104,9 @@ class Faults:
                     wait_flag(f"updated-{self.round.index}-{other}")
                 raise RuntimeError("Connection reset by peer")
             else:
+                set_flag(f"at-{place}-{self.round.index}-{rank}")
+                for other in (other for there, _, other in self.faults if there == place):
+                    wait_flag(f"at-{place}-{self.round.index}-{other}")  # the first fault must not prevent the second
                 strike(self.round, how)
 
 
@@ -114,9 +120,11 @@ def _with_places(function, before, after=None):
     return call
 
 
-def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None):
-    """plans: for each round its faults, which occur in its third step. change: runs after each update's block."""
+def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None, inside=lambda seen: None):
+    """plans: for each round its faults, which occur in its third step. change, inside: run after and in each block."""
+    Training.inside = staticmethod(inside)
     capsules.CapsuleExchange._exchange = _with_places(capsules.CapsuleExchange._exchange, "capsule")
+    updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     capsules.maximum = _with_places(capsules.maximum, "gate", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
 

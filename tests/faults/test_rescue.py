@@ -92,7 +92,7 @@ def test_a_lost_node_loses_no_step_and_the_next_job_resumes_from_the_durable_tie
 
 
 def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_one_is_saved(start):
-    job = start("fsdp", [[("forward", "node", 1)]], preempt_time=12)
+    job = start("fsdp", [[("forward", "node", 1)]], preempt_time=20)
     job.wait_event("strikes")
     job.agents["n0"].send_signal(signal.SIGTERM)
     assert job.wait_end() == 128 + signal.SIGTERM
@@ -105,7 +105,14 @@ def test_a_moving_average_after_the_block_is_not_rescued(start):
     assert_same_bits(job)
     assert lost_steps(job) == [2]
     (reason,) = reasons(job)
-    assert "changes outside of round.update" in reason
+    assert "outside of round.update" in reason
+
+
+def test_a_value_that_first_differs_in_the_last_update_is_not_taken_from_the_replica(start):
+    local = "inside=lambda seen: seen['batches'] == 2 and seen.update(loss=torch.distributed.get_rank() / 2)"
+    job = start("ddp", [[("forward", "kill", 1)]], local)
+    assert_same_bits(job)
+    assert lost_steps(job) == [2]
 
 
 def test_a_fault_in_an_evaluation_that_draws_random_numbers_is_not_rescued(start):

@@ -30,6 +30,9 @@ POLL_S = 0.05
 """The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
 DOUBTED_UPDATE_S = 60.0
 """How long an update that the controller has ordered after a fault may run."""
+_EARLIER_RESCUES = (
+    ". If it also does so at the step of an earlier RESCUE in this log, the results differ from a run without faults"
+)
 
 
 @dataclass(slots=True)
@@ -112,7 +115,8 @@ class Rescuing:
     def refuse(self, why: str) -> None:
         if not self.refusal:
             self._services.refusal = why = shortened(clean(why), USER_TEXT_LIMIT)
-            self.warn(f"faults will lose the steps since the last checkpoint, because the trainer {why}")
+            earlier = _EARLIER_RESCUES if self._enter.round else ""
+            self.warn(f"faults will lose the steps since the last checkpoint, because the trainer {why}{earlier}")
 
     def warn(self, text: str) -> None:
         self._services.warn_once(text)

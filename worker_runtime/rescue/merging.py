@@ -6,10 +6,13 @@ after the update. This is a three-way merge, entry by entry:
 - An entry that the update did not change, such as a random number generator, is the dead rank's own.
 - An entry that was equal on both ranks before the update, such as a scheduler, is the replica's from afterwards.
 - Any other entry cannot be known, and the rescue is refused.
+
+The second rule is wrong for a sum of local losses that was zero on both ranks. So it needs evidence for the trainer's
+own values: the step before must have changed the entry in the same way on both ranks (`require_evidence`).
 """
 
 import pickle
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from typing import Any, cast
 
@@ -19,9 +22,11 @@ from torch import Tensor
 from ...checkpoint_io.restore.allocate import address_of
 from .snapshot import Live, Saved, is_copied, read_bytes
 
+_FIX = "change it before the block"
+
 
 class CannotMerge(Exception):
-    """An entry differs between two replicas and also changes in the update."""
+    """An entry changes in the update, and may have a different result on two replicas."""
 
 
 def merged(theirs: Any, before: Any, after: Any, name: str = "") -> Any:
@@ -44,7 +49,38 @@ def merged(theirs: Any, before: Any, after: Any, name: str = "") -> Any:
                 result[key] = merged(dead[key], old[key], new[key], _inside(name, key))
             return result
     what = f"{name or 'the state'!r} differs between the ranks and also changes inside round.update"
-    raise CannotMerge(f"{what}: change it before the block")
+    raise CannotMerge(f"{what}: {_FIX}")
+
+
+def require_evidence(before: Any, after: Any, earlier: Sequence[Any], alike: Collection[str], name: str = "") -> None:
+    """Raise CannotMerge if the update has changed an entry that is not known to change alike on both replicas.
+
+    before, after: the replica's entry, from `small_tree`.
+    earlier: the entries of both ranks before the previous update; empty if there was none.
+    alike: the names of entries that are assumed to change alike, unless the ranks differed in them earlier.
+    """
+    if isinstance(after, Live) or not first_difference(before, after):
+        return
+    old, new = _entries(_unwrapped(before)), _entries(_unwrapped(after))
+    inside = [_entries(_unwrapped(each)) for each in earlier]
+    grows_in_each_step = bool(inside) and inside[0].keys() != old.keys() != new.keys()
+    if new and old.keys() <= new.keys() and not grows_in_each_step:
+        for key, each in new.items():
+            require_evidence(old.get(key), each, [entries.get(key) for entries in inside], alike, _inside(name, key))
+        return
+    if earlier and first_difference(*earlier):
+        raise CannotMerge(f"{name!r} differs between the ranks in some steps, and changes inside round.update: {_FIX}")
+    is_assumed = _is_incremented(before, after) or any(f"{name}.".startswith(f"{each}.") for each in alike)
+    if not is_assumed and not (earlier and first_difference(earlier[0], before)):
+        raise CannotMerge(f"{name!r} has changed inside round.update, and may have changed differently on other ranks")
+
+
+def _unwrapped(value: Any) -> Any:
+    return value.value if isinstance(value, Saved) else value
+
+
+def _is_incremented(before: Any, after: Any) -> bool:
+    return type(before) is type(after) is int and after == before + 1
 
 
 def first_difference(one: Any, other: Any, name: str = "", *, large: bool = True) -> str:

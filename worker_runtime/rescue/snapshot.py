@@ -66,7 +66,7 @@ class Snapshot:
     data: the pickled part, which refers to `objects` and `large` by index.
     objects: the modules, as `ModuleParts`, and the optimizers.
     large: the other tensors that are kept by reference.
-    wrappers: the other objects with a state dict. They may hold parameters.
+    wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler and gradient scaler with the `repr` of its state, by name.
     rates: the result of `learning_rates`.
     """
@@ -74,7 +74,7 @@ class Snapshot:
     data: bytes = b""
     objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
     large: list[Tensor] = field(default_factory=list[Tensor])
-    wrappers: list[Any] = field(default_factory=list[Any])
+    wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, str]] = field(default_factory=dict[str, tuple[Any, str]])
     rates: list[float] = field(default_factory=list[float])
 
@@ -89,8 +89,12 @@ class Snapshot:
 
     def tree(self, data: bytes | None = None) -> Any:
         """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
-        pickled, small = pickle.loads(self.data if data is None else data)
-        return _SnapshotReader(pickled, small, self.large).load()
+        return _SnapshotReader(self.data if data is None else data, self.large.__getitem__).load()
+
+
+def small_tree(data: bytes) -> Any:
+    """Unpickle the `data` of any snapshot, with None in place of each large tensor."""
+    return _SnapshotReader(data, lambda number: None).load()
 
 
 def is_copied(tensor: Tensor) -> bool:
@@ -154,7 +158,7 @@ class Snapshots:
         if isinstance(value, LRScheduler | torch.GradScaler):
             snapshot.schedules[name] = value, repr(saved.value)
         else:
-            snapshot.wrappers.append(value)
+            snapshot.wrappers[name] = value
         return saved
 
     def _parts_of(self, module: nn.Module) -> ModuleParts:
@@ -259,10 +263,10 @@ class _SnapshotWriter(pickle.Pickler):
 
 
 class _SnapshotReader(pickle.Unpickler):
-    def __init__(self, data: bytes, small: list[bytes], large: list[Tensor]) -> None:
-        super().__init__(io.BytesIO(data))
-        self._small = small
-        self._own: dict[str, Callable[..., Tensor]] = {"_small": self._copy, "_large": large.__getitem__}
+    def __init__(self, data: bytes, large: Callable[[int], Tensor | None]) -> None:
+        pickled, self._small = pickle.loads(data)
+        super().__init__(io.BytesIO(pickled))
+        self._own: dict[str, Callable[..., Tensor | None]] = {"_small": self._copy, "_large": large}
 
     def find_class(self, module: str, name: str, /) -> Any:
         return self._own[name] if module == __name__ and name in self._own else super().find_class(module, name)

@@ -26,9 +26,9 @@ from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
 from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
-from .merging import first_difference, merged
-from .snapshot import Snapshot, Snapshots, rewound
-from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
+from .merging import first_difference, merged, require_evidence
+from .snapshot import Snapshot, Snapshots, rewound, small_tree
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced, updated_alike
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
@@ -41,8 +41,8 @@ FIRST_SHIELD_S, LEAST_SHIELD_S, SHIELD_FACTOR = 10.0, 1.0, 4
 
 _MOVE = "move that code into the block, or to the start of the next step"
 _CHANGED = (
-    "has a parameter or another large tensor that changes outside of round.update, for example by a moving average, "
-    "weight clipping or an embedding's max_norm: change it only inside the block"
+    "changes {} outside of round.update, for example by a moving average, weight clipping or an embedding's max_norm: "
+    "change it only inside the block"
 )
 
 
@@ -83,6 +83,8 @@ class _Finished:
     before: Snapshot
     after: Snapshot
     watch: TensorWatch
+    earlier: dict[int, bytes]
+    """The capsules from before the previous update, by rank: this rank's own and those that it keeps."""
     is_asked: bool = False
     """Whether the trainer has reached its call of `Checkpointer.due` for this step."""
 
@@ -104,7 +106,8 @@ class Updates:
         self._is_off = False
         self._sets_rates = True
         """Whether the trainer may set learning rates before each update, as it did before the last one."""
-        self._count = self._asked = self._searches = self._large_buffers = 0
+        self._count = self._asked = self._searches = 0
+        self._large_buffers: list[tuple[str, int]] = []
         self._began, self._fastest_s = 0.0, inf
 
     # ---- in every step --------------------------------------------------------------------------------------------
@@ -134,8 +137,8 @@ class Updates:
         finished = self._finished
         if finished is None:
             return 0
-        if not finished.watch.is_unchanged():
-            self._hooks.refuse(_CHANGED)
+        if tensor := finished.watch.changed(finished.after):
+            self._hooks.refuse(_CHANGED.format(tensor))
         if step <= finished.step:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
             self._hooks.refuse(f"enters round.update for step {step} after step {finished.step}: {fix}")
@@ -190,7 +193,7 @@ class Updates:
             exchange.forget_replicas()
         self._searches += 1
         if self._hooks.world_size > 1 and self._searches <= SEARCHES:
-            identity = hash_inputs(before) ^ self._large_buffers
+            identity = hash_inputs(before, self._large_buffers)
             exchange.find_replicas(identity, len(before.data))
         if len(before.data) > CAPSULE_LIMIT and len(exchange.replicas) > 1:
             self._hooks.warn(
@@ -222,7 +225,10 @@ class Updates:
             self._hooks.call.await_device()
         self._count += 1
         self._fastest_s = min(self._fastest_s, monotonic() - self._began)
-        self._finished, self._open = _Finished(step, state, before, after, watch), None
+        earlier: dict[int, bytes] = {}
+        if self._finished is not None and self._exchange is not None:
+            earlier = {self._hooks.rank: self._finished.before.data, **self._exchange.kept.get(self._finished.step, {})}
+        self._finished, self._open = _Finished(step, state, before, after, watch, earlier), None
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         """Refuse rescues if the trainer's own checkpoint of `step` differs from the state after its update.
@@ -285,9 +291,10 @@ class Updates:
             return self._hooks.refusal
         if not self._sets_rates and finished.after.learning_rates() != finished.after.rates:
             return "has changed a learning rate since its last update, and a resume might skip that change"
-        if hash_large_buffers(finished.after) != self._large_buffers:
-            return "has a buffer of more than 64 KiB that changes during training, and is not copied in every step"
-        return "" if finished.watch.is_unchanged() else _CHANGED
+        if changed := set(hash_large_buffers(finished.after)).symmetric_difference(self._large_buffers):
+            return f"changes the buffer {min(changed)[0]!r}, which is over 64 KiB and so is not copied in every step"
+        tensor = finished.watch.changed(finished.after)
+        return tensor and _CHANGED.format(tensor)
 
     def can_save(self, step: int) -> bool:
         return self._open is None and self._finished_step == step
@@ -302,7 +309,14 @@ class Updates:
         assert exchange is not None
         tree = finished.after.tree()
         if rank != self._hooks.rank:
-            tree = merged(finished.before.tree(exchange.kept[finished.step][rank]), finished.before.tree(), tree)
+            before = finished.before
+            tree = merged(before.tree(exchange.kept[finished.step][rank]), before.tree(), tree)
+            if not is_assembled(finished.state):  # an integration knows which of its entries are shared
+                both = (self._hooks.rank, rank) if rank in finished.earlier else ()
+                earlier = [small_tree(finished.earlier[each]) for each in both]
+                require_evidence(
+                    small_tree(before.data), small_tree(finished.after.data), earlier, updated_alike(before)
+                )
         return assembled(finished.state, rewound(tree, finished.after))
 
     def replicas(self, *, on_this_node: bool) -> list[int]:

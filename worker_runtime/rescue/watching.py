@@ -43,8 +43,12 @@ class TensorWatch:
         self._versions = _versions(tensors)
         self._sample = _sample(self._sampled)
 
-    def is_unchanged(self) -> bool:
-        return self._versions == _versions(self._tensors) and self._sample == _sample(self._sampled)
+    def changed(self, snapshot: Snapshot) -> str:
+        """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
+        if (versions := _versions(self._tensors)) != self._versions:
+            found = zip(self._tensors, self._versions, versions, strict=True)
+            return _describe(next(tensor for tensor, then, now in found if then != now), snapshot)
+        return "" if self._sample == _sample(self._sampled) else "a parameter or another large tensor"
 
     def fingerprint(self, snapshot: Snapshot) -> int:
         """Return a number that is equal on replicas at the next update, whose snapshot is `snapshot`."""
@@ -78,17 +82,25 @@ def _tensors_in(state: object) -> Iterable[Tensor]:
     return [value for value in values if isinstance(value, Tensor)]
 
 
-def hash_large_buffers(snapshot: Snapshot) -> int:
+def hash_large_buffers(snapshot: Snapshot) -> list[tuple[str, int]]:
+    """Return the name and the hash of each buffer that a snapshot does not copy."""
     parts = (each for each in snapshot.objects if isinstance(each, ModuleParts))
-    buffers = (owner._buffers.get(name) for each in parts for owner, name in each.buffers.values())
-    return _hash([each for each in buffers if each is not None and not is_copied(each)])
+    buffers = ((name, owner._buffers.get(key)) for each in parts for name, (owner, key) in each.buffers.items())
+    return [(name, _hash([each])) for name, each in buffers if each is not None and not is_copied(each)]
 
 
-def hash_inputs(snapshot: Snapshot) -> int:
-    """Hash the tensors that an update reads. Ranks with the same hash are data-parallel replicas."""
+def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int:
+    """Hash the tensors that an update reads, and the large buffers. Ranks with the same hash are replicas."""
     tensors = referenced(snapshot)
-    held = [each for wrapper in snapshot.wrappers for each in tensors_held_by(wrapper)]
-    return _hash([*tensors, *_gradients([*tensors, *held])])
+    held = [each for wrapper in snapshot.wrappers.values() for each in tensors_held_by(wrapper)]
+    return xxh3_64_intdigest(f"{_hash([*tensors, *_gradients([*tensors, *held])])} {large_buffers}".encode()) >> 1
+
+
+def updated_alike(snapshot: Snapshot) -> set[str]:
+    """Return the names of the schedulers, and of the objects that hold parameters. Replicas update those alike."""
+    held = {name: tensors_held_by(wrapper) for name, wrapper in snapshot.wrappers.items()}
+    owners = (name for name, tensors in held.items() if any(isinstance(each, nn.Parameter) for each in tensors))
+    return {*snapshot.schedules, *owners}
 
 
 def has_nan(snapshot: Snapshot) -> bool:
@@ -128,7 +140,13 @@ def _readable(tensors: Sequence[Tensor]) -> list[Tensor]:
     return [each for each in parts if type(each) is Tensor and not each.is_meta and each.untyped_storage().nbytes()]
 
 
-def _versions(tensors: Sequence[Tensor]) -> int:
+def _versions(tensors: Sequence[Tensor]) -> list[int]:
     with suppress(RuntimeError):  # inference tensors have no version counter
-        return sum(each._version for each in tensors)  # pyright: ignore[reportPrivateUsage]
-    return 0
+        return [each._version for each in tensors]  # pyright: ignore[reportPrivateUsage]
+    return []
+
+
+def _describe(tensor: Tensor, snapshot: Snapshot) -> str:
+    modules = (each.module for each in snapshot.objects if isinstance(each, ModuleParts))
+    names = (name for module in modules for name, each in module.named_parameters() if each is tensor)
+    return next((f"the parameter {name!r}" for name in names), f"a tensor of shape {list(tensor.shape)}")

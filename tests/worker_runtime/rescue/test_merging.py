@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from perdure.worker_runtime.rescue.merging import CannotMerge, merged
+from perdure.worker_runtime.rescue.merging import CannotMerge, merged, require_evidence
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 
@@ -53,6 +53,37 @@ def test_an_entry_that_differs_between_ranks_and_changes_in_the_update_is_refuse
 
     with pytest.raises(CannotMerge, match=r"'log\.loss' differs between the ranks and also changes"):
         state_of_dead({"log": {"loss": 1.0}}, {"log": {"loss": 2.0}}, update)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "before", "after", "why"),
+    [
+        ((), 0.0, 0.7, "may have changed differently"),
+        ((), 0, 512, "may have changed differently"),
+        ((0.0, 0.0), 0.0, 0.7, "may have changed differently"),
+        ((5.1, 4.9), 0.0, 0.7, "differs between the ranks in some steps"),
+        ((3, 4), 0, 1, "differs between the ranks in some steps"),
+        (({"n": 1}, {"n": 1}), {"n": 2}, {"n": 3, "best": 0.7}, "may have changed differently"),
+        (([1], [1]), [1, 2], [1, 2, 3], None),
+        ((), 0, 1, None),
+        ((512, 512), 1024, 1536, None),
+        ((5.1, 4.9), 0.0, 0.0, None),
+    ],
+)
+def test_a_value_that_was_equal_before_the_update_needs_evidence_that_replicas_change_it_alike(
+    earlier, before, after, why
+):
+    def require(alike=()):
+        first, second, *others = ({"log": {"sum": each}} for each in (before, after, *earlier))
+        require_evidence(first, second, others, alike)
+
+    if why is None:
+        require()
+        return
+    with pytest.raises(CannotMerge, match=f"'log.sum.*{why}"):
+        require()
+    if "may have" in why:
+        require(alike={"log"})
 
 
 def test_buffers_and_hyperparameters_of_the_next_step_are_undone():

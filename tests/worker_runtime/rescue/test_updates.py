@@ -15,9 +15,11 @@ class Trainer:
 
     def __init__(self):
         self.call = Mock()
-        self.optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(2))], lr=1.0)
+        self.model = torch.nn.Linear(2, 2)
+        self.model.register_buffer("queue", torch.zeros(20_000))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
-        self.state = {"optimizer": self.optimizer, "scheduler": self.scheduler, "tokens": 0}
+        self.state = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler, "tokens": 0}
         self.updates = Updates(self)
 
     def refuse(self, why):
@@ -43,6 +45,8 @@ MISTAKES = {
     "step 3 to round.update, and then step 4": lambda t: (t.update(3), t.due(4)),
     "changes 'scheduler' outside": lambda t: (t.update(4), t.due(4), t.scheduler.step()),
     "changed a learning rate": lambda t: (t.update(4), t.due(4), t.set_rate(0.1)),
+    "changes the parameter 'bias' outside": lambda t: torch.nn.init.zeros_(t.model.bias),
+    "changes the buffer 'queue'": lambda t: t.model.queue.add_(1),
     "changes 'tokens' between": lambda t: (t.update(4), t.state.update(tokens=1), t.due(4)),
 }
 
