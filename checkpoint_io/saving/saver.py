@@ -28,6 +28,7 @@ from ..settings import CheckpointSettings
 from ..state.flatten import Flat
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
+from ..state.statefuls import fresh_optimizers_kept
 from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
@@ -154,7 +155,9 @@ class Saver:
         """
         if self._keeps:
             context = self._current_context()
-            self._buffers.prepare(ShardedState(state, self._wrappers).flatten(context.rank), context)
+            with fresh_optimizers_kept():
+                flat = ShardedState(state, self._wrappers).flatten(context.rank)
+            self._buffers.prepare(flat, context)
 
     def save(
         self, step: SupportsIndex, state: Mapping[str, Any], *, into: str | None = None, home: str | None = None

@@ -10,13 +10,14 @@ go on with the untouched original. So such an object is refused.
 
 import pickle
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
 from torch import Generator, Tensor
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from .flatten import is_one_value
 
@@ -45,6 +46,27 @@ def unwrapped(state: Mapping[str, Any]) -> Any:
         return _unwrapped(state, "") if isinstance(cast("object", state), Mapping) else state
     except RecursionError as error:
         raise ValueError("the state is nested too deeply, or contains itself") from error
+
+
+@contextmanager
+def fresh_optimizers_kept() -> Iterator[None]:
+    """Remove the state again that a `state_dict` method in this block gives to a fresh optimizer.
+
+    torch's `get_state_dict` creates that state by a step with zero gradients. Adam would count the step, and so compute
+    other weights than in a run without perdure.
+    """
+    stepped: list[Optimizer] = []
+
+    def record(optimizer: Optimizer, *_: object) -> None:
+        if not optimizer.state:
+            stepped.append(optimizer)
+
+    try:
+        with register_optimizer_step_pre_hook(record):
+            yield
+    finally:
+        for optimizer in stepped:
+            optimizer.state.clear()
 
 
 def _unwrapped(value: Any, prefix: str) -> Any:

@@ -211,6 +211,28 @@ def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
     assert not any("writes all that it holds" in note for note in both[0].notes), both[0].notes
 
 
+def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
+    """torch's `get_state_dict` steps a fresh optimizer, which would advance Adam's step count."""
+    from torch.distributed.checkpoint.state_dict import get_state_dict
+
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+
+    class AppState:
+        def state_dict(self):
+            return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+
+        def load_state_dict(self, state):
+            raise NotImplementedError
+
+    saver = ranks(tmp_path).saver
+    for _ in range(2):
+        saver.prepare({"app": AppState()})
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+    assert optimizer.state[model.bias]["step"] == 2
+
+
 @pytest.mark.slow
 def test_children_that_are_forked_after_prepare_hold_up_no_save(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
     """A DataLoader forks right after `restore`. No worker may keep a pipe that the writer's start waits on."""
