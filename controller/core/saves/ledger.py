@@ -139,7 +139,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
 
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
-    job.saves.tallies[report.tier].note(record.step, tried=True)
+    job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
     if report.alone:
         record.alone = report.tier
     if record.reported_at is None:
@@ -199,7 +199,7 @@ def _complete(
     if job.saves.last_local is None or record.age > job.saves.last_local.age:
         job.saves.last_local = record
     if record.ours:
-        job.saves.tallies[tier].note(record.step, saved=True)
+        job.saves.tallies[tier].note(record.function, record.step, saved=True)
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     job.log(LocalSaveEvent(text, level="debug", step=record.step))
@@ -368,7 +368,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
     if is_news:
         _log_commit(job, record, durable_s)
     if is_news and record.ours:
-        job.saves.tallies[Tier.DURABLE].note(record.step, saved=True)
+        job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
         lead_time.check_lead_time(job, record, durable_s)
     _retry_queued(job, record.step, agent)
     retention.drop_superseded(job, Tier.DURABLE)

@@ -304,12 +304,12 @@ class StepTally:
 
     tried_count: int = 0
     saved_count: int = 0
-    recent: dict[int, tuple[bool, bool]] = field(default_factory=dict[int, tuple[bool, bool]])
-    """For each recent step, whether it was tried and whether it was saved."""
+    recent: dict[tuple[int, int], tuple[bool, bool]] = field(default_factory=dict[tuple[int, int], tuple[bool, bool]])
+    """For each recent resilient function and step, whether it was tried and whether it was saved."""
 
-    def note(self, step: int, *, tried: bool = False, saved: bool = False) -> None:
-        was_tried, was_saved = self.recent.get(step, (False, False))
-        tried, saved = self.recent[step] = tried or was_tried, saved or was_saved
+    def note(self, function: int, step: int, *, tried: bool = False, saved: bool = False) -> None:
+        was_tried, was_saved = self.recent.get((function, step), (False, False))
+        tried, saved = self.recent[function, step] = tried or was_tried, saved or was_saved
         self.tried_count += tried - was_tried
         self.saved_count += (tried and saved) - (was_tried and was_saved)
         if len(self.recent) > RECENT:

@@ -133,8 +133,8 @@ def test_the_last_replicated_checkpoint_is_kept_until_the_next_is_replicated() -
     assert kept(core) == [1, 2, 4]
     copy(core, "n2")
     assert kept(core) == [2, 4]
-    (told,) = core.logged("copies_lag")
-    assert "step 3" in told
+    (logged,) = core.logged("copies_lag")
+    assert "step 3" in logged
 
 
 def test_failed_replications_do_not_block_deletion() -> None:
@@ -338,6 +338,6 @@ def test_a_stop_during_failover_names_only_the_lost_node() -> None:
         core.link_lost(agent)
     core.wait()
     assert core.phase is JobPhase.ENDED
-    (told,) = core.logged("node_lost")
-    assert told == "agent n1 is lost with 1 slot: did not reconnect to the controller before the job had to end"
+    (logged,) = core.logged("node_lost")
+    assert logged == "agent n1 is lost with 1 slot: did not reconnect to the controller before the job had to end"
     assert core.logged("save_passed") == []

@@ -99,10 +99,12 @@ def test_many_deletions_are_ordered_in_batches(monkeypatch):
 def test_step_that_is_saved_again_counts_once():
     tally = StepTally()
     for step in (1, 2, 2, 3):
-        tally.note(step, tried=True)
+        tally.note(0, step, tried=True)
     for step in (2, 2, 3, 4):
-        tally.note(step, saved=True)
+        tally.note(0, step, saved=True)
     assert (tally.saved_count, tally.tried_count) == (2, 3)
+    tally.note(1, 2, tried=True, saved=True)
+    assert (tally.saved_count, tally.tried_count) == (3, 4), "the same step of another resilient function counts"
 
 
 def best_first(saves):

@@ -108,10 +108,10 @@ def test_a_failed_commit_is_retried_on_two_other_agents_then_abandoned() -> None
     for agent in ("n0", "n0", "n1", "n2"):
         core.report_saves(agent, core.save_report(save, SaveEvent.UNPUBLISHED, DURABLE, why="EIO"))
     assert all(core.orders(agent).publish == () for agent in core.nodes)
-    told = core.logged("unpublished")
-    assert [line.rpartition("; ")[2] for line in told[:2]] == ["retrying on agent n1", "retrying on agent n2"]
-    assert len(told) == 3
-    assert "giving up" in told[2]
+    logged = core.logged("unpublished")
+    assert [line.rpartition("; ")[2] for line in logged[:2]] == ["retrying on agent n1", "retrying on agent n2"]
+    assert len(logged) == 3
+    assert "giving up" in logged[2]
     core.restart()
     assert core.resumed is None
 
