@@ -35,7 +35,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 # Slow examples indicate a busy machine, not a defect.
-settings.register_profile("perdure", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "perdure", derandomize="CI" in os.environ, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("perdure")
 
 

@@ -19,6 +19,9 @@ from .selection import next_job
 from .shared_directory import LeaderOrder, SelftestNode, SharedDirectory
 from .waiting import SelftestAborted, Waiter
 
+DEPARTURE_S = 3.0
+"""How long the leader waits for another node to report its exit, after a job has failed to start."""
+
 
 class Leader:
     """Runs the self-test's cases from node 0. `nodes` and `ranks` describe the machines for the report."""
@@ -72,19 +75,24 @@ class Leader:
         others = self._joined.keys() - {0}
         self._waiter.until(lambda: others <= self._directory.departed() or None, STOP_S + KILL_S, interruptible=False)
 
+    def _require_all_nodes(self) -> None:
+        if departed := self._directory.departed():
+            raise SelftestAborted(f"the self-test has ended on {self._joined[min(departed)].name}")
+
     def _watch(self, cases: Sequence[SelftestCase], running: NodeJob, run_dir: Path) -> Iterator[CaseResult]:
         records = JsonLines(run_dir / RECORDS_NAME, RoundRecord)
         events = JsonLines(run_dir / LOG_NAME, LoggedEvent)
 
         def poll(case: SelftestCase, first_round: int) -> CaseResult | None:
-            if departed := self._directory.departed():
-                raise SelftestAborted(f"the self-test has ended on {self._joined[min(departed)].name}")
+            self._require_all_nodes()
             has_ended, logged = running.exit_code() is not None, events.read()
             result = judge_case(case, first_round, records.read(), logged)
             return result or (CaseResult(case.name, "fail", _end_of(running, run_dir)) if has_ended else None)
 
         failure = self._waiter.until(lambda: poll(cases[0], 0) or records.read() or None, max(START_S, self._timeout_s))
         if not records.read() or records.read()[0].round:
+            if len(self._joined) > 1:  # an interrupted node ends the job first, and reports its exit afterwards
+                self._waiter.until(self._require_all_nodes, DEPARTURE_S)
             why = failure.detail if isinstance(failure, CaseResult) else f"timed out after {START_S:g} s"
             raise SelftestAborted(f"the job did not complete its first collective: {why}")
         self.ranks = self.ranks or [{"node": each.node, **each.facts} for each in records.read()[0].ranks]

@@ -123,7 +123,7 @@ class Exporter:
         if settings.notify_command:
             self._command = NotifyCommand(settings.notify_command, task.run_dir)
             self._destinations.append(Destination("notify_command", self._command.run, settings.notify_interval, log))
-        self._wake = threading.Event()
+        self._wake, self._exiting = threading.Event(), threading.Lock()
         self._exit_at = self._deadline = inf
         """The monotonic times at which the last refresh is due, and at which the process exits regardless."""
 
@@ -134,7 +134,7 @@ class Exporter:
         self._deadline = self._exit_at + LAST_MESSAGE_S
         self._wake.set()
         time.sleep(self._deadline + 0.3 - time.monotonic())  # the main thread may be blocked in the file system
-        self._exit()
+        self._exit(self._deadline)
 
     def run(self) -> None:
         while True:
@@ -146,10 +146,7 @@ class Exporter:
                 self._wake.clear()
         if self._metrics is not None:
             self._metrics.close()
-        deadline = min(self._deadline, time.monotonic() + LAST_MESSAGE_S)
-        for destination in self._destinations:
-            destination.wait(deadline)
-        self._exit()
+        self._exit(min(self._deadline, time.monotonic() + LAST_MESSAGE_S))
 
     def _refresh(self, *, is_last: bool) -> bool:
         """Read the history, and export it if it is that of this exporter's controller. Return whether to exit."""
@@ -174,7 +171,11 @@ class Exporter:
         for destination in self._destinations:
             destination.add(model, (each for each in events if each.event in self._events), is_last=is_last)
 
-    def _exit(self) -> None:
+    def _exit(self, deadline: float) -> None:
+        """Wait for the last notifications until `deadline`, log those that are late, and exit."""
+        self._exiting.acquire()  # never released; the thread that holds it exits by the deadline
+        for destination in self._destinations:
+            destination.wait(deadline)
         if self._command is not None:
             self._command.kill()
         os._exit(0)  # other threads may be blocked in a request or in stdin
@@ -185,7 +186,7 @@ def main() -> None:
     # a handler is not inherited by the user's command.
     for number in (*ending_signals(), *WARNINGS):
         signal.signal(number, lambda _number, _frame: None)
-    os.nice(10)
+    os.nice(3)  # at a lower priority, a busy node could delay the last notification beyond its deadline
     os.set_blocking(sys.stdout.fileno(), False)
     if line := sys.stdin.buffer.readline():
         task = msgspec.json.decode(line, type=ExportTask)

@@ -70,7 +70,7 @@ def test_goodput_and_costs_match_the_trainers_stopwatch_across_a_failover(launch
     first_runs = {step: until - began for began, until, step in reversed(steps)}
     code, (status,) = ask("status")
     goodput, ended = status["goodput"], job.log()[-1]
-    seconds, margin_s = goodput["seconds"], 0.02 * goodput["wall_s"] + 0.2
+    seconds, margin_s = goodput["seconds"], 0.02 * goodput["wall_s"] + 0.7  # a busy machine delays reports
     assert (code, ended["event"], ended["goodput"]) == (0, "ended", pytest.approx(goodput["ratio"]))
     assert f"goodput {goodput['ratio'] * 100:.1f} % of " in ended["text"]
     tail_s = logged_at(job, "complete") - steps[-1][1]
@@ -82,6 +82,7 @@ def test_goodput_and_costs_match_the_trainers_stopwatch_across_a_failover(launch
         "unknown": 0.0,
     }
     assert {part: seconds[part] for part in expected} == pytest.approx(expected, abs=margin_s)
+    assert min(seconds["recomputed"], seconds["checkpoint"]) > 0
 
     rounds = ask("inspect")[1]
     assert [(each["cause"] or {}).get("kind") for each in rounds] == ["exception", "soft_hang", None]

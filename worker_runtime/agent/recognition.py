@@ -19,8 +19,8 @@ from importlib.metadata import distributions
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
 
-FILES, BYTES, SECONDS = 1000, 1 << 20, 1.0
-"""The bounds of the search: number of files, bytes per file, and total time."""
+FILES, BYTES, CPU_SECONDS, SECONDS = 1000, 1 << 20, 1.0, 10.0
+"""The bounds of the search: number of files, bytes per file, CPU time, and total time on a slow or busy machine."""
 
 _PYTHON = re.compile(r"(?:^|/)python[\d.]*$")
 _IMPORT = re.compile(
@@ -114,12 +114,17 @@ class _Search:
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = list(dict.fromkeys(roots))
         self._seen: set[Path] = set()
-        self._until = time.monotonic() + SECONDS
+        self._until, self._cpu_until = time.monotonic() + SECONDS, time.thread_time() + CPU_SECONDS
         self._dependents: dict[str, Path] | None = None
 
     def finds(self, waiting: list[Path]) -> bool:
         """Whether one of these files, or a module that it imports, uses a resilient function."""
-        while waiting and len(self._seen) < FILES and time.monotonic() < self._until:
+        while (
+            waiting
+            and len(self._seen) < FILES
+            and time.monotonic() < self._until
+            and time.thread_time() < self._cpu_until
+        ):
             path = waiting.pop(0)
             if path in self._seen:
                 continue

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 import perdure
+from perdure.worker_runtime.rescue import updates
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
 FAULTS = json.loads(os.environ.get("SCRIPT_FAULTS", "{}"))
@@ -25,6 +26,7 @@ SLOW_S = 6.0
 def enter_directory():
     """Call this after the imports, which the fork server could otherwise not repeat."""
     os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
+    updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
 

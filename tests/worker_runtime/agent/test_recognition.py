@@ -56,6 +56,7 @@ COMMANDS = {
 def _allow_a_slow_search(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, reading the metadata of all installed packages can exceed the search's time limit."""
     monkeypatch.setattr("perdure.worker_runtime.agent.recognition.SECONDS", 120.0)
+    monkeypatch.setattr("perdure.worker_runtime.agent.recognition.CPU_SECONDS", 120.0)
 
 
 @pytest.fixture

@@ -190,6 +190,8 @@ class Screen:
                     self._rest = memoryview(self._memory.popleft())
                     self._queued_bytes -= len(self._rest)
                     return True
+                if self._behind and not self._spilling:
+                    return True  # the next call reports that the reader has caught up
                 self._changed.wait()
             if self._reader_gone:
                 return False
