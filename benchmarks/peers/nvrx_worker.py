@@ -1,10 +1,12 @@
 """The workload under nvidia-resiliency-ext's in-process restart.
 
-The `default` profile keeps the library's intervals and timeouts. The `fast` profile polls every 10 ms and uses short
-timeouts. There is no faster profile, because at 1 ms the library kills healthy ranks when CPUs are scarce.
+The `default` profile keeps the library's intervals and timeouts. The `fast` profile polls every 10 ms, uses short
+timeouts, and shortens the library's garbage collections with `gc.freeze`. There is no faster profile, because at 1 ms
+the library kills healthy ranks when CPUs are scarce.
 """
 
 import argparse
+import gc
 import os
 from datetime import timedelta
 from typing import Any
@@ -65,6 +67,8 @@ def main() -> None:
         place = workload.Place(call_wrapper.iteration, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
         workload.work(place, options, events, call_wrapper.ping, dist.PrefixStore(str(place.round), store))
 
+    if options.profile == "fast":
+        gc.freeze()
     inprocess.Wrapper(**wrapper_arguments(options))(train)()
 
 

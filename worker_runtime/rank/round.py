@@ -258,7 +258,7 @@ class Round:
         return f"Round(index={self.index}, rank={self.rank}, world_size={self.world_size})"
 
     def ping(self, step: SupportsIndex) -> None:
-        """Report that training has reached `step`. Takes well under a microsecond.
+        """Report that training has reached `step`. Takes about a microsecond.
 
         Work before the first ping of a round is setup and has the `setup` timeout. After the first ping, a rank that
         does not ping for `soft_timeout` is considered hung.
