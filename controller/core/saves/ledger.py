@@ -329,6 +329,7 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
     """Delete `record`, because `kept` has the final name of its step."""
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
     job.log(SuperfluousEvent(text, step=record.step))
+    job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=kept.function == record.function)
     retention.drop(job, record, Tier.DURABLE)
 
 
