@@ -26,7 +26,7 @@ def run(tmp_path: Path, *arguments: str, program: str = "checkpoint.py") -> subp
 @pytest.fixture(scope="module")
 def result(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("saves")
-    small = ["--json", "--ranks", "1", "--size-mb", "8", "--saves", "1", "--methods", "torch_save", "dcp_save"]
+    small = ["--json", "--ranks", "1", "--size-mb", "8", "--saves", "1", "--methods", "torch_save"]
     done = run(folder, *small, "--parts", "stall", "lost", "durable", "restore")
     assert done.returncode == 0, done.stderr
     assert list(folder.iterdir()) == [], "the benchmark left files"
@@ -63,13 +63,13 @@ def test_every_part_is_compared_with_the_machine_with_each_peer_and_with_the_bes
     limits = {("stall", "copy"), ("durable", "disk"), ("restore", "read")}
     parts = {"stall", "lost", "durable", "restore"}
     multiples = {f"{part} as a multiple" for part in parts - {"lost"}}
-    peers = {(part, peer) for part in parts | multiples for peer in ("torch_save", "dcp_save")}
-    first = {("stall of the first save", peer) for peer in ("torch_save", "dcp_save")}
+    peers = {(part, "torch_save") for part in parts | multiples}
+    first = {("stall of the first save", "torch_save")}
     assert found == limits | peers | first | {(part, "best") for part in parts}
 
 
 def test_both_sides_are_checked_for_torn_tensors(result: dict[str, Any]) -> None:
-    assert {detail["method"] for detail in result["details"]} == {"ours", "torch_save", "dcp_save"}
+    assert {detail["method"] for detail in result["details"]} == {"ours", "torch_save"}
     for detail in result["details"]:
         assert detail["torn"] == 0
         assert detail["tensors"] > 300

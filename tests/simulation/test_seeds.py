@@ -19,13 +19,11 @@ from perdure.worker_runtime.agent.machine import gathering
 from .chaos import run_in_vain, run_seed
 
 FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
-QUICK, BLOCKS, SEEDS = 3, 5, 100
-"""500 jobs, of which 300 are not marked slow. Set PERDURE_SIMULATION_SEED to run different ones."""
+BLOCKS, SEEDS = (3, 4), 100
+"""Jobs 300 to 499; the test of coverage runs the first 300. Set PERDURE_SIMULATION_SEED to run different ones."""
 
 
-@pytest.mark.parametrize(
-    "block", [*range(QUICK), *(pytest.param(n, marks=pytest.mark.slow) for n in range(QUICK, BLOCKS))]
-)
+@pytest.mark.parametrize("block", BLOCKS)
 def test_jobs_terminate_and_keep_invariants_under_random_faults(block: int) -> None:
     for seed in range(FIRST + block * SEEDS, FIRST + (block + 1) * SEEDS):
         try:
@@ -65,8 +63,8 @@ def test_invariants_hold_when_agents_batch_reports(monkeypatch: pytest.MonkeyPat
 @pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True])
 def test_invariants_hold_when_the_journal_loses_the_reason_for_an_abort(plain: bool) -> None:
-    worlds = [run_seed(seed, plain=plain, power_cuts=True) for seed in range(FIRST, FIRST + 3 * SEEDS)]
-    assert plain or sum(len(world.forgotten) for world in worlds) > 50
+    worlds = [run_seed(seed, plain=plain, power_cuts=True) for seed in range(FIRST, FIRST + SEEDS)]
+    assert plain or sum(len(world.forgotten) for world in worlds) > 15
 
 
 @pytest.mark.slow

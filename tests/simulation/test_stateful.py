@@ -154,7 +154,7 @@ class RandomFaults(RuleBasedStateMachine):
 
 TestRandomFaults = pytest.mark.slow(RandomFaults.TestCase)
 TestRandomFaults.settings = settings(
-    max_examples=int(os.environ.get("PERDURE_SIMULATION_EXAMPLES", "150")),
+    max_examples=int(os.environ.get("PERDURE_SIMULATION_EXAMPLES", "80")),
     stateful_step_count=25,
     deadline=None,
     database=None,

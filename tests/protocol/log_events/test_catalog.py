@@ -1,6 +1,7 @@
 """Only declared events can be logged."""
 
 import re
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -20,7 +21,8 @@ SOURCE = "".join(path.read_text() for layer in LAYERS for path in (ROOT / layer)
 def test_each_event_is_declared_once_and_used():
     kinds = [kind for kind in LogEvent.__subclasses__() if kind.__module__.startswith("perdure.protocol.")]
     assert sorted(kind.event_name() for kind in kinds) == sorted(DECLARED)
-    assert [kind for kind in kinds if len(re.findall(rf"\b{kind.__name__}\b", SOURCE)) < 2] == []
+    words = Counter(re.findall(r"\w+", SOURCE))
+    assert [kind for kind in kinds if words[kind.__name__] < 2] == []
 
 
 def test_an_undeclared_event_cannot_be_logged_or_received():

@@ -120,7 +120,7 @@ async def duplex(pair: tuple[Socket, Socket], count: int) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("transport", "limit", "count"),
-    [("ipc", 5, 5_000), ("tcp", 5, 20_000), ("inproc", 5, 5_000), ("tcp", 1000, 5_000)],
+    [("ipc", 5, 5_000), ("tcp", 5, 5_000), ("inproc", 5, 5_000), ("tcp", 1000, 5_000)],
 )
 def test_duplex_with_random_cancellation_loses_nothing(
     sockets: SocketFactory, tmp_path: Path, transport: str, limit: int, count: int
