@@ -9,8 +9,8 @@ go on with the untouched original. So such an object is refused.
 """
 
 import pickle
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import OrderedDict, abc, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, cast
@@ -49,7 +49,7 @@ def unwrapped(state: Mapping[str, Any]) -> Any:
 
 
 @contextmanager
-def fresh_optimizers_kept() -> Iterator[None]:
+def fresh_optimizers_kept() -> abc.Generator[None]:
     """Remove the state again that a `state_dict` method in this block gives to a fresh optimizer.
 
     torch's `get_state_dict` creates that state by a step with zero gradients. Adam would count the step, and so compute
