@@ -72,7 +72,7 @@ class ModelledJob:
         self._controller._clock.now, self.monitor.now = clock.current_time, lambda: began + clock.current_time()
 
     async def _take(self, events: list[Event]) -> None:
-        await self._controller._decide(events)
+        await self._controller._decide(events, self._clock.current_time())
 
     async def start(self) -> None:
         await self._take([Opened(JOB, 1, 1, len(self._crowd.agents), SETTINGS, time.time())])

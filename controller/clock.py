@@ -16,14 +16,18 @@ class Clock:
 
     def __init__(self) -> None:
         self._suspended_s = 0.0
+        self.checked_at = self.now()
+        """The time of the last `exclude_suspension`. Unlike `now()`, it cannot include a suspension that followed."""
 
     def now(self) -> float:
         return time.monotonic() - self._suspended_s
 
     def exclude_suspension(self, expected: float) -> float:
         """If over LAG_LIMIT_S passed since `expected`, take that time off the clock. Return those seconds, or 0.0."""
-        lag = self.now() - expected
+        self.checked_at = self.now()
+        lag = self.checked_at - expected
         if lag <= LAG_LIMIT_S:
             return 0.0
         self._suspended_s += lag
+        self.checked_at = expected
         return lag

@@ -252,9 +252,8 @@ class MessageReceiver:
         host = known.host if known is not None else None
         self._log.write(Log(line.event, line.text, line.level, round, rank, line.slot or None, host))
 
-    def detect_silence(self) -> list[Event]:
+    def detect_silence(self, now: float) -> list[Event]:
         """Return events for the agents that have sent nothing for `heartbeat_timeout`."""
-        now = self._clock.now()
         settings = self._memory.job.state.settings
         if settings.heartbeat_timeout < self._timeout_s:  # the agents have yet to receive the script's shorter timeout
             self._timeout_s, self.next_silence_check = settings.heartbeat_timeout, now + settings.heartbeat_timeout

@@ -288,7 +288,7 @@ class Controller:
             options.limits,
             options.node,
         )
-        await self._decide([opened])
+        await self._decide([opened], self._clock.now())
         state = self._memory.job.state
         began = time.time() - (self._clock.now() - state.began)
         nursery.start_soon(self._maintain)
@@ -299,7 +299,8 @@ class Controller:
         while self._finished is None:
             if await self._wait():  # another controller may have taken over during the suspension
                 await self._memory.make_safe()
-            await self._decide([*self._drain_inbox(), *self._receiver.detect_silence()])
+            now = self._woke_at  # a later reading of the clock could include a suspension
+            await self._decide([*self._drain_inbox(), *self._receiver.detect_silence(now)], now)
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
 
@@ -317,17 +318,17 @@ class Controller:
         """Sleep until the inbox has an item or a deadline passes. Return whether this process was suspended."""
         # The process may also have been suspended while working, for example during a journal sync.
         suspended = self._detect_suspension(self._woke_at)
-        now = self._clock.now()
+        now = self._clock.checked_at
         deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._relays.deadline)
         until = min(now + IDLE_S, self._receiver.next_silence_check, *(at for at in deadlines if at is not None))
         with trio.move_on_after(max(until - now, 0.0)):
             await self._inbox.nonempty.wait()
-        suspended = self._detect_suspension(until) or suspended
+        suspended = self._detect_suspension(max(until, now)) or suspended
         if suspended:
             # Messages queued in the socket were sent on time, so read them before checking any timeout.
             with trio.move_on_after(0.2):
                 await self._inbox.nonempty.wait()
-        self._woke_at = self._clock.now()
+        self._woke_at = self._clock.checked_at
         return suspended
 
     def _detect_suspension(self, expected: float) -> bool:
@@ -339,10 +340,10 @@ class Controller:
             self._log.line(FrozenEvent(text, level="warning"))
         return gap > 0
 
-    async def _decide(self, events: list[Event]) -> None:
+    async def _decide(self, events: list[Event], now: float) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
         events = [self._with_learned_timeouts(each) if type(each) is ScriptConfigured else each for each in events]
-        now, at = self._clock.now(), self._monitor.now()
+        at = self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
         if deadline is not None and deadline <= now:

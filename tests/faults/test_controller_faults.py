@@ -26,6 +26,7 @@ from .cluster import (
     wait_phase,
 )
 from .harness import PERDURE, Job
+from .processes import state_of
 
 TWO = {"nodes": ("n0", "n1"), "nproc": 2}
 
@@ -251,12 +252,19 @@ def test_an_agent_restarts_its_own_controller(
     job.assert_rounds(2)
 
 
-def test_a_suspended_controller_reports_no_lost_agents_when_it_resumes(launch: Callable[..., Job]) -> None:
-    job = launch(heartbeat_interval=0.5, heartbeat_timeout=3, **TWO)
+@pytest.mark.parametrize("when", ["waiting", "working"])
+def test_a_suspended_controller_reports_no_lost_agents_when_it_resumes(launch: Callable[..., Job], when: str) -> None:
+    here = Path(__file__).parent
+    env = {"PYTHONPATH": f"{here}{os.pathsep}{here / 'injected'}", "FAULTS_SUSPEND": "1"}
+    job = launch(heartbeat_interval=0.5, heartbeat_timeout=5, env=env, **TWO)
     before = job.wait_round(0)
     wait_phase(job, "running")
     assert job.controller is not None
-    freeze(job.controller.pid)
+    if when == "waiting":
+        freeze(job.controller.pid)
+    else:
+        job.set_flag("suspend")
+        job.wait_for(lambda: state_of(job.controller.pid) == "T", "the controller to suspend itself")
     time.sleep(8)
     since = stamp(job)
     job.controller.send_signal(signal.SIGCONT)

@@ -48,10 +48,11 @@ class HeartbeatReader:
 
     async def send_heartbeats(self) -> None:
         """Send the agent's heartbeats to the controller, at the interval that the controller has set."""
-        interval, resumed_at = None, 0.0
+        await self.interval_changed.wait()
+        interval = self._machine.job.settings.heartbeat_interval
+        measured_at, resumed_at = time.monotonic(), 0.0
         while True:
-            pause_s = float("inf") if interval is None else until_next_beat_s(interval, time.time())
-            with trio.move_on_after(pause_s) as pause:
+            with trio.move_on_after(until_next_beat_s(interval, time.time())):
                 # A new interval applies immediately, because the old one may be longer than the new timeout.
                 await self.interval_changed.wait()
                 self.interval_changed = trio.Event()
@@ -59,9 +60,11 @@ class HeartbeatReader:
                 continue
             for process in self._processes.values():
                 process.oom.look()
-            if trio.current_time() > pause.deadline + LAG_LIMIT_S:  # suspended, so the ranks' output is still unread
-                resumed_at = time.monotonic()
-            quiet_s = min(self._quiet_s(), time.monotonic() - resumed_at)
+            # A suspension can begin anywhere in this loop, and leaves the ranks' output unread.
+            previous, measured_at = measured_at, time.monotonic()
+            if measured_at > previous + interval + LAG_LIMIT_S:
+                resumed_at = measured_at
+            quiet_s = min(self._quiet_s(measured_at), measured_at - resumed_at)
             self._context.link.beat(Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times())))
 
     def watch_step(self, round: int, step: int) -> None:
@@ -78,12 +81,12 @@ class HeartbeatReader:
                 return
             await trio.sleep(WATCH_S)
 
-    def _quiet_s(self) -> float:
+    def _quiet_s(self, now: float) -> float:
         """Return the time since any rank last printed; 0 if that is unknown or `output_timeout` is off."""
         if self._machine.job.settings.output_timeout == OFF:
             return 0.0
         printed = [process.printed_at() for process in self._processes.values()]
-        return max(time.monotonic() - max(printed), 0.0) if printed else 0.0
+        return max(now - max(printed), 0.0) if printed else 0.0
 
     def _running(self) -> Iterator[tuple[int, RankProcess]]:
         """Yield the local rank and the process of each slot that is in its training function."""

@@ -1,7 +1,7 @@
 """Fault injection for checkpoints and the journal: kills processes at chosen file operations, or slows down disks.
 
 Every Python process of a job imports this module if its directory is in PYTHONPATH. It acts only if FAULTS_KILLS,
-FAULTS_SLOW, FAULTS_ECHO or FAULTS_SYNCED is set.
+FAULTS_SLOW, FAULTS_ECHO, FAULTS_SUSPEND or FAULTS_SYNCED is set.
 
 FAULTS_KILLS names a JSON file with a list of kills, which happen in order, once each. A kill happens just before the
 first matching file operation of the named program, provided that a checkpoint has been committed since the previous
@@ -166,14 +166,26 @@ def echo_while_syncing(folder: str) -> None:
     os.fdatasync = slowly
 
 
+def suspend_while_working(folder: str) -> None:
+    """Once the flag `suspend` is set, stop the controller after it has read its next messages."""
+    from perdure.controller.receiver import MessageReceiver
+
+    detect = MessageReceiver.detect_silence
+
+    def later(*args: Any) -> Any:
+        if os.path.exists(f"{folder}/said-suspend") and claim(folder, "suspend"):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        return detect(*args)
+
+    MessageReceiver.detect_silence = later
+
+
 def note_syncs(folder: str) -> None:
     """Log the journal's size at each sync to the file `synced`: the bytes that would survive a machine crash."""
     sync = os.fdatasync
 
     def noting(fd: int) -> None:
-        if (
-            os.path.basename(os.readlink(f"/proc/self/fd/{fd}")) == "journal"
-        ):  # the history and the lease are synced too
+        if os.readlink(f"/proc/self/fd/{fd}").endswith("/journal"):  # the history and the lease are synced too
             with open(f"{folder}/synced", "a") as notes:
                 print(os.fstat(fd).st_size, file=notes)
         sync(fd)
@@ -185,6 +197,8 @@ if "FAULTS_SYNCED" in os.environ and "controller" in sys.orig_argv:
     note_syncs(os.environ["FAULTS_FOLDER"])
 if "FAULTS_ECHO" in os.environ and "controller" in sys.orig_argv:
     echo_while_syncing(os.environ["FAULTS_FOLDER"])
+if "FAULTS_SUSPEND" in os.environ and "controller" in sys.orig_argv:
+    suspend_while_working(os.environ["FAULTS_FOLDER"])
 if "FAULTS_SLOW" in os.environ:
     slow_down(json.loads(os.environ["FAULTS_SLOW"]), os.environ["FAULTS_FOLDER"])
 if "FAULTS_KILLS" in os.environ:
