@@ -26,6 +26,20 @@ WIDTH = 160
 STEPS_OF_A_ROUND = 3
 
 
+class Seen(dict):
+    """The trainer's own values, in a wrapper that also holds the model."""
+
+    def __init__(self, model):
+        super().__init__(batches=0)
+        self.model = model
+
+    def state_dict(self):
+        return dict(self)
+
+    def load_state_dict(self, state):
+        self.update(state)
+
+
 class Training:
     inside = staticmethod(lambda seen: None)
 
@@ -46,7 +60,7 @@ class Training:
         loader = perdure.ResumableLoader(DataLoader(samples, 4, sampler=DistributedSampler(samples)))
         torch.manual_seed(100 + round.rank)
         self.state = perdure.exact_state(
-            model=self.model, optimizer=self.optimizer, scheduler=self.scheduler, loader=loader, seen={"batches": 0}
+            model=self.model, optimizer=self.optimizer, scheduler=self.scheduler, loader=loader, seen=Seen(self.model)
         )
         self.data = loader.cycle()
 

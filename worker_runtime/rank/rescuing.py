@@ -31,7 +31,8 @@ POLL_S = 0.05
 DOUBTED_UPDATE_S = 60.0
 """How long an update that the controller has ordered after a fault may run."""
 _EARLIER_RESCUES = (
-    ". If it also does so at the step of an earlier RESCUE in this log, the results differ from a run without faults"
+    ". If the run has resumed from a RESCUE of a step at which the trainer did the same, the results differ from a run "
+    "without faults"
 )
 
 
@@ -115,7 +116,7 @@ class Rescuing:
     def refuse(self, why: str) -> None:
         if not self.refusal:
             self._services.refusal = why = shortened(clean(why), USER_TEXT_LIMIT)
-            earlier = _EARLIER_RESCUES if self._enter.round else ""
+            earlier = _EARLIER_RESCUES if self._enter.resume is not None else ""
             self.warn(f"faults will lose the steps since the last checkpoint, because the trainer {why}{earlier}")
 
     def warn(self, text: str) -> None:

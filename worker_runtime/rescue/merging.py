@@ -52,12 +52,15 @@ def merged(theirs: Any, before: Any, after: Any, name: str = "") -> Any:
     raise CannotMerge(f"{what}: {_FIX}")
 
 
-def require_evidence(before: Any, after: Any, earlier: Sequence[Any], alike: Collection[str], name: str = "") -> None:
+def require_evidence(
+    before: Any, after: Any, earlier: Sequence[Any], alike: Collection[str], step: int, name: str = ""
+) -> None:
     """Raise CannotMerge if the update has changed an entry that is not known to change alike on both replicas.
 
     before, after: the replica's entry, from `small_tree`.
     earlier: the entries of both ranks before the previous update; empty if there was none.
     alike: the names of entries that are assumed to change alike, unless the ranks differed in them earlier.
+    step: the step of the update. An integer that counts the steps is also assumed to change alike.
     """
     if isinstance(after, Live) or not first_difference(before, after):
         return
@@ -66,11 +69,12 @@ def require_evidence(before: Any, after: Any, earlier: Sequence[Any], alike: Col
     grows_in_each_step = bool(inside) and inside[0].keys() != old.keys() != new.keys()
     if new and old.keys() <= new.keys() and not grows_in_each_step:
         for key, each in new.items():
-            require_evidence(old.get(key), each, [entries.get(key) for entries in inside], alike, _inside(name, key))
+            previous = [entries.get(key) for entries in inside]
+            require_evidence(old.get(key), each, previous, alike, step, _inside(name, key))
         return
     if earlier and first_difference(*earlier):
         raise CannotMerge(f"{name!r} differs between the ranks in some steps, and changes inside round.update: {_FIX}")
-    is_assumed = _is_incremented(before, after) or any(f"{name}.".startswith(f"{each}.") for each in alike)
+    is_assumed = _counts_steps(before, after, step) or any(f"{name}.".startswith(f"{each}.") for each in alike)
     if not is_assumed and not (earlier and first_difference(earlier[0], before)):
         raise CannotMerge(f"{name!r} has changed inside round.update, and may have changed differently on other ranks")
 
@@ -79,8 +83,9 @@ def _unwrapped(value: Any) -> Any:
     return value.value if isinstance(value, Saved) else value
 
 
-def _is_incremented(before: Any, after: Any) -> bool:
-    return type(before) is type(after) is int and after == before + 1
+def _counts_steps(before: Any, after: Any, step: int) -> bool:
+    """Whether an integer has grown by one in this step and in all earlier ones, with steps counted from 0 or 1."""
+    return type(before) is type(after) is int and after == before + 1 and before > 0 and step in (before, after)
 
 
 def first_difference(one: Any, other: Any, name: str = "", *, large: bool = True) -> str:

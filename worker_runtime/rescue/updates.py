@@ -28,7 +28,7 @@ from .assembled import AssembledStates, assembled, is_assembled
 from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
 from .merging import first_difference, merged, require_evidence
 from .snapshot import Snapshot, Snapshots, rewound, small_tree
-from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced, updated_alike
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
@@ -314,9 +314,8 @@ class Updates:
             if not is_assembled(finished.state):  # an integration knows which of its entries are shared
                 both = (self._hooks.rank, rank) if rank in finished.earlier else ()
                 earlier = [small_tree(finished.earlier[each]) for each in both]
-                require_evidence(
-                    small_tree(before.data), small_tree(finished.after.data), earlier, updated_alike(before)
-                )
+                trees = small_tree(before.data), small_tree(finished.after.data)
+                require_evidence(*trees, earlier, before.schedules, finished.step)
         return assembled(finished.state, rewound(tree, finished.after))
 
     def replicas(self, *, on_this_node: bool) -> list[int]:

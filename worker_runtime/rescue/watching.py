@@ -96,13 +96,6 @@ def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int
     return xxh3_64_intdigest(f"{_hash([*tensors, *_gradients([*tensors, *held])])} {large_buffers}".encode()) >> 1
 
 
-def updated_alike(snapshot: Snapshot) -> set[str]:
-    """Return the names of the schedulers, and of the objects that hold parameters. Replicas update those alike."""
-    held = {name: tensors_held_by(wrapper) for name, wrapper in snapshot.wrappers.items()}
-    owners = (name for name, tensors in held.items() if any(isinstance(each, nn.Parameter) for each in tensors))
-    return {*snapshot.schedules, *owners}
-
-
 def has_nan(snapshot: Snapshot) -> bool:
     parts = (each for each in _readable(referenced(snapshot)) if each.numel() and each.dtype in _FLOATS)
     return any(read([each.amax().isnan() for each in parts]))

@@ -65,7 +65,9 @@ def test_an_entry_that_differs_between_ranks_and_changes_in_the_update_is_refuse
         ((3, 4), 0, 1, "differs between the ranks in some steps"),
         (({"n": 1}, {"n": 1}), {"n": 2}, {"n": 3, "best": 0.7}, "may have changed differently"),
         (([1], [1]), [1, 2], [1, 2, 3], None),
-        ((), 0, 1, None),
+        ((), 0, 1, "may have changed differently"),
+        ((2, 2), 2, 3, "may have changed differently"),
+        ((), 6, 7, None),
         ((512, 512), 1024, 1536, None),
         ((5.1, 4.9), 0.0, 0.0, None),
     ],
@@ -75,7 +77,7 @@ def test_a_value_that_was_equal_before_the_update_needs_evidence_that_replicas_c
 ):
     def require(alike=()):
         first, second, *others = ({"log": {"sum": each}} for each in (before, after, *earlier))
-        require_evidence(first, second, others, alike)
+        require_evidence(first, second, others, alike, step=7)
 
     if why is None:
         require()
