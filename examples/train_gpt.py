@@ -121,7 +121,7 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
         round.ping(step)
         stopping = round.should_stop(step)
         if stopping or step == options.steps or round.checkpointer.due(step):
-            round.checkpointer.save(step, state)
+            round.checkpointer.save(step, state, last=step == options.steps)
             if rank == 0:
                 print(f"step={step} loss={loss.item():.4f} round={round.index}", flush=True)
         start = step

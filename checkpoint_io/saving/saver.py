@@ -59,6 +59,7 @@ class _SaveRequest:
     began: monotonic time of the call.
     folders: the directory of each tier, in write order.
     home: see `WriteSave`.
+    last: see `Saver.save`.
     """
 
     save: SaveId
@@ -66,6 +67,7 @@ class _SaveRequest:
     began: float
     folders: dict[Tier, str]
     home: str | None
+    last: bool
 
 
 class Saver:
@@ -160,13 +162,19 @@ class Saver:
             self._buffers.prepare(flat, context)
 
     def save(
-        self, step: SupportsIndex, state: Mapping[str, Any], *, into: str | None = None, home: str | None = None
+        self,
+        step: SupportsIndex,
+        state: Mapping[str, Any],
+        *,
+        last: bool = False,
+        into: str | None = None,
+        home: str | None = None,
     ) -> Saving | None:
         """Copy `state` to a staging buffer, and write it in the background. Call this on all ranks.
 
         The state may be changed as soon as the call returns. A disk error raises nothing: it is logged, and training
         continues. Every checkpoint goes to the local tier, if there is one, and then to the durable tier. Exception: a
-        step due only by `non_persistent_save_interval` stays local, unless it is the last before a stop.
+        step due only by `non_persistent_save_interval` stays local, unless it is `last` or precedes a stop.
 
         Each rank gets its own data back from `restore`. A large tensor that several ranks hold is written once if its
         DTensor placement or a checksum of all its bytes proves that the copies are equal.
@@ -176,6 +184,8 @@ class Saver:
             state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
                 `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
                 The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
+            last: The training ends with this step. The checkpoint then waits for a busy staging buffer instead of being
+                skipped, and goes to the durable tier.
             into: Overrides the durable tier's directory. Used by the drop-in functions.
             home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
 
@@ -202,11 +212,11 @@ class Saver:
         number = _number(step)
         self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
-        only_local = only_local and not context.is_last(number)  # the next job may not have this node
+        only_local = only_local and not (last or context.is_last(number))  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
-        asked = _SaveRequest(SaveId(number, context.epoch, context.round), context, began, folders, home)
+        asked = _SaveRequest(SaveId(number, context.epoch, context.round), context, began, folders, home, last)
         with context.section():
             saving = self._save(asked, state)
         if self._due_steps is not None:
@@ -234,7 +244,7 @@ class Saver:
                 return None
             sources = prepared.layout.sources(flat)
             with context.pause(limit_s):  # even without a wait: hang timeouts count from the end of the pause
-                waits = self._settings.on_busy == "wait" or context.is_last(step)
+                waits = self._settings.on_busy == "wait" or asked.last or context.is_last(step)
                 image = prepared.staging.acquire(limit_s if waits else 0.0)
         except (Unavailable, StagingError) as error:
             self._skip(asked, str(error))

@@ -11,7 +11,8 @@ go on with the untouched original. So such an object is refused.
 import pickle
 from collections import OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -50,23 +51,32 @@ def unwrapped(state: Mapping[str, Any]) -> Any:
 
 @contextmanager
 def fresh_optimizers_kept() -> abc.Generator[None]:
-    """Remove the state again that a `state_dict` method in this block gives to a fresh optimizer.
+    """Undo the step that a `state_dict` method in this block runs on a fresh optimizer.
 
-    torch's `get_state_dict` creates that state by a step with zero gradients. Adam would count the step, and so compute
-    other weights than in a run without perdure.
+    torch's `get_state_dict` creates an optimizer's state by a step with zero gradients. The optimizer would count that
+    step, in its state, its groups or an attribute, and so compute other weights than in a run without perdure.
     """
-    stepped: list[Optimizer] = []
 
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
-            stepped.append(optimizer)
+            undo.callback(optimizer.state.clear)
+            attributes = vars(optimizer)
+            undo.enter_context(_entries_kept(attributes, lambda key: type(attributes[key]) in _PLAIN))
+            for group in optimizer.param_groups:  # torch sets `lr` to zero for the step, and restores it itself
+                undo.enter_context(_entries_kept(group, lambda key: key not in ("params", "lr")))
 
-    try:
-        with register_optimizer_step_pre_hook(record):
-            yield
-    finally:
-        for optimizer in stepped:
-            optimizer.state.clear()
+    with ExitStack() as undo, register_optimizer_step_pre_hook(record):
+        yield
+
+
+@contextmanager
+def _entries_kept(entries: dict[str, Any], selects: Callable[[str], bool]) -> abc.Generator[None]:
+    """Undo this block's changes to the selected entries."""
+    before = deepcopy({key: entries[key] for key in filter(selects, entries)})
+    yield
+    for key in set(filter(selects, entries)) - before.keys():
+        del entries[key]
+    entries.update(before)
 
 
 def _unwrapped(value: Any, prefix: str) -> Any:

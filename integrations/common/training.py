@@ -161,13 +161,13 @@ class FrameworkRound:
         self.phases.end_step()
         self.round.ping(step)
         if self.saves and step != self._saved_step:
-            self._save(source)
+            self._save(source, last=True)
         self.phases.end_training()
 
-    def _save(self, source: StepSource) -> None:
+    def _save(self, source: StepSource, *, last: bool = False) -> None:
         with self.phases.saving():  # collecting the state runs the framework's and the user's hooks
             state = source.state()
-        self.round.checkpointer.save(self.step, state)
+        self.round.checkpointer.save(self.step, state, last=last)
         self._saved_step = self.step
 
 

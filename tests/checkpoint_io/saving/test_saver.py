@@ -169,6 +169,23 @@ def test_a_checkpoint_is_skipped_or_waits_when_the_buffers_are_busy(tmp_path: Pa
     assert waiting.saver.finish(DEADLINE_S) == []
 
 
+def test_the_last_checkpoint_waits_for_a_buffer_and_goes_to_the_durable_tier(tmp_path, ranks, monkeypatch):
+    rank = ranks(tmp_path / "durable", local=str(tmp_path / "local"), save_interval=9, non_persistent_save_interval=1)
+    assert rank.saver.save(1, state_of(1)).wait(DEADLINE_S)
+    acquire, writer = staging.Staging.acquire, rank.writer_pid()
+
+    def continue_writer_if_waiting(self, limit_s):
+        if limit_s:
+            os.kill(writer, signal.SIGCONT)
+        return acquire(self, limit_s)
+
+    monkeypatch.setattr(staging.Staging, "acquire", continue_writer_if_waiting)
+    with stopped(writer):
+        assert [rank.saver.save(step, state_of(step)) is not None for step in (2, 3, 4)] == [True, True, False]
+        assert rank.saver.save(5, state_of(5), last=True).wait(DEADLINE_S)
+    assert [(each.save.step, each.why) for each in rank.reports if each.tier is Tier.DURABLE] == [(5, "")]
+
+
 def test_a_memory_shortage_is_reported_at_each_save_until_it_ends(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,8 +232,18 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
     """torch's `get_state_dict` steps a fresh optimizer, which would advance Adam's step count."""
     from torch.distributed.checkpoint.state_dict import get_state_dict
 
+    class Counting(torch.optim.Adam):
+        calls = 0
+
+        def step(self, closure=None):
+            self.calls += 1
+            group = self.param_groups[0]
+            group["step"] = group.get("step", 0) + 1  # as in Apex's FusedAdam
+            group["ticks"] += 1
+            super().step()
+
     model = torch.nn.Linear(2, 2)
-    optimizer = torch.optim.Adam(model.parameters())
+    optimizer = Counting([{"params": model.parameters(), "ticks": torch.tensor(0)}], lr=0.5)
 
     class AppState:
         def state_dict(self):
@@ -230,7 +257,9 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
         saver.prepare({"app": AppState()})
         model(torch.ones(2)).sum().backward()
         optimizer.step()
-    assert optimizer.state[model.bias]["step"] == 2
+    group = optimizer.param_groups[0]
+    assert [optimizer.state[model.bias]["step"], group["step"], group["ticks"], optimizer.calls] == [2] * 4
+    assert group["lr"] == 0.5
 
 
 @pytest.mark.slow
