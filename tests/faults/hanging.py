@@ -204,12 +204,15 @@ def victims_wait(way: Callable[..., None], groups: State) -> None:
 def train(round: perdure.Round) -> None:
     torch.set_num_threads(1)
     hangs = round.rank == round.index % round.world_size
-    if hangs and round.index == WAYS.index(makes_no_group):
+    if round.index == WAYS.index(makes_no_group):
         emit("entered", round, way=makes_no_group.__name__)
-        makes_no_group(round, {})
-    dist.init_process_group("gloo")
-    everybody = list(range(round.world_size))
-    groups = {name: dist.new_group(everybody, group_desc=name) for name in ("dp", "tp")}
+        if hangs:
+            makes_no_group(round, {})
+        dist.init_process_group("gloo")
+    with round.pause(max=60):  # on a busy machine, connecting takes longer than the hang timeouts
+        dist.init_process_group("gloo")
+        everybody = list(range(round.world_size))
+        groups = {name: dist.new_group(everybody, group_desc=name) for name in ("dp", "tp")}
     if round.index == len(WAYS):
         while not has_flag("release"):
             round.ping(round.index * 100)

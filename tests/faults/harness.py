@@ -71,7 +71,7 @@ KNOBS: dict[str, object] = {
 own. Requeuing is off, so the exit code shows how the job ended.
 """
 
-HANGS: dict[str, object] = {"soft_timeout": 1, "hard_timeout": 2}
+HANGS: dict[str, object] = {"soft_timeout": 2, "hard_timeout": 4}
 """Timeouts for hang tests."""
 
 

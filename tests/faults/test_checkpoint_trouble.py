@@ -29,7 +29,7 @@ def fault(round, step):
 train_and_save(fault)
 """
 """All ranks wait at step AT until released, then save one more checkpoint."""
-SLACK = {"soft_timeout": 3, "hard_timeout": 4}
+SLACK = {"soft_timeout": 4, "hard_timeout": 5}
 """Longer than HANGS, because writing and verifying can stall training for a second on a busy machine."""
 DISK_MB = 8
 CONTENT = 300_000

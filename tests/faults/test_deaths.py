@@ -30,7 +30,9 @@ def spare_slot(seats: Seats, nproc: int) -> str:
 
 def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
     """Each rank is killed in turn. The process respawned in its slot becomes the next hot spare."""
-    job = launch(nproc=4, active_world_size=3)
+    # A respawned process that is ready before the survivors would get its own rank back.
+    late = 'if os.environ["PERDURE_GENERATION"] != "1":\n    wait_flag("replaced-" + os.environ["PERDURE_SLOT"][-1])\n'
+    job = launch(late + "run()", nproc=4, active_world_size=3)
     taken: list[str] = []
     for rank in range(3):
         before = job.wait_round(rank)
@@ -40,6 +42,7 @@ def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
         after = job.wait_round(rank + 1)
         assert job.survivors(before, after, dead={rank}) == 2
         assert after[rank].slot == reserve
+        job.set_flag(f"replaced-{before[rank].slot[-1]}")
         taken.append(f"{reserve} takes rank {rank}")
     assert job.finish() == 0
     job.assert_rounds(4)

@@ -141,12 +141,12 @@ def test_a_graph_that_the_script_keeps_does_not_block_the_abort(train):
 
 
 def test_a_rank_whose_abort_hangs_is_replaced_and_not_blamed(train, machine):
-    job = train(recovery_timeout=3)
+    job = train(recovery_timeout=5)
     job.wait_round(0, "connected")
     machine.abort_hangs(2)
     assert recover(job)[1] == {0, 1}
     assert job.log("recovered")[0]["rank"] == 1
-    assert "the abort of its communicators did not finish within 3 s" in job.log("killed")[0]["text"]
+    assert "the abort of its communicators did not finish within 5 s" in job.log("killed")[0]["text"]
 
 
 @pytest.mark.parametrize(
@@ -160,14 +160,14 @@ import torch
 if os.environ["PERDURE_SLOT"] == "n0/0":
     torch.distributed.ProcessGroupNCCL.abort = lambda self: {abort}
 """
-    job = train("queued", before=broken, nproc=2, recovery_timeout=3)
+    job = train("queued", before=broken, nproc=2, recovery_timeout=5)
     job.wait_round(0, "connected")
     assert recover(job)[1] == {1}
     assert why in job.log("killed")[0]["text"]
 
 
 def test_a_rank_that_stays_in_the_initialisation_of_a_communicator_is_replaced(train, machine):
-    job = train("connecting", env={"TORCH_NCCL_USE_COMM_NONBLOCKING": "0"}, nproc=2, recovery_timeout=3)
+    job = train("connecting", env={"TORCH_NCCL_USE_COMM_NONBLOCKING": "0"}, nproc=2, recovery_timeout=5)
     job.wait_for(lambda: machine.calls("connect"), "rank 0 to connect")
     assert recover(job)[1] == {1}
     assert "(recovery_timeout)" in job.log("killed")[0]["text"]

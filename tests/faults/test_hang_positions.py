@@ -46,11 +46,11 @@ def test_the_rank_and_its_line_are_named_in_each_hang(launch: Callable[..., Job]
     job = launch(
         f"import runpy; runpy.run_path({str(TRAINER)!r}, run_name='__main__')",
         torch=True,
-        soft_timeout=1,
+        soft_timeout=2,
         hard_timeout=60,
         barrier_timeout=90,
-        section_warmup_timeout=1,
-        rank_section_timeouts="setup=1,step=1",
+        section_warmup_timeout=2,
+        rank_section_timeouts="setup=2,step=2",
     )
     expected, reported = dict[str, tuple[int, str]](), dict[str, tuple[int, str]]()
     lines = lines_of_hangs()

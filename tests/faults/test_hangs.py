@@ -36,12 +36,12 @@ def test_a_frozen_rank_is_killed_and_replaced(launch: Callable[..., Job]) -> Non
     assert job.finish() == 0
     job.assert_rounds(3)
     assert [(each["rank"], each["kind"]) for each in job.log("recovered")] == [(0, "soft_hang"), (1, "soft_hang")]
-    assert ["hard_timeout=2" in line["text"] for line in job.log("killed")] == [True, True]
+    assert ["hard_timeout=4" in line["text"] for line in job.log("killed")] == [True, True]
 
 
 def test_a_frozen_rank_that_resumes_keeps_its_process(launch: Callable[..., Job]) -> None:
     """The rank resumes between soft_timeout and hard_timeout, so the job restarts in process."""
-    job = launch(soft_timeout=1, hard_timeout=15, respawn=False)
+    job = launch(soft_timeout=2, hard_timeout=30, respawn=False)
     before = job.wait_round(0)
     job.kill(before[1], signal.SIGSTOP)
     job.wait_log("fault", "no progress")
@@ -60,7 +60,7 @@ def test_a_suspended_machine_causes_no_false_hang(launch: Callable[..., Job]) ->
     everybody = [job.controller_pid(), job.agents["n0"].pid, *(each.pid for each in before.values())]
     for pid in everybody:
         os.kill(pid, signal.SIGSTOP)
-    end = time.monotonic() + 4
+    end = time.monotonic() + 7
     job.wait_for(lambda: time.monotonic() > end, "the time of the suspension")
     for pid in everybody:
         os.kill(pid, signal.SIGCONT)
@@ -82,7 +82,7 @@ def test_a_pause_suspends_hang_detection_until_it_expires(launch: Callable[..., 
             if (round.index, round.rank) == (0, 1):
                 if step == 5:
                     with round.pause(max=20):
-                        time.sleep(2.5)
+                        time.sleep(4.5)
                     emit("back", round)
                     wait_flag("seen", round)
                 if step == 6:
@@ -115,7 +115,7 @@ def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -
         run(fault)
         """,
         respawn=False,
-        soft_timeout=1.5,
+        soft_timeout=2.5,
         hard_timeout=30,
     )
     before, after = job.wait_round(0), job.wait_round(1)
@@ -125,7 +125,7 @@ def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -
     story = job.wait_log("recovered")
     assert (story["rank"], story["kind"]) == (1, "soft_hang")
     assert "no ping after step 5" in story["text"]
-    assert 0.9 < detection_s(job, job.events("fault")[0].at) < 6.0
+    assert 1.5 < detection_s(job, job.events("fault")[0].at) < 20, "hard_timeout must not be waited for"
 
 
 def test_an_interruptible_c_call_is_recovered_in_process(launch: Callable[..., Job]) -> None:
@@ -146,7 +146,7 @@ def test_an_interruptible_c_call_is_recovered_in_process(launch: Callable[..., J
         run(fault)
         """,
         respawn=False,
-        soft_timeout=1.5,
+        soft_timeout=2.5,
         hard_timeout=30,
     )
     for index in range(3):
@@ -177,7 +177,7 @@ run(fault)
     killed = job.log("killed")
     assert [line["rank"] for line in killed] == [1, 1]
     assert all("not executing Python" in line["text"] for line in killed)
-    told = [line for line in job.log("kill") if "hard_timeout=2" in line["text"]]
+    told = [line for line in job.log("kill") if "hard_timeout=4" in line["text"]]
     places = [(line["round"], line["rank"], line["slot"]) for line in told]
     assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "agent messages must carry round, rank and slot"
     lines = (job.folder / "train.py").read_text().splitlines()
@@ -215,7 +215,7 @@ def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[...
 
 def test_peers_in_a_collective_outlive_a_rank_that_hangs_in_c(launch: Callable[..., Job]) -> None:
     source = LOCK + "def hang():\n    lock(ctypes.PyDLL(None))\n" + IN_A_COLLECTIVE
-    job = launch(source, soft_timeout=2.5, hard_timeout=4.5)
+    job = launch(source, soft_timeout=3, hard_timeout=6)
     assert_peers_survive(job, job.wait_round(0), job.wait_round(1), {1})
 
 

@@ -44,7 +44,7 @@ def test_silence_names_the_rank_whose_script_is_stopped_below_a_shell(launch: Ca
                 print("going on", flush=True)
             time.sleep(0.05)
         """
-    options = [*command_line({"output_timeout": 2, "heartbeat_interval": 0.2}), "--ft-no-restart-exit-code=64"]
+    options = [*command_line({"output_timeout": 4, "heartbeat_interval": 0.2}), "--ft-no-restart-exit-code=64"]
     command = ("bash", "-c", f"{sys.executable} train.py; exit $?")
     job = launch(source, head=SCRIPT, nproc=2, command=command, agent_options=[*options, "--max-restarts=1"])
     os.kill(job.wait_round(0)[1].pid, signal.SIGSTOP)

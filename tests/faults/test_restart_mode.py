@@ -38,7 +38,7 @@ def fault(round, step):
         raise ValueError("boom")
 run(fault)
 """
-    job = launch(DEAF + source, recovery_timeout=1, soft_timeout=70, hard_timeout=80, max_rank_faults=3)
+    job = launch(DEAF + source, recovery_timeout=3, soft_timeout=70, hard_timeout=80, max_rank_faults=3)
     rounds = [job.wait_round(index, deadline_s=60) for index in range(4)]
     assert job.finish() == 0
     kept = [{rank for rank in range(3) if rounds[i][rank].key == rounds[i + 1][rank].key} for i in range(3)]
@@ -50,7 +50,7 @@ run(fault)
 
 
 def test_ranks_that_may_be_slow_to_leave_keep_their_processes(launch):
-    """Each is in one native call for three times recovery_timeout."""
+    """Each is in one native call for longer than recovery_timeout."""
     source = """
 import ctypes
 
@@ -58,7 +58,7 @@ def slow():
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     set_flag(f"slow-{os.environ['RANK']}")
     wait_flag("raised")
-    ctypes.CDLL(None).sleep(3)
+    ctypes.CDLL(None).sleep(5)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 @perdure.resilient(finalize=[lambda: os.environ["RANK"] == "3" and slow()])
@@ -77,7 +77,7 @@ def train(round):
     wait_flag("never", round)
 train()
 """
-    job = launch(source, nproc=4, recovery_timeout=1)
+    job = launch(source, nproc=4, recovery_timeout=3)
     assert job.survivors(job.wait_round(0), job.wait_round(1)) == 4
     assert job.finish() == 0
 
@@ -100,10 +100,10 @@ def train(round):
     wait_flag("release", round)
 train()
 """
-    job = launch(DEAF + source, nproc=2, recovery_timeout=1)
+    job = launch(DEAF + source, nproc=2, recovery_timeout=3)
     assert job.survivors(job.wait_round(0), job.wait_round(1, deadline_s=60), dead={1}) == 1
     assert job.finish() == 0
-    assert "its exit after a failed health check did not finish within 1 s" in job.log("kill")[0]["text"]
+    assert "its exit after a failed health check did not finish within 3 s" in job.log("kill")[0]["text"]
 
 
 @pytest.mark.parametrize(("faults", "ending"), [(1, "restarting all processes once"), (2, "falling back")])

@@ -246,7 +246,7 @@ def test_silence_is_a_hang_if_output_timeout_is_set(launch: Callable[..., Job]) 
         """,
         head=SCRIPT,
         nproc=2,
-        output_timeout=2,
+        output_timeout=4,
         heartbeat_interval=0.2,
     )
     job.wait_round(1)

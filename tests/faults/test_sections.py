@@ -6,7 +6,7 @@ from collections.abc import Callable
 from .harness import HANGS, Job
 
 SECTIONS = {**HANGS, "section_warmup_timeout": 0, "rank_out_of_section_timeout": 30, "respawn": False}
-"""Where no section timeout applies, interrupt after 1 s without progress and kill after 2 s."""
+"""Where no section timeout applies, interrupt after 2 s without progress and kill after 4 s."""
 
 
 def test_long_work_in_or_between_sections_is_not_a_hang(launch: Callable[..., Job]) -> None:
@@ -23,10 +23,10 @@ def test_long_work_in_or_between_sections_is_not_a_hang(launch: Callable[..., Jo
                 return
             with round.section("step"):
                 with round.section("eval"):
-                    ctypes.CDLL(None).usleep(2_500_000)
-                spin(2.5)
-            ctypes.CDLL(None).usleep(2_500_000)
-            spin(2.5)
+                    ctypes.CDLL(None).usleep(4_300_000)
+                spin(4.3)
+            ctypes.CDLL(None).usleep(4_300_000)
+            spin(4.3)
             emit("done", round)
         run(fault)
         """,
@@ -55,7 +55,7 @@ def test_an_overdue_section_is_logged_and_recovered_in_process(launch: Callable[
         run(fault)
         """,
         rank_section_timeouts="eval=60,step=3",
-        **SECTIONS,
+        **SECTIONS | {"hard_timeout": 30},
     )
     for index in range(2):
         assert job.survivors(job.wait_round(index), job.wait_round(index + 1)) == 3

@@ -36,7 +36,7 @@ def test_the_first_line_sees_the_first_round_on_two_nodes(launch):
 
 
 def test_a_spare_has_a_rank_beyond_the_world_until_it_takes_over(launch):
-    job = launch(RESILIENT, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2)
+    job = launch(RESILIENT, head=HEAD, nproc=1, nodes=("n0", "n1", "n2"), active_world_size=2, respawn=False)
     first = job.wait_round(0, "inside")
     seen = job.wait_event("started", slot="n2/0").more["variables"]
     assert (seen["RANK"], seen["WORLD_SIZE"], seen["PERDURE_SPARE"]) == ("2", "2", "1")

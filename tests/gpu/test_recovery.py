@@ -97,7 +97,7 @@ def test_a_hang_is_explained_without_the_flight_recorder(launch, machine):
 
 def test_ranks_whose_connect_cannot_be_aborted_are_replaced(launch, machine):
     machine.connect_holds_lock()
-    job = run_plans(launch, machine, [("exception", "eager init", 1)], nproc=2, recovery_timeout=3)
+    job = run_plans(launch, machine, [("exception", "eager init", 1)], nproc=2, recovery_timeout=5)
     assert blamed(job) == [1]
     assert 0 in replaced(job)[0]
 

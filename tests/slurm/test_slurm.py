@@ -251,15 +251,15 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob])
 
 
 def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable[..., SlurmJob]) -> None:
-    limits = {"soft_timeout": 2, "hard_timeout": 3, "heartbeat_interval": 1, "heartbeat_timeout": 3}
+    limits = {"soft_timeout": 5, "hard_timeout": 6, "heartbeat_interval": 1, "heartbeat_timeout": 6}
     job = submit(
-        options=("--nodes=2",), ranks=1, takeover_timeout=2, num_job_retries_on_failure=0, **limits, **IN_PLACE
+        options=("--nodes=2",), ranks=1, takeover_timeout=4, num_job_retries_on_failure=0, **limits, **IN_PLACE
     )
     before = job.wait_round(0, size=2)
     until(lambda: job.log("running"), job.story)
     slurm("scontrol", "suspend", job.id)
     frozen = time.monotonic()
-    until(lambda: time.monotonic() > frozen + 5, "longer than all limits")
+    until(lambda: time.monotonic() > frozen + 9, "longer than all limits")
     slurm("scontrol", "resume", job.id)
     until(lambda: [line for line in job.log("frozen") if "this agent" in line["text"]], job.story)
     os.kill(before[0]["pid"], signal.SIGKILL)
