@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from perdure.bin.launch.controller_command import COLLECT_AFTER
 from perdure.controller import service
 from perdure.controller.core.state.events import Attached, Event, LinkLost, Opened, SavesReported, Stocked
+from perdure.controller.garbage import collect_garbage
 from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.journal.snapshot import PendingSnapshot
@@ -228,6 +229,7 @@ async def run_month(folder: Path, ranks: int, options: argparse.Namespace, clock
     await job.start()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(job.monitor.run)
+        nursery.start_soon(collect_garbage, job.memory.job.state)
         for day in range(1, options.days + 1):
             for _ in range(options.faults):
                 await job.fail()

@@ -61,6 +61,7 @@ from .core.state.events import (
 )
 from .core.state.phase import ENDING, JobPhase
 from .exporter.keeper import ExporterKeeper
+from .garbage import collect_garbage
 from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
@@ -292,6 +293,7 @@ class Controller:
         state = self._memory.job.state
         began = time.time() - (self._clock.now() - state.began)
         nursery.start_soon(self._maintain)
+        nursery.start_soon(collect_garbage, state)
         nursery.start_soon(self._monitor.run)
         nursery.start_soon(self._exporter.run)
         nursery.start_soon(enforce_time_limits, state.settings, began, self._inbox.put, self._warn_of_time_limit)
