@@ -336,7 +336,7 @@ def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
     # The kernel may report the signal before or after the hot spare has taken over.
     assert re.search(r"rank 1 .* FAULT ", faulty)
     assert re.search(r"(FAULT|SLOT_GONE) +killed by SIGKILL", faulty)
-    assert re.search(r"RECOVERED .*/2 .*takes rank 1", faulty)
+    assert re.search(r"RECOVERED .*/(2 |1 \(respawned\) )takes rank 1", faulty)  # whichever is ready first
     assert "1 fault injected, 1 detected, 1 of 1 diagnosed correctly" in faulty
     # On a loaded machine the signal may arrive some steps late, or before the first checkpoint is written. So the step
     # of the checkpoint is not fixed.

@@ -26,7 +26,7 @@ def test_a_rank_with_a_slow_gpu_is_named(launch, machine, kind):
                 model = fully_shard(torch.nn.Linear(4, 4).to(device))
             for step in range(1, 10_000):
                 with torch.cuda.device(device):
-                    torch.cuda._sleep(5 * 10**8 if round.rank == 1 else 10**7)
+                    torch.cuda._sleep(10**9 if round.rank == 1 else 2 * 10**8)  # long beside scheduling delays
                 {STEPS[kind]}
                 loss.item()
                 round.ping(step)
