@@ -55,7 +55,7 @@ class Trainer:
     """A writer, its staging buffers, and everything that it has reported."""
 
     def __init__(self, size: int = SIZE, agent: int = -1) -> None:
-        self.told: list[Outcome] = []
+        self.outcomes: list[Outcome] = []
         self.notes: list[str] = []
         self.news = threading.Condition()
         self.writer = Writer(self._hear, self._note, agent)
@@ -70,7 +70,7 @@ class Trainer:
 
     def _hear(self, outcome: Outcome) -> None:
         with self.news:
-            self.told.append(outcome)
+            self.outcomes.append(outcome)
             self.news.notify_all()
 
     def _note(self, level: str, text: str) -> None:
@@ -80,10 +80,10 @@ class Trainer:
 
     def until(self, done: Callable[[], object], limit_s: float = DEADLINE_S) -> None:
         with self.news:
-            assert self.news.wait_for(done, limit_s), (self.told, self.notes)
+            assert self.news.wait_for(done, limit_s), (self.outcomes, self.notes)
 
     def of(self, step: int) -> list[Outcome]:
-        return [each for each in self.told if each.save.step == step]
+        return [each for each in self.outcomes if each.save.step == step]
 
     def why(self, step: int) -> str:
         """The reason for the first failure."""

@@ -75,8 +75,8 @@ def flip(path: Path) -> None:
 
 def resumed_steps(job: Job) -> list[int]:
     """Return the step that each round restored, or -1 for a round that did not complete a restore."""
-    told = resumes(job)
-    return [told[index][0].more["step"] if index in told else -1 for index in sorted(job.rounds())]
+    reported = resumes(job)
+    return [reported[index][0].more["step"] if index in reported else -1 for index in sorted(job.rounds())]
 
 
 def problems(folder: Path) -> str:
@@ -97,9 +97,9 @@ def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Cal
     flip(of(saves, 30, "__0.shard"))
     flip(next(of(saves, 20).glob("__*_1.distcp")))
     flip(of(saves, 10, ".metadata"))  # restore does not read this file
-    told = problems(saves)
+    reported = problems(saves)
     for name in ("__1_0.distcp", "manifest.json", "rank 0: not a sidecar", "_1.distcp", ".metadata"):
-        assert name in told, told
+        assert name in reported, reported
 
     job = train(launch, saves)
     job.wait_event("resumed", LONG_S, round=2)

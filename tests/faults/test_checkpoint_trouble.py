@@ -323,10 +323,10 @@ def test_a_hundred_checkpoints_leak_no_resources(launch: Callable[..., Job], tmp
     job.wait_for(lambda: max(published(folder), default=0) >= 110 * INTERVAL, "100 more saves", LONG_S)
     after = {pid: Usage(pid) for pid in mine if state_of(pid) not in ("", "Z")}
     for pid, use in after.items():
-        told = (mine[pid], before[pid], use)
-        assert use.descriptors <= before[pid].descriptors + 4, told
-        assert use.threads <= before[pid].threads + 2, told
-        assert use.memory_mb <= before[pid].memory_mb + 8, told
+        reported = (mine[pid], before[pid], use)
+        assert use.descriptors <= before[pid].descriptors + 4, reported
+        assert use.threads <= before[pid].threads + 2, reported
+        assert use.memory_mb <= before[pid].memory_mb + 8, reported
     assert sum("checkpoint_io" in mine[pid] for pid in after) == 3, "the writers and the daemon must be the originals"
     assert_no_restart(job)
     finished(job, folder)

@@ -43,10 +43,10 @@ def newest_saved(job: Job, before_round: int) -> int:
 
 def assert_good(job: Job) -> None:
     """Assert that in each round all ranks restored the same step, bit-exact and at most one interval old."""
-    for index, told in resumes(job).items():
-        assert len({each.more["step"] for each in told}) == 1, told
-        assert [each.more["wrong"] for each in told] == [""] * len(told)
-        assert told[0].more["step"] >= newest_saved(job, index) - INTERVAL, (index, told)
+    for index, reported in resumes(job).items():
+        assert len({each.more["step"] for each in reported}) == 1, reported
+        assert [each.more["wrong"] for each in reported] == [""] * len(reported)
+        assert reported[0].more["step"] >= newest_saved(job, index) - INTERVAL, (index, reported)
 
 
 def verified(folder: Path) -> None:

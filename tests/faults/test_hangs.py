@@ -177,8 +177,8 @@ run(fault)
     killed = job.log("killed")
     assert [line["rank"] for line in killed] == [1, 1]
     assert all("not executing Python" in line["text"] for line in killed)
-    told = [line for line in job.log("kill") if "hard_timeout=4" in line["text"]]
-    places = [(line["round"], line["rank"], line["slot"]) for line in told]
+    reported = [line for line in job.log("kill") if "hard_timeout=4" in line["text"]]
+    places = [(line["round"], line["rank"], line["slot"]) for line in reported]
     assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "agent messages must carry round, rank and slot"
     lines = (job.folder / "train.py").read_text().splitlines()
     line = next(number for number, text in enumerate(lines, 1) if text.endswith("ends it"))

@@ -52,10 +52,10 @@ MALLOC_RELEASES = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
 def assert_flat(before: dict[str, Usage], after: dict[str, Usage], grown_mb: float) -> None:
     for name, was in before.items():
         now = after[name]
-        told = f"{name}: {was} -> {now}"
-        assert now.descriptors <= was.descriptors + 2, told
-        assert now.threads <= was.threads + 2, told
-        assert now.memory_mb <= was.memory_mb + grown_mb, told
+        reported = f"{name}: {was} -> {now}"
+        assert now.descriptors <= was.descriptors + 2, reported
+        assert now.threads <= was.threads + 2, reported
+        assert now.memory_mb <= was.memory_mb + grown_mb, reported
 
 
 def test_fifty_rounds_leak_nothing_in_ranks_agent_and_controller(launch: Callable[..., Job]) -> None:

@@ -93,10 +93,10 @@ def wait_committed(job: Job, step: int) -> None:
 def assert_resumed(job: Job, index: int, step: int, *, local: bool = True) -> list[Event]:
     """Wait for round `index` and assert that all its ranks restored exactly the state of `step`."""
     seats = job.wait_round(index, "resumed")
-    told = list(seats.values())
-    assert [each.more["wrong"] for each in told] == [""] * len(told), told
-    assert {(each.more["step"], each.more["local"]) for each in told} == {(step, local)}, told
-    return told
+    reported = list(seats.values())
+    assert [each.more["wrong"] for each in reported] == [""] * len(reported), reported
+    assert {(each.more["step"], each.more["local"]) for each in reported} == {(step, local)}, reported
+    return reported
 
 
 def after(job: Job, before: Seats, index: int, dead: Iterable[int] = ()) -> Seats:
@@ -333,9 +333,9 @@ def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
         assert_resumed(job, 6, DURABLE_EVERY, local=False)
         assert job.survivors(first, last) == 1, "the rank must keep its process"
         assert job.finish() == 0
-    told = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
+    reported = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
     spent = [(FIRST, True)] * 3 + [(DURABLE_EVERY, True)] * 2  # round 1 reaches a new step
-    assert told == spent + [(DURABLE_EVERY, False)] * (2 if always else 1)
+    assert reported == spent + [(DURABLE_EVERY, False)] * (2 if always else 1)
     assert len(job.log("struck")) == (3 if always else 2)
     assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "quarantine must not delete a checkpoint"
 

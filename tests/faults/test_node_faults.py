@@ -261,7 +261,7 @@ def test_survivors_with_new_ranks_compute_correct_results(launch: Callable[..., 
     job.set_flag("fault")
     after = job.wait_round(2, "computed")
     assert [after[rank].key for rank in (0, 1)] == [before[rank].key for rank in (2, 1)]
-    told = job.events("computed")
-    assert len(told) == 3 + 2 + 3
-    assert all(each.more["right"] for each in told), told
+    reported = job.events("computed")
+    assert len(reported) == 3 + 2 + 3
+    assert all(each.more["right"] for each in reported), reported
     assert job.finish() == 0

@@ -19,8 +19,8 @@ def test_a_flipped_bit_is_rolled_back_to_identical_weights(launch: Callable[...,
         job.wait_for(lambda step=step: any(line["step"] == step for line in job.log("checkpoint")), f"save {step}")
     job.set_flag("published")
     assert job.wait_end() == 0
-    (told,) = job.log("replicas")
-    assert (told["rank"], told["parameter"], told["verdict"]) == (1, "module.1.weight", "transient")
+    (reported,) = job.log("replicas")
+    assert (reported["rank"], reported["parameter"], reported["verdict"]) == (1, "module.1.weight", "transient")
     assert [each.more["resumed"] for each in job.events("entered", rank=0)] == [0, 0, 3]
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1, 2}

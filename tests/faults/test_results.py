@@ -30,8 +30,8 @@ def test_each_corrupt_result_is_diagnosed(launch: Callable[..., Job]) -> None:
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1}
     assert clean == mended, "the weights must be bit-identical"
-    told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result") if line["check"] == "loss"]
-    assert told == [
+    reported = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result") if line["check"] == "loss"]
+    assert reported == [
         (3, "transient", "n1/0"),
         (5, "needs another device", "n1/0"),
         (5, "persistent", "n2/0"),
@@ -53,8 +53,8 @@ def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Jo
     clean, mended = ({each.rank: each.more["weights"] for each in job.events("trained", round=r)} for r in (0, 2))
     assert clean.keys() == {0, 1}
     assert clean == mended, "the weights must be bit-identical"
-    told = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result")]
-    assert told == [(4, "transient", "n1/0"), (8, "needs another device", "n1/0"), (8, "persistent", "n2/0")]
+    reported = [(line["step"], line["verdict"], line["slot"]) for line in job.log("result")]
+    assert reported == [(4, "transient", "n1/0"), (8, "needs another device", "n1/0"), (8, "persistent", "n2/0")]
     assert "not reproducible (gradient of module.0.weight)" in job.log("result")[0]["text"]
 
 

@@ -20,8 +20,8 @@ train_and_save(fault, due=True)
 
 def saved(job: Job, round: int) -> list[list[int]]:
     """Return the steps that each rank saved in `round`."""
-    told = [each for each in job.events("saved") if each.round == round]
-    return [[each.more["step"] for each in told if each.rank == rank] for rank in range(2)]
+    reported = [each for each in job.events("saved") if each.round == round]
+    return [[each.more["step"] for each in reported if each.rank == rank] for rank in range(2)]
 
 
 def changes(job: Job) -> list[tuple[str, str]]:

@@ -85,10 +85,10 @@ def test_the_next_job_restores_what_each_rank_saved(launch: Callable[..., Job], 
     assert any("loader.offset" in text and "saved separately for each rank" in text for text in log), log
     [separate] = [text for text in log if "saved separately" in text and '"big"' in text]
     assert '"loader.offset"' in separate, "it is equal on all ranks in the first checkpoint, but differs in the second"
-    [told] = [text for text in log if "runs code" in text]
-    assert "meter" in told
-    assert "__main__.Meter" in told
-    assert "trust=True" in told
+    [reported] = [text for text in log if "runs code" in text]
+    assert "meter" in reported
+    assert "__main__.Meter" in reported
+    assert "trust=True" in reported
 
     second = train(launch, folder, cold=True)
     assert second.wait_end(LONG_S) == 0

@@ -63,7 +63,7 @@ print("RESULT" + json.dumps({
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+def reported(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     folder = tmp_path_factory.mktemp("nemo")
     (folder / "submit.py").write_text(SUBMIT)
     output = run_with("nemo_run", "submit.py", folder=folder)
@@ -77,8 +77,8 @@ def last_srun(batch: str) -> str:
     return re.findall(r"^srun --output .*$", batch, re.MULTILINE)[-1]
 
 
-def test_perdure_starts_the_ranks_and_srun_kills_no_task(told: dict[str, list[str]]) -> None:
-    batch, started = told["script"]
+def test_perdure_starts_the_ranks_and_srun_kills_no_task(reported: dict[str, list[str]]) -> None:
+    batch, started = reported["script"]
     command, _, overrides = started.partition(" --lr 3 ")
     assert command.endswith("exec perdure run --nproc 8 -- python -m perdure.megatron t.py")
     assert overrides.split() == [
@@ -102,26 +102,26 @@ def test_perdure_starts_the_ranks_and_srun_kills_no_task(told: dict[str, list[st
     subprocess.run(["bash", "-n"], input=batch, text=True, check=True)
 
 
-def test_the_order_of_the_plugins_changes_nothing(told: dict[str, list[str]]) -> None:
-    one, other = (sorted(re.sub(r"it_\d+", "it", told[name][0]).splitlines()) for name in ("script", "reversed"))
+def test_the_order_of_the_plugins_changes_nothing(reported: dict[str, list[str]]) -> None:
+    one, other = (sorted(re.sub(r"it_\d+", "it", reported[name][0]).splitlines()) for name in ("script", "reversed"))
     assert one == other
-    assert sorted(told["script"][1].split()) == sorted(told["reversed"][1].split())
+    assert sorted(reported["script"][1].split()) == sorted(reported["reversed"][1].split())
 
 
-def test_a_script_without_bridge_is_started_as_it_is(told: dict[str, list[str]]) -> None:
-    assert told["other"][1].endswith("exec perdure run --nproc 8 -- python other.py --lr 3")
-    assert told["converted"] == ["--lr 3 ft.calc=True"]
+def test_a_script_without_bridge_is_started_as_it_is(reported: dict[str, list[str]]) -> None:
+    assert reported["other"][1].endswith("exec perdure run --nproc 8 -- python other.py --lr 3")
+    assert reported["converted"] == ["--lr 3 ft.calc=True"]
 
 
-def test_a_script_that_cannot_be_read_counts_as_bridges_only_if_it_is_declared(told: dict[str, list[str]]) -> None:
-    arguments, warning = told["unread"]
+def test_a_script_that_cannot_be_read_counts_as_bridges_only_if_it_is_declared(reported: dict[str, list[str]]) -> None:
+    arguments, warning = reported["unread"]
     assert arguments == "--lr 3"
     assert "pass bridge=True" in warning
-    assert told["declared"] == ["/opt/absent.py --lr 3 ft.enable_ft_package=true ft.calc_ft_timeouts=true"]
+    assert reported["declared"] == ["/opt/absent.py --lr 3 ft.enable_ft_package=true ft.calc_ft_timeouts=true"]
 
 
-def test_a_container_has_the_run_directory_where_the_batch_script_has_it(told: dict[str, list[str]]) -> None:
-    batch, started = told["container"]
+def test_a_container_has_the_run_directory_where_the_batch_script_has_it(reported: dict[str, list[str]]) -> None:
+    batch, started = reported["container"]
     (run_dir,) = re.findall(r"^export PERDURE_RUN_DIR=(.*)/perdure-runs/\$SLURM_JOB_ID$", batch, re.MULTILINE)
     assert f"{run_dir}:{run_dir}" in last_srun(batch)
     assert "--mpi=pmix --no-kill --wait=0 --kill-on-bad-exit=0" in last_srun(batch)
@@ -130,14 +130,16 @@ def test_a_container_has_the_run_directory_where_the_batch_script_has_it(told: d
     )
 
 
-def test_an_inline_script_is_run_by_each_rank(told: dict[str, list[str]]) -> None:
-    assert told["inline"][1].endswith("""exec perdure run --nproc 8 -- bash -c 'echo '"'"'a b'"'"' && python t.py'""")
+def test_an_inline_script_is_run_by_each_rank(reported: dict[str, list[str]]) -> None:
+    assert reported["inline"][1].endswith(
+        """exec perdure run --nproc 8 -- bash -c 'echo '"'"'a b'"'"' && python t.py'"""
+    )
 
 
-def test_a_plugin_that_is_switched_off_leaves_the_job_as_it_is(told: dict[str, list[str]]) -> None:
-    assert "perdure" not in "".join(told["off"])
+def test_a_plugin_that_is_switched_off_leaves_the_job_as_it_is(reported: dict[str, list[str]]) -> None:
+    assert "perdure" not in "".join(reported["off"])
 
 
-def test_unsupported_jobs_are_refused_with_a_fix(told: dict[str, list[str]]) -> None:
-    assert told["refused"][0].startswith("LocalExecutor is not a SlurmExecutor")
-    assert "add each task as a separate job" in told["refused"][1]
+def test_unsupported_jobs_are_refused_with_a_fix(reported: dict[str, list[str]]) -> None:
+    assert reported["refused"][0].startswith("LocalExecutor is not a SlurmExecutor")
+    assert "add each task as a separate job" in reported["refused"][1]

@@ -90,10 +90,10 @@ class SlurmJob:
         """Return the events that the ranks recorded on entering `round`, by rank."""
         path = self.folder / "events"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []  # complete lines only
-        told = [json.loads(line) for line in lines]
+        reported = [json.loads(line) for line in lines]
         return {
             seat["rank"]: seat
-            for seat in told
+            for seat in reported
             if seat["round"] == round and int(seat["SLURM_RESTART_COUNT"] or 0) + 1 == attempt
         }
 

@@ -245,8 +245,8 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob])
     until(lambda: with_grace.slurm_state()["Restarts"] == "1", with_grace.story)
     # Until the next controller starts, the log is still that of the first attempt.
     until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.story)
-    told = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
-    [step] = re.findall(r"all ranks stop after step (\d+)", told)
+    reported = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
+    [step] = re.findall(r"all ranks stop after step (\d+)", reported)
     assert f"resumes from step {step} " in with_grace.log("running")[0]["text"]
 
 

@@ -63,8 +63,8 @@ def test_a_certified_checkpoint_is_marked(tmp_path: Path, capsys: pytest.Capture
     for step in (10, 20):
         published(tmp_path, step)
     begin = Begin("n0", "127.0.0.1", str(tmp_path), None, 60.0, None, durable=True)
-    (told,) = carry_out(Certify(save_of(10)), begin, print, print)
-    assert told.event is SaveEvent.CERTIFIED
+    (reported,) = carry_out(Certify(save_of(10)), begin, print, print)
+    assert reported.event is SaveEvent.CERTIFIED
     with pytest.raises(BadFormat, match="has been replaced by"):  # another checkpoint has taken its name
         carry_out(Certify(save_of(20, round=0)), begin, print, print)
     assert [each["certified"] for each in objects(capsys, "--save", tmp_path)] == [True, False]

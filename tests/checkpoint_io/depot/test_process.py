@@ -75,12 +75,12 @@ def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> N
     first, second = written_save(tmp_path, OLD), written_save(tmp_path, SAVE)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(first, second)))
-        told = [depot.reports()[0], depot.reports()[0]]
-        assert [(report.save, report.event, report.digest) for report in told] == [
+        reported = [depot.reports()[0], depot.reports()[0]]
+        assert [(report.save, report.event, report.digest) for report in reported] == [
             (OLD, SaveEvent.PUBLISHED, first.digest),
             (SAVE, SaveEvent.PUBLISHED, second.digest),
         ]
-        assert told[0].nbytes == read_manifest(tmp_path / committed_name(100)).nbytes > 0
+        assert reported[0].nbytes == read_manifest(tmp_path / committed_name(100)).nbytes > 0
         assert (tmp_path / TRACKER).read_text() == "200"
         assert not [each for each in verify_save(tmp_path / committed_name(200)) if each.problem]
         depot.order(DepotOrders(prune=(Prune(OLD, Tier.DURABLE),)))
@@ -207,8 +207,8 @@ def test_ordered_commits_finish_at_the_end_of_the_job(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, save=tmp_path, durable=False) as depot:
         depot.order(DepotOrders(publish=orders))
         assert depot.finish(20.0) == 0
-        told = [depot.reports()[0].event for _ in orders]
-    assert told == [SaveEvent.PUBLISHED] * 3
+        reported = [depot.reports()[0].event for _ in orders]
+    assert reported == [SaveEvent.PUBLISHED] * 3
     assert (tmp_path / TRACKER).read_text() == "300"
 
 
@@ -317,8 +317,8 @@ def test_a_complete_checkpoint_newer_than_the_committed_one_is_chosen(tmp_path: 
         depot.hear(FoundSaves)
         written_save(tmp_path, later)
         depot.order(session=2)
-        told = [(report.save, report.event) for report in depot.hear(FoundSaves).reports]
-    assert told == [(OLD, SaveEvent.PUBLISHED), (later, SaveEvent.WRITTEN), (later, SaveEvent.WRITTEN)]
+        reported = [(report.save, report.event) for report in depot.hear(FoundSaves).reports]
+    assert reported == [(OLD, SaveEvent.PUBLISHED), (later, SaveEvent.WRITTEN), (later, SaveEvent.WRITTEN)]
 
 
 def test_committed_checkpoints_are_reported_first_and_the_last_message_is_flagged() -> None:
@@ -344,9 +344,9 @@ def test_a_shard_is_replicated_between_daemons(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, local=a) as source, DepotProcess("n1", KEYS, local=b) as target:
         places = [ShardPlace(rank, "n0", source.address) for rank in (0, 1)]
         target.order(DepotOrders(replicate=tuple(Replicate(SAVE, place) for place in places)))
-        told = sorted((target.reports()[0], target.reports()[0]), key=lambda report: report.rank)
+        reported = sorted((target.reports()[0], target.reports()[0]), key=lambda report: report.rank)
         expected = {found.rank: found for found in scan_local(a, "n0")}
-        for report in told:
+        for report in reported:
             assert report.why == ""
             assert (report.event, report.tier, report.node, report.world_size) == (
                 SaveEvent.WRITTEN,

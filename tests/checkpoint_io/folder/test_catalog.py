@@ -107,18 +107,18 @@ def test_other_entries_are_classified(tmp_path: Path) -> None:
     (tmp_path / "runs").mkdir()
     os.symlink("nowhere", tmp_path / "iter_0000700")
     written_save(tmp_path, SaveId(200, 5, 1))
-    told = {each.path.name: (each.kind, each.why) for each in scan_durable(tmp_path)}
-    assert told == {
+    reported = {each.path.name: (each.kind, each.why) for each in scan_durable(tmp_path)}
+    assert reported == {
         "iter_0009999": (FoundKind.OTHER, "it has neither a manifest nor DCP's .metadata"),
         "iter_0000300": (FoundKind.FOREIGN, "not written by perdure"),
-        "iter_0000400": (FoundKind.OTHER, told["iter_0000400"][1]),
+        "iter_0000400": (FoundKind.OTHER, reported["iter_0000400"][1]),
         "iter_00000500": (FoundKind.OTHER, "not a name that perdure uses"),
         "iter_0000600.old": (FoundKind.OTHER, "not a name that perdure uses"),
         ".trash-12-iter_0000001": (FoundKind.OTHER, "is being deleted"),
         "iter_0000050.bad-5-0": (FoundKind.OTHER, "found bad, and replaced"),
         "iter_0000200.saving-5-1": (FoundKind.SAVING, "not committed: it is being written, or was left unfinished"),
     }
-    assert "Not a directory" in told["iter_0000400"][1]
+    assert "Not a directory" in reported["iter_0000400"][1]
     assert reports_of(scan_durable(tmp_path)) == ()
     assert newest_usable(tmp_path) == 300, "one of dcp.save counts for the tracker"
 
@@ -210,10 +210,10 @@ def test_other_entries_on_the_local_tier(tmp_path: Path) -> None:
     (root / "iter_0000100.5-1" / "__0_0.distcp").write_bytes(b"not yet")
     (root / "lost+found").mkdir()
     (root / "iter_0000200.5-1").write_text("a file")
-    told = {each.path.name: each.why for each in scan_local(tmp_path, "n0")}
-    assert told["iter_0000100.5-1"] == "no shard in it is finished"
-    assert told["lost+found"] == "not a name that perdure uses"
-    assert "Not a directory" in told["iter_0000200.5-1"]
+    reported = {each.path.name: each.why for each in scan_local(tmp_path, "n0")}
+    assert reported["iter_0000100.5-1"] == "no shard in it is finished"
+    assert reported["lost+found"] == "not a name that perdure uses"
+    assert "Not a directory" in reported["iter_0000200.5-1"]
     assert reports_of(scan_local(tmp_path, "n0")) == ()
 
 

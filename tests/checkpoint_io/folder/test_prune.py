@@ -66,8 +66,8 @@ def test_an_unidentifiable_perdure_checkpoint_is_reported(tmp_path: Path) -> Non
     publish(tmp_path, written_save(tmp_path, A), created=1.0)
     for name in ("manifest.json", "__0.shard", "__1.shard"):
         os.truncate(tmp_path / "iter_0000100" / name, 5)
-    (told,) = prune(tmp_path, A, Tier.DURABLE)
-    assert "iter_0000100 was not deleted: cannot determine which checkpoint it is (manifest.json: " in told
+    (reported,) = prune(tmp_path, A, Tier.DURABLE)
+    assert "iter_0000100 was not deleted: cannot determine which checkpoint it is (manifest.json: " in reported
 
 
 def test_a_checkpoint_without_a_manifest_is_still_identified(tmp_path: Path) -> None:
@@ -124,8 +124,8 @@ def busy(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_failed_deletion_is_reported_and_swept_later(tmp_path: Path, busy: Path) -> None:
-    told = prune(tmp_path, A, Tier.LOCAL, "n0")
-    assert any("/x cannot be deleted" in each and "busy" in each for each in told)
+    reported = prune(tmp_path, A, Tier.LOCAL, "n0")
+    assert any("/x cannot be deleted" in each and "busy" in each for each in reported)
     assert not busy.exists(), "its name is gone: nobody takes it for a save"
     (left,) = names(tmp_path / "n0")
     assert left.startswith(".trash-")
@@ -136,8 +136,8 @@ def test_a_failed_deletion_is_reported_and_swept_later(tmp_path: Path, busy: Pat
 
 
 def test_a_checkpoint_that_is_a_mount_point(busy: Path) -> None:
-    (told,) = delete_tree(busy / "x")
-    assert "busy" in told
+    (reported,) = delete_tree(busy / "x")
+    assert "busy" in reported
     assert (busy / "x").is_mount()
 
 

@@ -356,10 +356,10 @@ def test_a_full_disk_commits_nothing(tiny: Path, room: int) -> None:
     filler = tiny / "filler"
     free = os.statvfs(tiny)
     filler.write_bytes(bytes((free.f_bavail - room) * free.f_bsize))
-    told: list[str] = []
+    reported: list[str] = []
     if room == 4:
-        publish(tiny, order, created=1.0, warn=told.append)
-        assert "may name an older step than 100: " in told[0], "only the tracker has no room"
+        publish(tiny, order, created=1.0, warn=reported.append)
+        assert "may name an older step than 100: " in reported[0], "only the tracker has no room"
     else:
         with pytest.raises(OSError, match="No space"):
             publish(tiny, order, created=1.0)

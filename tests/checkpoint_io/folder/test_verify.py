@@ -35,8 +35,8 @@ def test_a_flipped_bit_anywhere_is_found(folder: Path) -> None:
         bits = path.stat().st_size * 8
         for position in {0, bits - 1, *(chance.randrange(bits) for _ in range(30))}:
             flip_bit(path, position)
-            told = problems(folder)
-            assert told, f"bit {position} of {path.name}"
+            reported = problems(folder)
+            assert reported, f"bit {position} of {path.name}"
             flip_bit(path, position)
     assert problems(folder) == []
 
@@ -79,17 +79,17 @@ def test_a_missing_or_resized_file_is_named(folder: Path, name: str, harm: str) 
     else:
         size = path.stat().st_size
         os.truncate(path, {"longer": size + 1, "shorter": size - 1, "empty": 0}[harm])
-    told = problems(folder)
-    assert told
-    assert any(name in each or (name == "__1.shard" and each.startswith("rank 1: ")) for each in told)
+    reported = problems(folder)
+    assert reported
+    assert any(name in each or (name == "__1.shard" and each.startswith("rank 1: ")) for each in reported)
 
 
 def test_intact_files_of_another_checkpoint_are_found(folder: Path, tmp_path: Path) -> None:
     """Each file is valid by itself, but belongs to another checkpoint."""
     small_shard(folder, SaveId(100, 5, 2), 1, 2)
-    told = problems(folder)
-    assert "the sidecars do not match manifest.json" in told
-    assert "rank 1: its shard belongs to step 100 (round 2), world size 2" in told
+    reported = problems(folder)
+    assert "the sidecars do not match manifest.json" in reported
+    assert "rank 1: its shard belongs to step 100 (round 2), world size 2" in reported
 
 
 def test_a_renamed_checkpoint_is_found(folder: Path, tmp_path: Path) -> None:

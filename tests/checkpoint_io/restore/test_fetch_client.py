@@ -184,8 +184,8 @@ def test_one_process_fetches_all_shards(site: Site) -> None:
     assert len(seen[0]) == 1
     assert seen == [seen[0]] * WORLD
     assert descriptors() == before
-    told = [(report.event, report.tier, report.rank, report.node, report.world_size) for report in site.reports]
-    assert told == [(SaveEvent.WRITTEN, Tier.LOCAL, rank, "n1", WORLD) for rank in range(WORLD)]
+    reported = [(report.event, report.tier, report.rank, report.node, report.world_size) for report in site.reports]
+    assert reported == [(SaveEvent.WRITTEN, Tier.LOCAL, rank, "n1", WORLD) for rank in range(WORLD)]
     assert all(report.nbytes > 4096 for report in site.reports)
 
 

@@ -62,8 +62,8 @@ def test_a_fluctuating_interval_does_not_flood_the_log() -> None:
     changes = sum(before != after for before, after in pairwise(intervals))
     assert changes > 50
     assert 2 <= len(notes) <= 1 + now / 60
-    told = [note.split(" steps")[0].removeprefix("save_interval: ").split(" -> ") for note in notes]
-    assert [after for _, after in told[:-1]] == [before for before, _ in told[1:]]
+    reported = [note.split(" steps")[0].removeprefix("save_interval: ").split(" -> ") for note in notes]
+    assert [after for _, after in reported[:-1]] == [before for before, _ in reported[1:]]
 
 
 def test_a_skipped_checkpoint_does_not_stop_the_schedule() -> None:

@@ -406,8 +406,8 @@ def test_intervals_choose_the_tiers(tmp_path: Path, ranks: Callable[..., Rank]) 
         saving = rank.saver.save(step, state_of(step))
         assert saving is not None
         assert saving.wait(DEADLINE_S)
-    told = [(report.save.step, report.tier) for report in rank.reports]
-    assert told == [(2, Tier.LOCAL), (4, Tier.LOCAL), (4, Tier.DURABLE), (5, Tier.LOCAL), (5, Tier.DURABLE)]
+    reported = [(report.save.step, report.tier) for report in rank.reports]
+    assert reported == [(2, Tier.LOCAL), (4, Tier.LOCAL), (4, Tier.DURABLE), (5, Tier.LOCAL), (5, Tier.DURABLE)]
     assert {report.node for report in rank.reports if report.tier is Tier.LOCAL} == {"n0"}
 
 
@@ -419,9 +419,9 @@ def test_an_automatic_interval_leaves_other_steps_to_the_local_tier(tmp_path: Pa
             saving = rank.saver.save(step, state_of(step))
             assert saving is not None
             assert saving.wait(DEADLINE_S)
-    told = [(report.save.step, report.tier, report.alone) for report in rank.reports]
-    assert told[:2] == [(4, Tier.LOCAL, True), (8, Tier.LOCAL, True)]
-    assert told[2:] == [(10, Tier.LOCAL, False), (10, Tier.DURABLE, False)]
+    reported = [(report.save.step, report.tier, report.alone) for report in rank.reports]
+    assert reported[:2] == [(4, Tier.LOCAL, True), (8, Tier.LOCAL, True)]
+    assert reported[2:] == [(10, Tier.LOCAL, False), (10, Tier.DURABLE, False)]
 
 
 def test_a_new_round_drops_what_the_last_one_left(tmp_path: Path, ranks: Callable[..., Rank]) -> None:
@@ -533,8 +533,8 @@ def test_a_checkpoint_records_its_function(tmp_path: Path, ranks: Callable[..., 
     rank.context = RoundContext(0, 1, 7, 1, function=2)
     rank.saver.begin(rank.context)
     rank.saved(2, state_of(2))
-    told = reports_of([*scan_durable(tmp_path / "d"), *scan_local(tmp_path / "l", "n0")])
-    assert {(each.save.step, each.tier, each.function) for each in told} == {
+    reported = reports_of([*scan_durable(tmp_path / "d"), *scan_local(tmp_path / "l", "n0")])
+    assert {(each.save.step, each.tier, each.function) for each in reported} == {
         (step, tier, function) for step, function in ((1, 0), (2, 2)) for tier in Tier
     }
 
@@ -547,6 +547,6 @@ def test_any_rank_with_a_value_that_needs_trust_logs_it(tmp_path: Path, ranks: C
     rank = ranks(tmp_path, 1, 2)
     for step in (1, 2):
         rank.saver.save(step, {"w": torch.ones(3), "mine": Own()})
-    [told] = [note for note in rank.notes if "trust=True" in note]
-    assert "mine" in told
-    assert ".Own" in told
+    [reported] = [note for note in rank.notes if "trust=True" in note]
+    assert "mine" in reported
+    assert ".Own" in reported

@@ -177,7 +177,7 @@ def writer_of(saver: Saver) -> Writer:
     return saver._writer  # pyright: ignore[reportPrivateUsage]
 
 
-def told(rank: Rank, step: int) -> list[tuple[SaveEvent, Tier, str]]:
+def reported(rank: Rank, step: int) -> list[tuple[SaveEvent, Tier, str]]:
     return [(report.event, report.tier, report.why) for report in rank.reports if report.save.step == step]
 
 
@@ -200,7 +200,7 @@ def test_a_saving_ends_as_failed_and_its_buffer_serves_the_next(tmp_path: Path, 
     assert kept.wait(DEADLINE_S)
     assert cancelled.wait(DEADLINE_S)
     assert cancelled.failures == {Tier.LOCAL: GIVEN_UP, Tier.DURABLE: GIVEN_UP}
-    assert told(rank, 3) == BOTH_GIVEN_UP
+    assert reported(rank, 3) == BOTH_GIVEN_UP
     assert kept.failures == {}
     for step in (4, 5):
         saving = rank.saver.save(step, state_of(step, 500))
@@ -217,7 +217,7 @@ def test_a_checkpoint_cancelled_in_advance_is_not_copied(tmp_path: Path, ranks: 
     state = state_of(1)
     known.update([SaveId(1, 7, 0), SaveId(2, 7, 1)])
     assert rank.saver.save(1, state) is None
-    assert told(rank, 1) == BOTH_GIVEN_UP
+    assert reported(rank, 1) == BOTH_GIVEN_UP
     assert rank.saver.save(1, state) is None
     assert len(rank.reports) == 2
     saving = rank.saver.save(2, state)

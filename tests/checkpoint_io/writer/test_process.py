@@ -123,7 +123,7 @@ def test_results_come_in_order_on_each_tier(trainer: Trainer, tmp_path: Path) ->
         trainer.write(step, tmp_path / "l" if step % 2 else None, tmp_path / "d", step % 2)
     trainer.finish(9)
     for tier, steps in ((Tier.LOCAL, [1, 3, 5, 7, 9]), (Tier.DURABLE, list(range(10)))):
-        assert [e.save.step for e in trainer.told if isinstance(e, Written) and e.tier is tier] == steps
+        assert [e.save.step for e in trainer.outcomes if isinstance(e, Written) and e.tier is tier] == steps
 
 
 def test_a_layout_that_is_not_known_fails_the_save_only(trainer: Trainer, tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ def test_killed_in_the_middle_of_writing_the_same_save_can_be_made_again(tmp_pat
     trainer.until(lambda: trainer.is_free(1))
     assert isinstance(trainer.of(1)[0], Failed)
     assert names(folder) == [".__2_0.distcp.tmp"]
-    trainer.told.clear()
+    trainer.outcomes.clear()
     trainer.write(1, tmp_path)
     assert isinstance(trainer.finish(1)[0], Written)
     check_shard(folder, data, values=0, extra=0)

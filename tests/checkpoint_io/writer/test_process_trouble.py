@@ -44,10 +44,10 @@ def test_no_space_on_one_tier_does_not_spoil_the_other(trainer: Trainer, tmp_pat
     data = trainer.images[0].fill()
     with tmpfs(tmp_path / "small", "1m") as small:
         trainer.write(1, small, tmp_path / "d")
-        told = trainer.finish(1)
-        assert [type(each) for each in told] == [Failed, Written, ImageReleased]
-        assert isinstance(told[0], Failed)
-        assert all(part in told[0].why for part in (str(small), "ENOSPC", str(SIZE)))
+        outcomes = trainer.finish(1)
+        assert [type(each) for each in outcomes] == [Failed, Written, ImageReleased]
+        assert isinstance(outcomes[0], Failed)
+        assert all(part in outcomes[0].why for part in (str(small), "ENOSPC", str(SIZE)))
         assert names(small) == []
         check_shard(tmp_path / "d" / saving_name(SaveId(1, 9, 4)), data[:SHARE], values=0, extra=0)
 
@@ -104,10 +104,10 @@ def test_a_local_copy_that_was_damaged_is_not_passed_on(trainer: Trainer, tmp_pa
         with open(tmp_path / "l" / local_name(SaveId(1, 9, 4)) / "__2_0.distcp", "r+b") as file:
             file.write(b"\xff\x00\xff")
         subprocess.run(["mount", "-o", "remount,rw", small], check=True, timeout=300)
-        told = trainer.finish(1)
-        assert [type(each) for each in told] == [ImageReleased, Written, Damaged, Failed]
-        assert isinstance(told[2], Damaged)
-        assert told[2].tier is Tier.LOCAL
+        outcomes = trainer.finish(1)
+        assert [type(each) for each in outcomes] == [ImageReleased, Written, Damaged, Failed]
+        assert isinstance(outcomes[2], Damaged)
+        assert outcomes[2].tier is Tier.LOCAL
         assert names(small) == []
 
 
@@ -241,7 +241,7 @@ def test_a_hundred_saves_leak_nothing(trainer: Trainer, memory: Path) -> None:
         # The writer closes the local file after its last report. A durable-only save follows that, and opens none.
         trainer.write(1000, durable=memory / "d")
         trainer.finish(1000)
-        trainer.told.clear()
+        trainer.outcomes.clear()
         gc.collect()
         pid = trainer.pid()
         status = Path(f"/proc/{pid}/status").read_text()
@@ -252,7 +252,7 @@ def test_a_hundred_saves_leak_nothing(trainer: Trainer, memory: Path) -> None:
     def save(step: int) -> None:
         trainer.write(step, memory / "l", memory / "d", step % 2, values=VALUES)
         assert sum(isinstance(each, Written) for each in trainer.finish(step)) == 2
-        trainer.told.clear()
+        trainer.outcomes.clear()
         shutil.rmtree(memory / "l")
         shutil.rmtree(memory / "d")
 

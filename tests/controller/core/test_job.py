@@ -158,10 +158,10 @@ def test_every_event_in_every_phase(phase: JobPhase, name: str) -> None:
 def test_without_its_only_agent_a_job_ends_in_every_phase(phase: JobPhase) -> None:
     """The agent started this controller for itself, so no other agent can join."""
     core = core_in(phase)
-    told = (core.state.code, core.state.reason)
+    reported = (core.state.code, core.state.reason)
     core.do(Orphaned(4711), 0.0)
     assert core.phase is JobPhase.ENDED
-    assert core.ending == told if phase in (JobPhase.STOPPING, JobPhase.ENDED) else core.ending[0] == 91
+    assert core.ending == reported if phase in (JobPhase.STOPPING, JobPhase.ENDED) else core.ending[0] == 91
     assert phase is JobPhase.ENDED or "4711" in " ".join(core.logged("node_lost"))
 
 

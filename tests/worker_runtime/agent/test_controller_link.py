@@ -314,7 +314,7 @@ async def record(
     folder: Path,
     keys: JobKeys,
     number: int,
-    told: list[int],
+    reported: list[int],
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Run a controller that acknowledges nothing, and collect the steps reported in and after the Hello."""
@@ -330,11 +330,11 @@ async def record(
                     continue
                 envelope = unpack(event.frame)
                 message = decode_from_agent(envelope.body)
-                if isinstance(message, Hello) and not told:
-                    told.extend(report.save.step for report in message.saves)
+                if isinstance(message, Hello) and not reported:
+                    reported.extend(report.save.step for report in message.saves)
                 elif window.accept(envelope.seq):
                     assert isinstance(message, SaveReports)
-                    told.extend(report.save.step for report in message.reports)
+                    reported.extend(report.save.step for report in message.reports)
 
 
 @pytest.mark.parametrize("in_hello", [True, False])

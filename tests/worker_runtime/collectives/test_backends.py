@@ -74,15 +74,17 @@ def test_a_backends_abort_is_called_and_failures_are_logged() -> None:
     source = f"ROUNDS = {[kinds for kinds, _ in ROUNDS]}\n" + textwrap.dedent(SOURCE)
     with trainer(source, torch=True, settings=msgspec.structs.replace(NO_LIMITS, recovery_timeout=1.0)) as rank:
         ready = rank.expect(Ready, 100.0)
-        for index, (_, told) in enumerate(ROUNDS):
+        for index, (_, reported) in enumerate(ROUNDS):
             rank.enter(index, port=ready.port)
             assert rank.expect(Entered) == Entered(index)
             rank.wait_page(index)
             ready = rank.interrupt(index)
             notes = [note.text for note in rank.notes]
-            assert len(notes) == bool(told), notes
-            assert all(part in notes[0] for part in told), notes
-            assert any(step.failed for step in rank.steps) == bool(told), "the agent is asked to replace the process"
+            assert len(notes) == bool(reported), notes
+            assert all(part in notes[0] for part in reported), notes
+            assert any(step.failed for step in rank.steps) == bool(reported), (
+                "the agent is asked to replace the process"
+            )
             rank.notes.clear()
             rank.steps.clear()
         rank.enter(len(ROUNDS), port=ready.port)

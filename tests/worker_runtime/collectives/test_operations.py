@@ -79,7 +79,7 @@ dist.destroy_process_group()
 """
 
 
-def told(tmp_path: Path, *calls: int, **env: str) -> list[Any]:
+def reported(tmp_path: Path, *calls: int, **env: str) -> list[Any]:
     """What rank 0 was in at each of these calls."""
     command = [sys.executable, "-c", textwrap.dedent(SOURCE)]
     around = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", **env}
@@ -101,7 +101,7 @@ BOTH = [[0, 1, 1]]
 
 
 def test_the_flight_recorder_numbers_the_collectives_of_each_group(tmp_path: Path) -> None:
-    first, second, third, fourth, fifth = told(tmp_path, 0, 1, 2, 3, 4)
+    first, second, third, fourth, fifth = reported(tmp_path, 0, 1, 2, 3, 4)
     assert first == [[["1", "dp", "all_reduce", 4, BOTH]], [["", 2], ["1", 4]]]
     assert second == [[["0", "default", "all_reduce", 1, BOTH]], [["", 2], ["0", 1], ["1", 4]]]
     assert third == [[["0", "default", "recv", 0, [[1, 1, 1]]]], [["", 2], ["0", 1], ["1", 4]]], "recv is not counted"
@@ -113,7 +113,7 @@ def test_the_flight_recorder_numbers_the_collectives_of_each_group(tmp_path: Pat
 
 def test_without_the_flight_recorder_the_stack_shows_the_current_call(tmp_path: Path) -> None:
     # An operation that is started in one place and awaited in another is then invisible.
-    first, second = told(tmp_path, 0, 2, TORCH_FR_BUFFER_SIZE="0")
+    first, second = reported(tmp_path, 0, 2, TORCH_FR_BUFFER_SIZE="0")
     assert first == [[["1", "dp", "all_reduce", 4, BOTH]], [["", 2], ["1", 4]]]
     assert second == [[["0", "default", "recv", 0, [[1, 1, 1]]]], [["", 2], ["0", 1], ["1", 4]]]
 

@@ -20,7 +20,7 @@ def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: s
     struck: list[StepFaultReport] = []
     results = Results(lambda checked: None, lambda level, text: None, struck.append)
     results.begin(
-        Enter(0, 0, 1, 0, 1, "", 0, "job", settings=Settings(rerun_mode=mode), chaos=(WRONG,)), lambda told: None
+        Enter(0, 0, 1, 0, 1, "", 0, "job", settings=Settings(rerun_mode=mode), chaos=(WRONG,)), lambda reported: None
     )
     for step in (-1, 7, 7):
         results.look(step)
@@ -28,8 +28,8 @@ def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: s
     results.look(8)
     results.look(9)
     results.end_round()
-    (told,) = struck
-    assert why in told.missed
+    (reported,) = struck
+    assert why in reported.missed
 
 
 @pytest.mark.parametrize(("given", "named"), [((), "nothing"), (([nn.Linear(1, 1)],), "list")])
@@ -40,15 +40,15 @@ def test_without_the_model_gradients_would_count_twice(given: tuple[nn.Module, .
 
 
 def test_spike_baselines_are_reset_in_each_round() -> None:
-    told: list[CheckedStep] = []
-    results = Results(told.append, lambda level, text: None)
+    reported: list[CheckedStep] = []
+    results = Results(reported.append, lambda level, text: None)
     for round, loss in enumerate((2.0, 5.5)):
-        results.begin(Enter(round, 0, 1, 0, 1, "", 0, "job"), lambda told: None)
+        results.begin(Enter(round, 0, 1, 0, 1, "", 0, "job"), lambda reported: None)
         for step in range(20):
             for _ in results.run(step, iter(()), (nn.Linear(1, 1),)):
                 results.validate("loss", loss, spikes=True, rejects=None, fatal=True)
         results.end_round()
-    assert told == []
+    assert reported == []
 
 
 def test_fatal_false_requires_rejects() -> None:

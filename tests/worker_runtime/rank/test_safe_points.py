@@ -292,18 +292,18 @@ def _warnings() -> Case:
 
 
 def _finalizer() -> Case:
-    told: list[object] = []
+    reported: list[object] = []
 
     class Thing:
         def __del__(self) -> None:
-            told.append(len("a destructor that runs whole"))
+            reported.append(len("a destructor that runs whole"))
 
     def use() -> None:
         thing = Thing()
         weakref.WeakSet([thing])
-        begun = len(told)
+        begun = len(reported)
         del thing
-        assert len(told) > begun or sys.exception()
+        assert len(reported) > begun or sys.exception()
 
     return use, lambda: True
 
@@ -344,10 +344,10 @@ LEAK_OTHERWISE = {"queue", "acquire_and_try", "finally", "wrapper", "context_man
 @pytest.fixture(autouse=True)
 def no_unraisable_exceptions(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fail the test if an exception is raised in a destructor."""
-    told: list[object] = []
-    monkeypatch.setattr(sys, "unraisablehook", told.append)
+    reported: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", reported.append)
     yield
-    assert not told
+    assert not reported
 
 
 def _places(make: Callable[[], Case], *, careful: bool) -> tuple[int, int]:

@@ -58,8 +58,8 @@ def test_each_node_receives_the_locations_of_its_missing_shards() -> None:
     core = SavingHarness().open()
     core.written(100, LOCAL)
     core.restart()
-    told = {agent: core.resume(agent) for agent in core.nodes}
-    assert [told["n0"] and told["n0"].places, told["n1"] and told["n1"].places] == [
+    reported = {agent: core.resume(agent) for agent in core.nodes}
+    assert [reported["n0"] and reported["n0"].places, reported["n1"] and reported["n1"].places] == [
         (ShardPlace(2, "host1", "tcp://n1"), ShardPlace(3, "host1", "tcp://n1")),
         (ShardPlace(0, "host0", "tcp://n0"), ShardPlace(1, "host0", "tcp://n0")),
     ]

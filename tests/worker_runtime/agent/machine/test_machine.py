@@ -234,9 +234,9 @@ def test_a_fault_on_entry_replaces_the_fault_of_the_previous_round() -> None:
     agent.rank_message(S0, 1, Raised(first), 5, 3.0)
     agent.rank_message(S0, 1, Ready(round=0, fault=first), 5, 3.1)
     agent.directed(1, run_order(1), 3.2)
-    [told] = agent.rank_message(S0, 1, Raised(second), -1, 3.3)
-    assert isinstance(told, Report)
-    assert told.slots[0].fault == second
+    [reported] = agent.rank_message(S0, 1, Raised(second), -1, 3.3)
+    assert isinstance(reported, Report)
+    assert reported.slots[0].fault == second
 
 
 def test_the_next_function_restarts_the_step_count() -> None:
@@ -317,9 +317,9 @@ def test_a_kill_is_for_one_process_only_and_the_next_one_is_spawned_when_it_is_g
     assert [(kill.slot, kill.generation) for kill in kills] == [(S0, 1)]
     actions = agent.exited(S0, 1, ExitRecord(-9), 5, 4.0)
     assert Spawn(S0, 2, spare=True) in actions
-    [told] = [action for action in actions if isinstance(action, Report)]
-    assert [(state.generation, state.stage) for state in told.slots] == [(1, Stage.GONE), (2, Stage.STARTING)]
-    assert told.slots[0].exit == ExitRecord(-9, killed_by="late")
+    [reported] = [action for action in actions if isinstance(action, Report)]
+    assert [(state.generation, state.stage) for state in reported.slots] == [(1, Stage.GONE), (2, Stage.STARTING)]
+    assert reported.slots[0].exit == ExitRecord(-9, killed_by="late")
     assert agent.rank_message(S0, 1, Returned(0), 5, 4.1) == [], "messages of a dead process are ignored"
 
 
@@ -641,9 +641,9 @@ def lines(agent: AgentMachine, until: float) -> list[tuple[float, Action]]:
 def test_a_script_that_runs_after_its_function_is_logged_with_backoff() -> None:
     agent = released()
     agent.rank_message(S0, 1, Lingers("train.py:30"), 7, 5.0)
-    told = [(at, each) for at, each in lines(agent, 250.0) if isinstance(each, LogLingering) and each.slot == S0]
-    assert [at for at, _ in told] == [34.0, 64.0, 124.0, 244.0]
-    assert all(each.level == "info" and "train.py:30" in each.text for _, each in told)
+    reported = [(at, each) for at, each in lines(agent, 250.0) if isinstance(each, LogLingering) and each.slot == S0]
+    assert [at for at, _ in reported] == [34.0, 64.0, 124.0, 244.0]
+    assert all(each.level == "info" and "train.py:30" in each.text for _, each in reported)
     agent.rank_message(S0, 1, Ready(round=0, port=9000), 7, 251.0)
     assert not [each for _, each in lines(agent, 9000.0) if isinstance(each, LogLingering) and each.slot == S0]
 

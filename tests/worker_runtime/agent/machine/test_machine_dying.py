@@ -59,10 +59,10 @@ def test_dying_is_known_before_death(
         assert not process.dying.is_set()
         os.kill(process.pid, signal.SIGKILL)
         await notice(process)
-        told, _, _ = select.select([process.pidfd, process.sock], [], [], 0)
+        reported, _, _ = select.select([process.pidfd, process.sock], [], [], 0)
         assert await wait_exit(process) == -9
         await finish(process, 0)
-        return not told
+        return not reported
 
     assert any(run(is_first) for _ in range(10))
 

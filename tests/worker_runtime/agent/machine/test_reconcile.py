@@ -50,5 +50,5 @@ def test_cancellations_are_reset_with_the_round() -> None:
 
 def test_a_rank_in_another_round_is_not_notified() -> None:
     agent = running()
-    told = sent(agent.directed(1, giving_up(SaveId(10, 7, 1), round=1), 3.0))
-    assert [type(message) for message in told] == [Interrupt]
+    reported = sent(agent.directed(1, giving_up(SaveId(10, 7, 1), round=1), 3.0))
+    assert [type(message) for message in reported] == [Interrupt]

@@ -16,9 +16,9 @@ def test_each_rank_of_a_round_is_located_once() -> None:
     agent, order = running(), msgspec.structs.replace(run_order(0), locate=True)
     assert agent.directed(1, order, 3.0) == [LocateRank(S0, 1, 0), LocateRank(S1, 1, 0)]
     assert agent.directed(1, order, 3.1) == []
-    [told] = agent.located(S0, 1, 0, HERE, "stacks")
-    assert isinstance(told, Report)
-    assert told.slots[0].position == HERE
+    [reported] = agent.located(S0, 1, 0, HERE, "stacks")
+    assert isinstance(reported, Report)
+    assert reported.slots[0].position == HERE
 
 
 def test_an_answer_about_another_process_or_round_is_dropped() -> None:
@@ -42,9 +42,9 @@ def test_stacks_are_reported_on_request_and_reset_with_the_round() -> None:
     for slot in (S0, S1):
         agent.located(slot, 1, 0, HERE, f"stacks of {slot}")
     order = msgspec.structs.replace(run_order(0), show=(S1,))
-    [told] = agent.directed(1, order, 3.0)
-    assert isinstance(told, Report)
-    [state] = told.slots
+    [reported] = agent.directed(1, order, 3.0)
+    assert isinstance(reported, Report)
+    [state] = reported.slots
     assert state.position == msgspec.structs.replace(HERE, stacks=f"stacks of {S1}")
     assert Report not in kinds(agent.directed(1, order, 3.1))
     agent.slots[S1].entering = 1

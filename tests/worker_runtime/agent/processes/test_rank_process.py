@@ -101,8 +101,8 @@ say((os.getsid(0) == os.getpid(), names["0"], "memfd" in names[page], sorted(ext
         leak = os.open("/dev/null", os.O_RDONLY)
         process = await spawn(python(source), SLOT, 4, env)
         os.close(leak)
-        told = await line_from(process)
-        assert told == str((True, "/dev/null", True, [], "n0/3", "4"))
+        reported = await line_from(process)
+        assert reported == str((True, "/dev/null", True, [], "n0/3", "4"))
         assert await wait_exit(process) == 0
         assert process.sock.recv(10) == b""
         assert not is_alive(process.identity)
@@ -137,8 +137,8 @@ def test_the_whole_process_tree_is_killed(
 
     async def main() -> None:
         process = await spawn(python(source), SLOT, 1, env)
-        told = [await line_from(process) for _ in range(5)]
-        keys = [e.key for pid in told if pid != "done" and (e := read_entry(int(pid))) is not None]
+        reported = [await line_from(process) for _ in range(5)]
+        keys = [e.key for pid in reported if pid != "done" and (e := read_entry(int(pid))) is not None]
         assert len(keys) == 4
         if end == "lives":
             assert await kill(process, 0.1) == KILLED
