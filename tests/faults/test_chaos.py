@@ -63,7 +63,8 @@ KINDS = {
 def test_each_fault_kind_is_injected_once_and_attributed_to_its_target(launch: Callable[..., Job]) -> None:
     job = launch(nproc=2, num_in_job_restarts="off", **HANGS)
     job.wait_round(0)
-    plan = "".join(f'[[fault]]\nkind = "{kind}"\nafter = "100ms"\n' for kind in KINDS)
+    # One fault per round, after its first ping: before that, an endless loop counts as setup.
+    plan = "".join(f'[[fault]]\nkind = "{kind}"\nstep = {100_000 * index + 5}\n' for index, kind in enumerate(KINDS))
     code, found, said = run_chaos(job, "seed = 1\n" + plan)
     assert code == 0, said
     assert {each["kind"]: each["found_by"] for each in found} == KINDS, job.output()

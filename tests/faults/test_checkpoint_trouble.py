@@ -32,8 +32,8 @@ train_and_save(fault)
 SLACK = {"soft_timeout": 4, "hard_timeout": 5}
 """Longer than HANGS, because writing and verifying can stall training for a second on a busy machine."""
 DISK_MB = 8
-CONTENT = 300_000
-"""Free bytes to leave on the disk: too few for a checkpoint, which needs 480,000."""
+ROOM = 1_350_000
+"""Bytes to leave on the disk: enough for two checkpoints of 500,000 bytes, and too few for a third."""
 
 
 @pytest.fixture
@@ -115,18 +115,16 @@ def is_later(name: str, step: int) -> bool:
 # ---- the disk -------------------------------------------------------------------------------------------------
 
 
-def wait_full(job: Job, disk: Path) -> str:
-    """Wait for a new ENOSPC log line. Keep refilling the disk, because pruning frees space."""
-    since = stamp(job)
+def fill(job: Job, disk: Path) -> None:
+    """Occupy all but ROOM bytes. This may have to wait until a third checkpoint is pruned."""
+    size, filler = (DISK_MB << 20) - ROOM, disk / "filler"
 
-    def full() -> str:
-        room = os.statvfs(disk)
-        with suppress(OSError), open(disk / "filler", "ab", 0) as filler:
-            filler.write(bytes(max(room.f_bavail * room.f_frsize - CONTENT, 0)))
-        lines = (str(line["text"]) for line in job.log()[since:] if line["event"] == "save_failed")
-        return next((text for text in lines if "ENOSPC" in text), "")
+    def is_full() -> bool:
+        with suppress(OSError), open(filler, "ab", 0) as file:
+            file.write(bytes(size - file.tell()))
+        return filler.stat().st_size == size
 
-    return job.wait_for(full, "a new line about a full disk")
+    job.wait_for(is_full, "a full disk")
 
 
 def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Callable[..., Job]) -> None:
@@ -134,14 +132,14 @@ def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Call
     job = train(launch, disk, "train_and_save(patience_s=0.2)", most_recent_k=2, save_timeout=20)
     wait_reached(job, disk, 2 * INTERVAL)
     before = stamp(job)
-    said = wait_full(job, disk)
+    fill(job, disk)
+    said = wait_new(job, stamp(job), "save_failed", "bytes are to be written")
+    assert "ENOSPC" in said, said
     assert f"{disk}/iter_" in said, said
-    assert "bytes are to be written" in said, said
     assert "were free when this began" in said, said
-    wait_full(job, disk)  # earlier checkpoints are committed by now
     newest = max(published(disk))
     verified(disk)
-    wait_full(job, disk)
+    wait_new(job, stamp(job), "save_failed", "ENOSPC")
     assert published(disk)[-1] == newest
     verified(disk)
 
