@@ -369,7 +369,9 @@ class Job:
                 names = [f"{pid} ({command_of(pid)})" for pid, _ in left]
                 raise AssertionError(self._explain(f"processes are left: {names}"))
             time.sleep(LOOK_S)
-        assert os.listdir(self._temporary) == [], os.listdir(self._temporary)
+        # tempfile tests a directory by writing a file with a random name, which a process that is killed then leaves.
+        files = [each for each in Path(self._temporary).iterdir() if not re.fullmatch(r"[a-z0-9_]{8}", each.name)]
+        assert files == [], files
         hidden = [name for name in os.listdir(self.run_dir) if name.startswith(".") or name.endswith(".tmp")]
         assert hidden == [], f"temporary files are left in the run directory: {hidden}"
         marks = ("perdure", self.mark, *(f"_{pid}_" for pid, _ in seen))

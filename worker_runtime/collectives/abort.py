@@ -84,6 +84,11 @@ class RoundAbort:
         """Whether the abort only has sockets to shut down, so that `run` returns at once and needs no extra thread."""
         return not self._steps and not backends()
 
+    @property
+    def has_ended_waits(self) -> bool:
+        """Whether a gloo collective may have returned incomplete data without an error; see `gloo_waits.py`."""
+        return self._waits.has_ended_any
+
     def run(self) -> None:
         """Abort the round's communicators, once. A concurrent call waits for the first one. Never raises."""
         with self._lock:

@@ -18,6 +18,9 @@ buffer's address, which nothing exposes. It is computed from the sleeping thread
 3. A C++ object with virtual methods starts with a pointer to its class's vtable. A candidate is an `UnboundBuffer` only
    if it starts with the vtable address that the library exports.
 
+gloo's collectives ignore that a wait was aborted, and may return incomplete data without an error, as after an abort of
+NCCL. `FunctionCall.await_device` therefore refuses all results from then on.
+
 Why this is safe
 ----------------
 Most sleeping threads have nothing to do with gloo, so most candidates are arbitrary addresses. They are read through
@@ -63,6 +66,8 @@ class LostWaits:
     def __init__(self) -> None:
         self._seen: set[Sleeper] = set()
         self._library: Any = None
+        self.has_ended_any = False
+        """Set before the first wait is ended, so that the woken thread sees it."""
 
     def end(self) -> int:
         """End the gloo waits that have lasted since the previous call, and return their number."""
@@ -72,7 +77,27 @@ class LostWaits:
         lasting, self._seen = sleepers & self._seen, sleepers
         if lasting and self._library is None:
             self._library = torch_library()
-        return 0 if self._library is None else sum(_wake(self._library, address) for _, address in lasting)
+        return 0 if self._library is None else sum(self._wake(address) for _, address in lasting)
+
+    def _wake(self, address: int) -> bool:
+        """End the wait on the futex at `address` if that is inside a gloo buffer. Returns whether it was."""
+        library = self._library
+        try:
+            table = ctypes.addressof(ctypes.c_char.in_dll(library, _TABLE)) + _TABLE_HEADER
+            ways = (
+                (SEND_CONDITION, getattr(library, _ABORT_SEND)),
+                (RECEIVE_CONDITION, getattr(library, _ABORT_RECEIVE)),
+            )
+        except (AttributeError, ValueError):
+            return False
+        for inside in FUTEX_IN_CONDITION:
+            for condition, abort in ways:
+                buffer = address - inside - condition
+                if _word_at(buffer) == table:
+                    self.has_ended_any = True
+                    abort(ctypes.c_void_p(buffer))
+                    return True
+        return False
 
 
 def torch_library() -> ctypes.CDLL | None:
@@ -92,25 +117,6 @@ def _sleepers() -> Iterator[Sleeper]:
             # The file holds the system call's number and then its arguments, or the word "running".
             if int(words[0]) == futex.NUMBER:
                 yield int(thread), int(words[1], 16)
-
-
-def _wake(library: Any, address: int) -> bool:
-    """End the wait on the futex at `address` if that is inside a gloo buffer. Returns whether it was."""
-    try:
-        table = ctypes.addressof(ctypes.c_char.in_dll(library, _TABLE)) + _TABLE_HEADER
-        ways = (
-            (SEND_CONDITION, getattr(library, _ABORT_SEND)),
-            (RECEIVE_CONDITION, getattr(library, _ABORT_RECEIVE)),
-        )
-    except (AttributeError, ValueError):
-        return False
-    for inside in FUTEX_IN_CONDITION:
-        for condition, abort in ways:
-            buffer = address - inside - condition
-            if _word_at(buffer) == table:
-                abort(ctypes.c_void_p(buffer))
-                return True
-    return False
 
 
 def _word_at(address: int) -> int | None:

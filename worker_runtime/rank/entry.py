@@ -172,6 +172,7 @@ def _supervised() -> Supervision | None:
 
 class _NoAbort:
     quick = True
+    has_ended_waits = False
 
     def run(self) -> None: ...
 

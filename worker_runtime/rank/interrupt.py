@@ -136,6 +136,8 @@ class Abortable(Protocol):
 
     @property
     def quick(self) -> bool: ...
+    @property
+    def has_ended_waits(self) -> bool: ...
     def run(self) -> None: ...
     def again(self) -> None: ...
 
@@ -266,10 +268,11 @@ class FunctionCall:
                 raise RoundInterrupted(self.wanted)
 
     def await_device(self) -> None:
-        """On a GPU, wait for the queued work, and raise an exception if its results may be incomplete."""
-        if await_queued_work():
-            if self.aborts_backends:  # even in an `except` or `finally` block, which might save those results
-                raise RoundInterrupted(self.wanted)
+        """Wait for the work that is queued on a GPU. Raise an exception if a collective's result may be incomplete."""
+        uses_gpu = await_queued_work()
+        if (uses_gpu and self.aborts_backends) or self.abort.has_ended_waits:
+            raise RoundInterrupted(self.wanted)  # even in an `except` or `finally` block, which might save that result
+        if uses_gpu:
             check_collectives()
 
     def shield(self, limit_s: float, *, even_if_wanted: bool = False) -> None:

@@ -221,7 +221,9 @@ class Updates:
         """is_aborted: the abort was complete before the update, so a collective in it would have raised an error."""
         after = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
         watch = TensorWatch(after, self._count if self._count % AUDIT_EVERY else None)
-        if await_queued_work() and not is_aborted:
+        if is_aborted:
+            await_queued_work()
+        else:
             self._hooks.call.await_device()
         self._count += 1
         self._fastest_s = min(self._fastest_s, monotonic() - self._began)

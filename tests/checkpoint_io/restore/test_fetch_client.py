@@ -362,7 +362,7 @@ def test_close_fails_waiting_fetches_and_starts_no_process(silent: Site) -> None
 class NoCommunicators:
     """Nothing to abort."""
 
-    quick = True
+    quick, has_ended_waits = True, False
 
     def run(self) -> None:
         pass

@@ -24,6 +24,7 @@ import torch, torch.distributed as dist
 from perdure.worker_runtime.collectives.abort import RoundAbort
 from perdure.worker_runtime.collectives.gloo import GlooConnections
 from perdure.worker_runtime.collectives.gloo_waits import LostWaits
+from perdure.worker_runtime.rank.interrupt import FunctionCall, RoundInterrupted
 
 rank, what, port = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 store = dist.TCPStore("127.0.0.1", port, None, False)
@@ -42,11 +43,21 @@ def keep_ending():
     while not over.wait(0.05):
         woken.append(waits.end() if sys.argv[4] == "itself" else abort.again())
 
+def is_refused():
+    # The operation has returned without an error, so its result must not reach a checkpoint.
+    try:
+        FunctionCall(0, abort, print).enter_atomic()
+    except RoundInterrupted:
+        return True
+    return False
+
+assert not is_refused()
 ending = threading.Thread(target=keep_ending, daemon=True)
 ending.start()
 {"send": dist.send, "receive": dist.recv}[what](data, 1)
 over.set()
 ending.join()
+assert waits.has_ended_any if sys.argv[4] == "itself" else is_refused()
 print("out", sum(filter(None, woken)), flush=True)
 os._exit(0)
 """

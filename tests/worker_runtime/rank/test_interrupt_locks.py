@@ -13,7 +13,7 @@ SWITCH_S = 0.05
 
 
 class NoCommunicators:
-    quick = True
+    quick, has_ended_waits = True, False
 
     def run(self) -> None: ...
     def again(self) -> None: ...

@@ -34,7 +34,7 @@ from ..harness import trainer
 
 
 class _NoAbort:
-    quick = True
+    quick, has_ended_waits = True, False
 
     def run(self) -> None: ...
 

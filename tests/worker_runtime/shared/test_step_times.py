@@ -24,7 +24,7 @@ class Rank:
         monkeypatch.setattr(rounds, "monotonic_ns", lambda: 1000 * self.now)
         self.page = BeatPage.create()
         self.page.begin_round(3, Settings())
-        abort: Any = SimpleNamespace(quick=True)
+        abort: Any = SimpleNamespace(quick=True, has_ended_waits=False)
         nowhere: Any = None
         self.round = rounds.Round(
             FunctionCall(3, abort, lambda: None),
