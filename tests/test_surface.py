@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -21,4 +22,7 @@ def test_every_released_interface_still_exists():
     today = set(printed.stdout.splitlines())
     releases = {path.stem: set(path.read_text().splitlines()) for path in PINNED.glob("*.txt")}
     assert {"dce0f70", "782fc1d", perdure.__version__} <= releases.keys()
-    assert sorted(set().union(*releases.values()) - today - WITHDRAWN) == []
+    missing = set().union(*releases.values()) - today - WITHDRAWN
+    if find_spec("nvidia_resiliency_ext") is None:  # it has no wheel for Python 3.13
+        missing = {each for each in missing if ".nvrx_local." not in each}
+    assert sorted(missing) == []

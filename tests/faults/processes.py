@@ -74,6 +74,9 @@ def descendants_of(pid: int) -> set[int]:
 
 
 def shared_memory() -> set[str]:
-    """Return the names of the machine's shared memory objects. Directories in /dev/shm belong to concurrent tests."""
+    """Return the names of the machine's shared memory objects. Directories in /dev/shm belong to concurrent tests.
+
+    LLVM's OpenMP, which conda's torch uses, leaves a file for each killed process.
+    """
     with os.scandir("/dev/shm") as entries:
-        return {entry.name for entry in entries if not entry.is_dir()}
+        return {entry.name for entry in entries if not entry.is_dir() and not entry.name.startswith("__KMP_")}

@@ -10,6 +10,7 @@ import random
 import signal
 import threading
 import time
+from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
@@ -118,10 +119,12 @@ class Faults:
                     wait_flag(f"updated-{self.round.index}-{other}")
                 raise RuntimeError("Connection reset by peer")
             else:
-                set_flag(f"at-{place}-{self.round.index}-{rank}")
-                for other in (other for there, _, other in self.faults if there == place):
-                    wait_flag(f"at-{place}-{self.round.index}-{other}")  # the first fault must not prevent the second
-                strike(self.round, how)
+                victims = [other for there, _, other in self.faults if there == place]
+                with self.round.atomic() if len(victims) > 1 else nullcontext():  # no fault may prevent another
+                    set_flag(f"at-{place}-{self.round.index}-{rank}")
+                    for other in victims:
+                        wait_flag(f"at-{place}-{self.round.index}-{other}")
+                    strike(self.round, how)
 
 
 def _with_places(function, before, after=None):

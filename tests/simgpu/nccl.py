@@ -24,6 +24,7 @@ import time
 import uuid
 from collections import deque
 from datetime import timedelta
+from traceback import walk_stack
 from types import SimpleNamespace
 
 import torch
@@ -141,7 +142,7 @@ class ProcessGroupNCCL(dist.ProcessGroup):
         if not machine.visible():
             raise ValueError("ProcessGroupNCCL is only supported with GPUs, no GPUs found!")
         self.options, self._store = options, store
-        self._host = sys._getframe(1).f_locals["pg"]
+        self._host = next(each.f_locals["pg"] for each, _ in walk_stack(sys._getframe(1)) if "pg" in each.f_locals)
         """The group that torch has made and now discards. It has the backend for the CPU, if there is one."""
         self.bound_device_id = self._host.bound_device_id
         self._name = self._description = ""

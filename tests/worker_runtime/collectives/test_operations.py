@@ -72,9 +72,8 @@ for number in map(int, sys.argv[3:]):
     if rank == 0:
         watcher.join()
     seen.append(call)
-if rank == 0:
-    store.set("done", "")
-store.wait(["done"], timedelta(seconds=60))  # rank 0 may still be connecting to the last group
+    store.set(f"done-{len(seen)}-{rank}", "")
+    store.wait([f"done-{len(seen)}-{1 - rank}"], timedelta(seconds=60))  # the peer may still be connecting
 dist.destroy_process_group()
 """
 
