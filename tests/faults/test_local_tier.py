@@ -8,6 +8,7 @@ steps, so each round resumes five steps later than the previous one.
 import os
 import shutil
 import signal
+import tempfile
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -17,7 +18,6 @@ from typing import Any
 import pytest
 
 from perdure.checkpoint_io.folder.claim import CLAIM
-from perdure.protocol.host.files import delete_tree
 
 from .cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
@@ -140,12 +140,18 @@ def assert_tidy(folder: Path, nodes: Iterable[str]) -> None:
         assert strange == [], strange
 
 
+def purge(folder: Path) -> None:
+    """Remove a directory in one step, because its daemon may renew or remove its claim at the same time."""
+    with tempfile.TemporaryDirectory(dir=folder.parent.parent, ignore_cleanup_errors=True) as away:
+        folder.rename(Path(away, "purged"))
+
+
 def lose(job: Job, folder: Path, node: str) -> None:
     """Kill a node and delete its local tier."""
     ranks = ranks_of(job, node)
     lose_node(job, node)
     wait_gone(job, ranks, 10)
-    assert delete_tree(folder / "local" / node) == []  # its daemon may be removing its claim at the same time
+    purge(folder / "local" / node)
 
 
 # ---- damaged files ----------------------------------------------------------------------------------------------
@@ -276,7 +282,7 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
     first = job.wait_round(0)
     wait_replicated(job, FIRST)
     wait_committed(job, DURABLE_EVERY)
-    shutil.rmtree(tmp_path / "saves")
+    purge(tmp_path / "saves")
     job.set_flag("go-0")
     after(job, first, 1)
     assert_resumed(job, 1, FIRST)
@@ -285,7 +291,7 @@ def test_atomic_shards_are_restored_from_the_own_node_only(launch: Callable[...,
         assert found == [f"__{rank}.shard"], "no shard may be fetched from the other node"
     wait_replicated(job, FIRST + 5)
     wait_steps(job, tmp_path, "n0", [FIRST, FIRST + 5])
-    shutil.rmtree(tmp_path / "local" / "n0")
+    purge(tmp_path / "local" / "n0")
     job.set_flag("go-1")
     job.wait_log("bad_save", f"step {FIRST + 5} (round 1), local tier: shard 0 on n0 is bad")
     assert job.wait_end() == 95

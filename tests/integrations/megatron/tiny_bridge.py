@@ -9,7 +9,6 @@ step_s, slow_rank: extra seconds in each step, and the rank that takes three tim
 import hashlib
 import json
 import os
-import shutil
 import signal
 import sys
 import time
@@ -112,7 +111,7 @@ class Faults(Callback):
             raise RuntimeError("on purpose")
         if self.is_due("lose_disk", step):
             wait_for_shards(step // 3 * 3)
-            shutil.rmtree(Path("local", os.environ["PERDURE_NODE"]))
+            Path("local", os.environ["PERDURE_NODE"]).rename("lost-disk")  # a deletion would race with the daemon
             os.kill(os.getpid(), signal.SIGKILL)
         if self.is_due("kill_in_local_save", step):
             wait_for_shards(step - 3)
