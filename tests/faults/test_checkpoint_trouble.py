@@ -115,25 +115,13 @@ def is_later(name: str, step: int) -> bool:
 # ---- the disk -------------------------------------------------------------------------------------------------
 
 
-def fill(job: Job, disk: Path) -> None:
-    """Occupy all but ROOM bytes. This may have to wait until a third checkpoint is pruned."""
-    size, filler = (DISK_MB << 20) - ROOM, disk / "filler"
-
-    def is_full() -> bool:
-        with suppress(OSError), open(filler, "ab", 0) as file:
-            file.write(bytes(size - file.tell()))
-        return filler.stat().st_size == size
-
-    job.wait_for(is_full, "a full disk")
-
-
 def test_training_continues_on_a_full_or_read_only_disk(disk: Path, launch: Callable[..., Job]) -> None:
     """The log names paths and sizes, and checkpoints are committed again once the disk recovers."""
+    (disk / "filler").write_bytes(bytes((DISK_MB << 20) - ROOM))
     job = train(launch, disk, "train_and_save(patience_s=0.2)", most_recent_k=2, save_timeout=20)
-    wait_reached(job, disk, 2 * INTERVAL)
+    job.wait_for(lambda: len(published(disk)) == 2, "two checkpoints")
     before = stamp(job)
-    fill(job, disk)
-    said = wait_new(job, stamp(job), "save_failed", "bytes are to be written")
+    said = wait_new(job, before, "save_failed", "bytes are to be written")
     assert "ENOSPC" in said, said
     assert f"{disk}/iter_" in said, said
     assert "were free when this began" in said, said
