@@ -245,6 +245,8 @@ class HistoryRecorder:
         blame = round.faults.blame or find_root_cause(list(round.faults.findings.values()))
         findings = (blame.cause, *blame.companions, *blame.victims)[: None if is_final else DETAILED]
         failures = tuple(self._rank_failure(each, found, place < DETAILED) for place, found in enumerate(findings))
+        agents = self._job.state.roster.agents  # a replaced agent reports no more exits
+        self._survivors = {r: number for r, number in self._survivors.items() if agents.get(r.agent.name) is r.agent}
         for failure in failures[:DETAILED] if is_final else ():
             if failure.exit is None:
                 self._survivors[round.seats[failure.rank]] = failure.generation

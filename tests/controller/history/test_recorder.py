@@ -1,5 +1,8 @@
 """The history is whole across failovers and attempts, admits its gaps, and stays small."""
 
+import gc
+import weakref
+
 import pytest
 
 from perdure.controller.core.state.events import LinkLost
@@ -115,3 +118,19 @@ def test_recording_does_not_change_the_cores_state(past):
     past.write(LinkLost("n0"))
     past.read()
     assert past.job.state.round.faults.blame is None, "a cached root cause would keep late faults from being charged"
+
+
+def test_no_record_of_a_replaced_agent_is_kept(tmp_path):
+    past = running(tmp_path, replacement_timeout=60.0)
+    past.recover()
+    replaced = weakref.ref(past.job.state.roster.agents["n0"])
+    past.write(LinkLost("n0", dead=True))
+    past.attached(pid=200)
+    for round in range(2, 6):
+        past.tick(5)
+        past.entered(round, 0, 1, 2)
+        past.failed(round, 1, step=10 * round)
+        past.gathered(round, 0, 1, 2)
+    assert len(past.read().rounds) > 5
+    gc.collect()
+    assert replaced() is None
