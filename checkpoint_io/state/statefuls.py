@@ -60,21 +60,24 @@ def fresh_optimizers_kept() -> abc.Generator[None]:
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
             undo.callback(optimizer.state.clear)
-            attributes = vars(optimizer)
-            undo.enter_context(_entries_kept(attributes, lambda key: type(attributes[key]) in _PLAIN))
+            undo.enter_context(_entries_kept(vars(optimizer), lambda key, value: type(value) in _PLAIN))
             for group in optimizer.param_groups:  # torch sets `lr` to zero for the step, and restores it itself
-                undo.enter_context(_entries_kept(group, lambda key: key not in ("params", "lr")))
+                undo.enter_context(_entries_kept(group, lambda key, value: key != "lr" and _is_plain_or_tensor(value)))
 
     with ExitStack() as undo, register_optimizer_step_pre_hook(record):
         yield
 
 
+def _is_plain_or_tensor(value: object) -> bool:
+    return type(value) in _PLAIN or isinstance(value, Tensor)
+
+
 @contextmanager
-def _entries_kept(entries: dict[str, Any], selects: Callable[[str], bool]) -> abc.Generator[None]:
+def _entries_kept(entries: dict[str, Any], selects: Callable[[str, object], bool]) -> abc.Generator[None]:
     """Undo this block's changes to the selected entries."""
-    before = deepcopy({key: entries[key] for key in filter(selects, entries)})
+    known, before = set(entries), deepcopy({key: value for key, value in entries.items() if selects(key, value)})
     yield
-    for key in set(filter(selects, entries)) - before.keys():
+    for key in [key for key, value in entries.items() if key not in known and selects(key, value)]:
         del entries[key]
     entries.update(before)
 

@@ -243,7 +243,9 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
             super().step()
 
     model = torch.nn.Linear(2, 2)
-    optimizer = Counting([{"params": model.parameters(), "ticks": torch.tensor(0)}], lr=0.5)
+    optimizer = Counting(
+        [{"params": model.parameters(), "ticks": torch.tensor(0), "device": (device := torch.device("cpu"))}], lr=0.5
+    )
 
     class AppState:
         def state_dict(self):
@@ -260,6 +262,7 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
     group = optimizer.param_groups[0]
     assert [optimizer.state[model.bias]["step"], group["step"], group["ticks"], optimizer.calls] == [2] * 4
     assert group["lr"] == 0.5
+    assert group["device"] is device
 
 
 @pytest.mark.slow
