@@ -1,3 +1,5 @@
+"""The controller frees reference cycles on its own schedule."""
+
 import gc
 import weakref
 from types import SimpleNamespace
