@@ -1,8 +1,8 @@
 """Fault tolerance for a script that trains with Lightning's `Trainer`. See docs/lightning.md.
 
 The adapter wraps Lightning's loops instead of adding a callback, because the callbacks of a batch run before its
-validation and its plateau schedulers. A step boundary follows `on_advance_end`: that of the epoch loop in the middle of
-an epoch, and that of the fit loop after an epoch's last batch.
+validation and its plateau schedulers. In the middle of an epoch, a step boundary follows the epoch loop's
+`on_advance_end`. After an epoch's last batch, it precedes the fit loop's next `on_advance_start` or its `on_run_end`.
 
 Every counter of the loops is complete at such a boundary. So a resume turns off Lightning's restart logic, which
 guesses the interrupted hook from the counters and starts the epoch's data from the beginning.
@@ -394,6 +394,7 @@ class _FitAdapter:
         reload_callbacks, self._reload_callbacks = self._reload_callbacks, ignored
         loop = self._trainer.fit_loop
         if saved is None:
+            self._training.end_step(self._trainer.global_step, self)  # now known not to be the last one
             original()
             return
         loop._last_train_dl_reload_epoch = saved["reloaded"]
@@ -430,7 +431,6 @@ class _FitAdapter:
         self._in_epoch, self._partial_metrics = False, {}
         for loader in self._loaders:
             loader.end_epoch()
-        self._training.end_step(self._trainer.global_step, self)
 
     def _finish(self) -> None:
         self._has_ended = True

@@ -12,7 +12,6 @@ import pickle
 from collections import OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from copy import deepcopy
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -24,6 +23,8 @@ from .flatten import is_one_value
 
 _PLAIN = frozenset({int, float, bool, complex, str, bytes, type(None)})
 _CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
+_COUNTER_ELEMENTS = 4096
+"""A larger tensor of an optimizer is taken for weights or gradients, which a step with zero gradients leaves alone."""
 
 
 def is_stateful(value: Any) -> bool:
@@ -59,26 +60,32 @@ def fresh_optimizers_kept() -> abc.Generator[None]:
 
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
-            undo.callback(optimizer.state.clear)
-            undo.enter_context(_entries_kept(vars(optimizer), lambda key, value: type(value) in _PLAIN))
-            for group in optimizer.param_groups:  # torch sets `lr` to zero for the step, and restores it itself
-                undo.enter_context(_entries_kept(group, lambda key, value: key != "lr" and _is_plain_or_tensor(value)))
+            _restore_later(vars(optimizer), undo, set())
 
     with ExitStack() as undo, register_optimizer_step_pre_hook(record):
         yield
 
 
-def _is_plain_or_tensor(value: object) -> bool:
-    return type(value) in _PLAIN or isinstance(value, Tensor)
+def _restore_later(value: Any, undo: ExitStack, seen: set[int]) -> None:
+    """Make `undo` restore a list, a dict or a small tensor in place, and likewise those inside it."""
+    kind = cast("type[object]", type(value))
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    if kind is Tensor and not value.requires_grad and value.numel() <= _COUNTER_ELEMENTS and value.is_contiguous():
+        undo.callback(value.copy_, value.clone())
+    elif kind is list:
+        undo.callback(value.__setitem__, slice(None), value.copy())
+    elif kind in (dict, defaultdict):
+        undo.callback(_restore_entries, value, dict(value))
+    for each in value.values() if kind in (dict, defaultdict) else value if kind in (list, tuple) else ():
+        _restore_later(each, undo, seen)
 
 
-@contextmanager
-def _entries_kept(entries: dict[str, Any], selects: Callable[[str, object], bool]) -> abc.Generator[None]:
-    """Undo this block's changes to the selected entries."""
-    known, before = set(entries), deepcopy({key: value for key, value in entries.items() if selects(key, value)})
-    yield
-    for key in [key for key, value in entries.items() if key not in known and selects(key, value)]:
-        del entries[key]
+def _restore_entries(entries: dict[Any, Any], before: dict[Any, Any]) -> None:
+    if "lr" in entries:  # torch has set a group's `lr` to zero for the step, and restores it itself
+        before["lr"] = entries["lr"]
+    entries.clear()
     entries.update(before)
 
 

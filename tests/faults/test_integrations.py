@@ -254,6 +254,14 @@ def test_lightning_repeats_averaging_reloads_and_its_own_saves_exactly(script):
     assert sorted(os.listdir(run.work / "last")) == ["epoch=3-step=24.ckpt", "last.ckpt"]
 
 
+def test_lightning_saves_its_last_epoch_durably_if_only_the_local_tier_is_due(script):
+    run = script("lightning", 1, args={"max_steps": -1, "max_epochs": 1})
+    run.run_job(
+        {}, save_interval=100, non_persistent_save_interval=3, non_persistent_local_ckpt_dir=run.folder / "local"
+    )
+    assert [path.name for path in (run.folder / "saved").glob("iter_*")] == [f"iter_{run.last_step():07d}"]
+
+
 @pytest.mark.parametrize("framework", ["huggingface", "lightning"])
 def test_a_stored_progress_still_resumes(script, framework):
     """The sample is the checkpoint of step 9, in the middle of the second epoch."""
