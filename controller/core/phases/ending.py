@@ -37,8 +37,11 @@ def finish(job: JobState) -> None:
     tallies = job.saves.tallies
     parts: list[str] = []
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
-        if tallies[tier].tried_count:
-            parts.append(f"{tallies[tier].saved_count} of {tallies[tier].tried_count} checkpoints {where}")
+        tally = tallies[tier]
+        if tally.tried_count:
+            step = tally.missing_last_step if tally.saved_count else None
+            missing = "" if step is None else f" (not the newest, step {step})"
+            parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = "warning" if job.level == "info" and (job.smallest or has_missed) else job.level
     safe_step = resumable.last_step(job)

@@ -315,6 +315,12 @@ class StepTally:
         if len(self.recent) > RECENT:
             del self.recent[next(iter(self.recent))]
 
+    @property
+    def missing_last_step(self) -> int | None:
+        """The newest step that was tried, if it was not saved."""
+        last = max((key for key, (tried, _) in self.recent.items() if tried), default=None)
+        return None if last is None or self.recent[last][1] else last[1]
+
 
 @dataclass(slots=True)
 class Saves:

@@ -112,7 +112,8 @@ def test_pending_checkpoints_are_logged_counted_and_deleted_at_the_end() -> None
     )
     assert core.pruned("n0", DURABLE) == [100]
     assert core.finished is not None
-    assert (core.finished.saves, core.finished.level) == ("1 of 2 checkpoints committed", "warning")
+    assert core.finished.saves == "1 of 2 checkpoints committed (not the newest, step 100)"
+    assert core.finished.level == "warning"
 
 
 def test_a_step_interrupted_by_a_fault_and_saved_again_is_not_missing() -> None:
