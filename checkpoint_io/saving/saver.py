@@ -100,8 +100,8 @@ class Saver:
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
-        self._steps: set[int] = set()
-        """The steps saved in this round."""
+        self._steps: dict[int, Tier | None] = {}
+        """The steps passed to `save` in this round, each with its slowest tier, or None if it was skipped."""
         self._wrappers: Wrappers = {}
         """The sharded entries that this round's restores replaced by their data."""
         self._logged_foreign: set[str] = set()
@@ -184,8 +184,8 @@ class Saver:
             state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
                 `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
                 The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
-            last: The training ends with this step. The checkpoint then waits for a busy staging buffer instead of being
-                skipped, and goes to the durable tier.
+            last: The training ends with this step. The checkpoint then waits up to `save_timeout` for a busy staging
+                buffer, and goes to the durable tier. Only the round's first call for a step counts.
             into: Overrides the durable tier's directory. Used by the drop-in functions.
             home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
 
@@ -231,8 +231,7 @@ class Saver:
         context, step = asked.context, asked.save.step
         context.called(step)
         if step in self._steps:
-            level = "info" if context.is_last(step) else "warning"  # a stop may fall on an already saved step
-            self._log(level, f"step {step} was already saved in this round; it is not saved again")
+            self._log_repeated(asked)
             return None
         flat = ShardedState(state, self._wrappers).flatten(context.rank)
         context.compare(step, state)
@@ -273,6 +272,16 @@ class Saver:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
 
+    def _log_repeated(self, asked: _SaveRequest) -> None:
+        step, slowest = asked.save.step, self._steps[asked.save.step]
+        if slowest is not None and (slowest is Tier.DURABLE or Tier.DURABLE not in asked.folders):
+            level = "info" if asked.last or asked.context.is_last(step) else "warning"  # it may have been due too
+            self._log(level, f"step {step} was already saved in this round; it is not saved again")
+            return
+        outcome = "skipped" if slowest is None else "saved to the local tier only"
+        text = f"step {step} is not saved again in this round, although its first checkpoint was {outcome}"
+        self._log("error" if asked.last else "warning", f"{text}; call save once, with last=True for the last step")
+
     def _after_order(self, asked: _SaveRequest, saving: Saving) -> Saving:
         context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
         if asked.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
@@ -305,7 +314,7 @@ class Saver:
     def _track(self, asked: _SaveRequest) -> Saving:
         saving = Saving(asked.save, asked.folders, asked.context.waited)
         self._savings = {**self._unfinished(), asked.save: (saving, asked.context)}
-        self._steps.add(asked.save.step)
+        self._steps[asked.save.step] = Tier.DURABLE if Tier.DURABLE in saving.tiers else Tier.LOCAL
         if self._due_steps is not None and Tier.DURABLE in saving.tiers:
             self._cadence.called(asked.save, asked.began)
         return saving
@@ -317,7 +326,7 @@ class Saver:
         self._report_not_saved(asked, f"skipped: {text}")
 
     def _report_not_saved(self, asked: _SaveRequest, why: str) -> None:
-        self._steps.add(asked.save.step)
+        self._steps[asked.save.step] = None
         self._abstain(asked.save)
         saving = Saving(asked.save, asked.folders)
         for tier in asked.folders:

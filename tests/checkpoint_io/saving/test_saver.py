@@ -184,6 +184,11 @@ def test_the_last_checkpoint_waits_for_a_buffer_and_goes_to_the_durable_tier(tmp
         assert [rank.saver.save(step, state_of(step)) is not None for step in (2, 3, 4)] == [True, True, False]
         assert rank.saver.save(5, state_of(5), last=True).wait(DEADLINE_S)
     assert [(each.save.step, each.why) for each in rank.reports if each.tier is Tier.DURABLE] == [(5, "")]
+    assert [rank.saver.save(step, state_of(step), last=True) for step in (3, 4, 5)] == [None] * 3
+    local_only, skipped, saved = rank.notes[-3:]
+    assert "although its first checkpoint was saved to the local tier only; call save once" in local_only
+    assert "although its first checkpoint was skipped; call save once" in skipped
+    assert "step 5 was already saved" in saved
 
 
 def test_a_memory_shortage_is_reported_at_each_save_until_it_ends(
@@ -240,12 +245,16 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
             group = self.param_groups[0]
             group["step"] = group.get("step", 0) + 1  # as in Apex's FusedAdam
             group["ticks"] += 1
+            self.counters["calls"][0] += 1
+            self.counters["calls"][1].add_(1)
             super().step()
 
     model = torch.nn.Linear(2, 2)
     optimizer = Counting(
         [{"params": model.parameters(), "ticks": torch.tensor(0), "device": (device := torch.device("cpu"))}], lr=0.5
     )
+    counters = [0, torch.tensor(0)]
+    optimizer.counters = {"calls": counters, "cycle": vars(optimizer)}
 
     class AppState:
         def state_dict(self):
@@ -260,7 +269,7 @@ def test_prepare_leaves_a_fresh_optimizer_fresh(tmp_path, ranks):
         model(torch.ones(2)).sum().backward()
         optimizer.step()
     group = optimizer.param_groups[0]
-    assert [optimizer.state[model.bias]["step"], group["step"], group["ticks"], optimizer.calls] == [2] * 4
+    assert [optimizer.state[model.bias]["step"], group["step"], group["ticks"], optimizer.calls, *counters] == [2] * 6
     assert group["lr"] == 0.5
     assert group["device"] is device
 
