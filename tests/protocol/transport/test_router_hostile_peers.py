@@ -164,7 +164,7 @@ def test_a_peer_with_the_wrong_keys_cannot_send(keys: JobKeys | None, reasons: s
             agent = make_agent(keys)
             async with agent.running():
                 await agent.connect(controller.address)
-                assert isinstance(await next_event(agent), HandshakeFailed)
+                assert isinstance((await agent.events())[0], HandshakeFailed)
                 assert agent.send(b"let me in") is False
                 counted = await refusals(controller, 1)
                 assert counted
@@ -235,10 +235,10 @@ def test_accepting_pauses_at_the_open_file_limit_and_then_resumes() -> None:
                     for client in clients:
                         client.close()
                     await wait_for_log_lines(controller, logged, 2)
-                    while await next_event(late) != Connected():  # an earlier handshake may have been interrupted
+                    while (await late.events())[-1] != Connected():  # earlier handshakes may have failed
                         pass
                 assert late.send(b"hello")
-                while await controller.events() != [Received(late.routing_id, b"hello")]:
+                while Received(late.routing_id, b"hello") not in await controller.events():
                     pass
             finally:
                 for client in clients:
