@@ -39,7 +39,7 @@ from .tree import read_entry, send
 READY_S = 300.0
 """The timeout for preloading."""
 BLOCKED_S = 2.0
-"""A rank's start stops waiting for preloading if the server has used no CPU time for this long."""
+"""A rank's start stops waiting for preloading if the server sleeps and has used no CPU time for this long."""
 REPLY_S = 5.0
 """The timeout for one fork request."""
 RESTARTS = 3
@@ -93,11 +93,11 @@ class ForkServer:
         A process that is started by exec would repeat the same imports from the beginning, and would compete with the
         server for the CPU. So waiting is faster however long the imports take, unless the server is blocked.
         """
-        ready, ticks = self.ready, -1
+        ready, usage = self.ready, None
         while self._serving and not ready.is_set():
             entry = read_entry(self.pid)
-            before, ticks = ticks, entry.ticks if entry else 0
-            if ticks == before:
+            before, usage = usage, (self.pid, entry and entry.ticks)  # a backup or a new server counts from zero
+            if usage == before and not (entry and entry.runnable):
                 self._log(f"fork server: blocked in an import for {BLOCKED_S:g} s; starting this rank without it")
                 break
             with trio.move_on_after(BLOCKED_S):

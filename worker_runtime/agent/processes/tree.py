@@ -34,13 +34,14 @@ SWEEP_LIMIT = 50
 class ProcessEntry:
     """One process, as /proc/PID/stat shows it."""
 
-    __slots__ = ("dead", "flags", "group", "parent", "pid", "session", "start", "ticks")
+    __slots__ = ("dead", "flags", "group", "parent", "pid", "runnable", "session", "start", "ticks")
 
     def __init__(self, pid: int, stat: bytes) -> None:
         # The command name may contain spaces and parentheses, so count fields from the last parenthesis.
         fields = stat.rpartition(b")")[2].split()
         self.pid = pid
         self.dead = fields[0] in (b"Z", b"X")
+        self.runnable = fields[0] == b"R"
         self.parent = int(fields[1])
         self.group = int(fields[2])
         self.session = int(fields[3])

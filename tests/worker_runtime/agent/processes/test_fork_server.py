@@ -256,14 +256,16 @@ def test_a_rank_does_not_wait_for_a_blocked_fork_server(
     assert lines == ["fork server: blocked in an import for 0.2 s; starting this rank without it"]
 
 
-def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_path, monkeypatch):
-    """The import ends only after the wait has checked the server's progress five times."""
+@pytest.mark.parametrize("sign", ["ticks", "runnable"])
+def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_path, monkeypatch, sign):
+    """The import ends only after the wait has checked five times for CPU time, or for a server that waits for a CPU."""
     checks = []
 
     def read_entry(pid):
-        checks.append(entry := tree.read_entry(pid))
-        entry.ticks += len(checks)  # a loaded machine may not have scheduled the server meanwhile
-        if len(checks) > 5:
+        checks.append(tree.read_entry(pid))
+        entry = tree.read_entry(pid)
+        entry.ticks, entry.runnable = (len(checks), False) if sign == "ticks" else (0, True)
+        if len(checks) > 5 and checks[-1].runnable and checks[-1].ticks:  # the real values show the busy import
             (tmp_path / "go").touch()
         return entry
 
@@ -282,7 +284,23 @@ def test_a_rank_waits_for_a_fork_server_that_is_still_importing(run, env, tmp_pa
 
     run(main)
     assert lines == []
-    assert checks[-1].ticks > len(checks)  # real CPU time is counted
+    assert len(checks) > 5
+
+
+def test_a_new_server_with_the_same_cpu_time_is_not_blocked(monkeypatch):
+    lines = []
+    server = ForkServer({}, lines.append, preloading("json"))
+
+    def read_entry(pid):
+        server.pid += 1
+        if server.pid == 3:
+            server.ready.set()
+
+    monkeypatch.setattr(fork_server, "BLOCKED_S", 0.0)
+    monkeypatch.setattr(fork_server, "read_entry", read_entry)
+    monkeypatch.setattr(server, "_serving", True)
+    assert trio.run(server.wait_ready)
+    assert lines == []
 
 
 def test_a_module_that_cannot_be_imported_is_named(run: Run, env: dict[str, str], tmp_path: Path) -> None:
