@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from .cpu_sharing import CpuSharing
+
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
 # over TCP loses no replies and fails at once if there is no server.
 os.environ.setdefault("RES_OPTIONS", "use-vc")
@@ -28,7 +30,9 @@ def pytest_configure(config: pytest.Config) -> None:
     """Give child processes a private temporary directory, because killed processes leave files behind."""
     if config.getoption("--cold"):
         os.environ["TESTS_START_COLD"] = "1"
-    if not hasattr(config, "workerinput"):  # workers inherit it
+    if hasattr(config, "workerinput"):  # workers inherit the directory
+        config.pluginmanager.register(CpuSharing(Path(os.environ["TMPDIR"], "running-tests")))
+    else:
         tempfile.gettempdir()  # cache the default, so that tmp_path stays where developers look for it
         os.environ["TMPDIR"] = folder = tempfile.mkdtemp(prefix="perdure-")
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
