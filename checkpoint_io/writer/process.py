@@ -371,6 +371,8 @@ class ShardWriter:
             return None
         if tier is Tier.LOCAL and order.durable_dir is not None:
             self._free_image(task, shard)
+        else:
+            self._release(task)  # first, so that a trainer that has waited for this shard finds its buffer free
         task.unanswered.remove(tier)
         written = Written(order.save, tier, shard.nbytes, shard.digest, monotonic() - order.began)
         self._reply(msgspec.structs.replace(written, reported=self._report_to_agent(order, written)))

@@ -125,7 +125,7 @@ class Trainer:
     def warm_up(self, folder: Path) -> None:
         """Save once to start the process, because its start may take longer than a test's deadline."""
         self.write(0, folder)
-        assert isinstance(self.finish(0)[0], Written)
+        assert isinstance(self.finish(0)[-1], Written)
 
     def pid(self) -> int:
         """The pid of the current writer process. Right after its start, /proc may not show its command line yet."""

@@ -134,7 +134,7 @@ def test_what_is_not_in_flight_is_not_touched(trainer: Trainer, tmp_path: Path) 
     trainer.finish(2)
     await_passed_on(trainer.writer)
     for step in (1, 2):
-        assert kinds(trainer, step) == [(Written, Tier.LOCAL), (ImageReleased, None)]
+        assert kinds(trainer, step) == [(ImageReleased, None), (Written, Tier.LOCAL)]
 
 
 def test_a_dropped_and_abandoned_checkpoint_is_reported_once(trainer: Trainer, tmp_path: Path) -> None:

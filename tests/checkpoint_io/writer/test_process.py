@@ -101,7 +101,7 @@ def test_two_tiers_the_durable_one_holds_only_the_share(trainer: Trainer, tmp_pa
 def test_a_durable_only_shard_is_written_from_the_buffer(trainer: Trainer, tmp_path: Path) -> None:
     data = trainer.images[0].fill()
     trainer.write(7, durable=tmp_path)
-    assert [type(each) for each in trainer.finish(7)] == [Written, ImageReleased]
+    assert [type(each) for each in trainer.finish(7)] == [ImageReleased, Written]
     check_shard(tmp_path / saving_name(SaveId(7, 9, 4)), data[:SHARE], values=0, extra=0)
 
 
@@ -161,11 +161,11 @@ def test_signals_that_stop_jobs_do_not_reach_it(trainer: Trainer, tmp_path: Path
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):
         os.kill(trainer.pid(), number)
     trainer.write(7, tmp_path)
-    assert isinstance(trainer.finish(7)[0], Written)
+    assert isinstance(trainer.finish(7)[-1], Written)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):
         os.kill(trainer.pid(), number)
     trainer.write(8, tmp_path)
-    assert isinstance(trainer.finish(8)[0], Written)
+    assert isinstance(trainer.finish(8)[-1], Written)
 
 
 def test_it_has_only_its_own_descriptors(trainer: Trainer, tmp_path: Path) -> None:
@@ -236,7 +236,7 @@ def test_killed_in_the_middle_of_writing_the_same_save_can_be_made_again(tmp_pat
     assert names(folder) == [".__2_0.distcp.tmp"]
     trainer.outcomes.clear()
     trainer.write(1, tmp_path)
-    assert isinstance(trainer.finish(1)[0], Written)
+    assert isinstance(trainer.finish(1)[-1], Written)
     check_shard(folder, data, values=0, extra=0)
     trainer.close()
 
@@ -266,7 +266,7 @@ def test_a_forked_child_does_not_disturb(trainer: Trainer, tmp_path: Path) -> No
         os._exit(1)
     assert os.waitpid(pid, 0)[1] == 0
     trainer.write(7, tmp_path)
-    assert isinstance(trainer.finish(7)[0], Written)
+    assert isinstance(trainer.finish(7)[-1], Written)
 
 
 def test_a_living_fork_does_not_keep_the_process_alive(tmp_path: Path) -> None:

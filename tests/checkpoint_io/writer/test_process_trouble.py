@@ -45,7 +45,7 @@ def test_no_space_on_one_tier_does_not_spoil_the_other(trainer: Trainer, tmp_pat
     with tmpfs(tmp_path / "small", "1m") as small:
         trainer.write(1, small, tmp_path / "d")
         outcomes = trainer.finish(1)
-        assert [type(each) for each in outcomes] == [Failed, Written, ImageReleased]
+        assert [type(each) for each in outcomes] == [Failed, ImageReleased, Written]
         assert isinstance(outcomes[0], Failed)
         assert all(part in outcomes[0].why for part in (str(small), "ENOSPC", str(SIZE)))
         assert names(small) == []
@@ -59,7 +59,7 @@ def test_space_that_is_freed_in_time_saves_the_durable_copy(trainer: Trainer, tm
         trainer.until(lambda: trainer.notes)
         assert "ENOSPC" in trainer.notes[0]
         (small / "other").unlink()
-        assert [type(each) for each in trainer.finish(1)] == [Written, ImageReleased]
+        assert [type(each) for each in trainer.finish(1)] == [ImageReleased, Written]
 
 
 def test_a_retry_gives_way_to_a_newer_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_a_retry_gives_way_to_a_newer_checkpoint(trainer: Trainer, tmp_path: Pat
         assert isinstance(failed, Failed)
         assert "EROFS" in failed.why
         assert "superseded by step 2" in failed.why
-        assert isinstance(trainer.of(2)[0], Written)
+        assert isinstance(trainer.of(2)[-1], Written)
 
 
 def test_the_deadline_ends_the_retries(trainer: Trainer, tmp_path: Path) -> None:
@@ -176,15 +176,15 @@ def test_a_frozen_file_system(trainer: Trainer, tmp_path: Path, monkeypatch: pyt
             assert isinstance(failed, Failed)
             assert f"no answer from {tmp_path / 'net'}" in failed.why
             trainer.write(2, tmp_path / "l", image=1)
-            trainer.until(lambda: trainer.is_free(2))
-            assert isinstance(trainer.of(2)[0], Written)
+            trainer.until(lambda: len(trainer.of(2)) == 2)
+            assert [type(each) for each in trainer.of(2)] == [ImageReleased, Written]
             assert not trainer.is_free(1)
             assert stuck.exists()
         finally:
             fcntl.ioctl(disk, THAW, 0)
         trainer.until(lambda: trainer.is_free(1))
         trainer.write(3, None, tmp_path / "net")
-        assert isinstance(trainer.finish(3)[0], Written)
+        assert isinstance(trainer.finish(3)[-1], Written)
 
 
 def test_a_fresh_buffer_replaces_a_stuck_one(trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
