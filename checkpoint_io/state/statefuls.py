@@ -60,6 +60,7 @@ def fresh_optimizers_kept() -> abc.Generator[None]:
 
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
+            undo.callback(optimizer.state.clear)  # it may be a mapping of another class
             _restore_later(vars(optimizer), undo, set())
 
     with ExitStack() as undo, register_optimizer_step_pre_hook(record):
