@@ -76,14 +76,15 @@ class WarmPopen(Popen):
     """Forks `perdure ...` and `python` (script, -c or -m) from a template. Other commands start normally."""
 
     imports: tuple[str, ...] = WITH_TORCH
+    python: str = sys.executable
 
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
         _, before_exec, _, kept, cwd, given, _, _, _, *pipes, _, _, _, _, _, own_session, _ = more
         command, env = [*map(str, command)], dict(os.environ if given is None else given)
         if os.path.basename(command[0]) == "perdure":
-            command.insert(0, sys.executable)
+            command.insert(0, self.python)
         differs = self.imports is WITH_TORCH and _at_import(env) != _at_import(_first_environ)
-        if COLD in os.environ or before_exec or differs or not _is_understood(command):
+        if COLD in os.environ or before_exec or differs or not _is_understood(command, self.python):
             return super()._execute_child(command, *more)
         streams = enumerate((pipes[0], pipes[3], pipes[5]))
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
@@ -95,7 +96,7 @@ class WarmPopen(Popen):
         return self._close_pipe_fds(*pipes)
 
     def template(self) -> socket.socket:
-        return _start_template(self.imports)
+        return _start_template(self.imports, self.python)
 
 
 class LightPopen(WarmPopen):
@@ -129,8 +130,8 @@ def _program_of(command: list[str]) -> list[str]:
     return [*itertools.dropwhile(OPTIONS.__contains__, command[1:])]
 
 
-def _is_understood(command: list[str]) -> bool:
-    if command[0] != sys.executable:
+def _is_understood(command: list[str], python: str) -> bool:
+    if command[0] != python:
         return False
     first = _program_of(command)[0]
     return first in ("-c", "-m") or os.path.isfile(first)
@@ -143,10 +144,10 @@ def _is_parent(command: list[str]) -> bool:
 
 
 @functools.cache
-def _start_template(imports: tuple[str, ...]) -> socket.socket:
+def _start_template(imports: tuple[str, ...], python: str) -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        command = [sys.executable, "-P", __file__, str(theirs.fileno()), *imports, " " * ROOM]
+        command = [python, "-P", __file__, str(theirs.fileno()), *imports, " " * ROOM]
         env = {**_first_environ, "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
         process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True)
     _ending.callback(_start_template.cache_clear)

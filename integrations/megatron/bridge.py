@@ -15,7 +15,6 @@ from ... import Round, configure, resilient
 from .bridge_checkpoints import CHECKPOINT_SEAMS, BridgeSaves, install_saves
 from .progress import HOOK_SEAMS, SIGNAL_HANDLER_SEAMS, LoopProgress, decide_exit, install_hooks, refuse_nesting
 from .reruns import RERUN_SEAMS, install_reruns
-from .resets import RESETS
 from .save_workers import kill_workers, tracking_workers
 from .seams import check, replace, skipped
 from .settings import adopt_job_settings, is_enabled, script_settings, warn_of_lost_progress
@@ -34,7 +33,6 @@ BRIDGE_SEAMS = {
     f"{TRAINING}.checkpointing": CHECKPOINT_SEAMS,
     f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER_SEAMS,
     **RERUN_SEAMS,
-    **{module: names for module, names in RESETS.items() if module.startswith(TRAINING)},
 }
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 
@@ -46,7 +44,7 @@ def _module(name: str) -> Any:
 @functools.cache
 def install() -> None:
     """Replace Bridge's seams, once. Raises UnsupportedVersion."""
-    check("Megatron Bridge", "0.3.1 and the source of 0.7.0", BRIDGE_SEAMS)
+    check("Megatron Bridge", "0.3.1 and 0.8.0", BRIDGE_SEAMS)
     pretrain, state, fault_tolerance = _module("pretrain"), _module("state"), _module("fault_tolerance")
     # `pretrain` would derive sizes from WORLD_SIZE, which is known only inside a round.
     replace(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))

@@ -1,77 +1,19 @@
 """Each block of Megatron Bridge's resiliency configuration, through the real `pretrain()` with real faults."""
 
-import json
-import os
 import signal
 from pathlib import Path
 
 import pytest
 
 from .conftest import SHIM
+from .jobs import DEADLINE_S, LAYOUTS, logged, options, reports, resumed_from, size_of, tracked_step, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
-
-DEADLINE_S = 240
-LAYOUTS = {
-    "dp": {},
-    "tp": {"tensor_model_parallel_size": 2},
-    "pp": {"pipeline_model_parallel_size": 2},
-    "tp-pp": {"tensor_model_parallel_size": 2, "pipeline_model_parallel_size": 2},
-    "tp-dp": {"tensor_model_parallel_size": 2},
-    "pp-dp": {"pipeline_model_parallel_size": 2},
-}
-whole_matrix = pytest.mark.skipif(not os.environ.get("BRIDGE_MATRIX"), reason="set BRIDGE_MATRIX=1 for all layouts")
-_undisturbed = {}
-
-
-def size_of(layout):
-    return 4 if "-" in layout else 2
-
-
-def options(layout="dp", faults=(), **blocks):
-    return {"blocks": {"model": LAYOUTS[layout], **blocks}, "faults": list(faults)}
-
-
-def reports(job, word):
-    path = job.home / "reports.jsonl"
-    return [each for each in map(json.loads, path.read_text().splitlines()) if each["word"] == word]
-
-
-def resumed_from(job):
-    return [each["step"] for each in reports(job, "begin") if each["rank"] == 0]
-
-
-def weights(job):
-    return {each["rank"]: each["weights"] for each in reports(job, "end")}
-
-
-def logged(job, event):
-    return [line["text"] for line in job.log(event)]
-
-
-def tracked_step(job):
-    return int((job.home / "checkpoints" / "latest_checkpointed_iteration.txt").read_text())
-
-
-@pytest.fixture
-def undisturbed(pretrain):
-    """Return a function that gives the final weights of a layout without faults."""
-
-    def weights_of(layout):
-        if layout not in _undisturbed:
-            quick = options(layout, checkpoint={"save": None, "load": None})
-            job = pretrain(quick, nproc=size_of(layout), home="undisturbed")
-            assert job.wait_end(DEADLINE_S) == 0
-            assert len(weights(job)) == size_of(layout)
-            _undisturbed[layout] = weights(job)
-        return _undisturbed[layout]
-
-    return weights_of
 
 
 def layouts(*usual):
     return pytest.mark.parametrize(
-        "layout", [each if each in usual else pytest.param(each, marks=whole_matrix) for each in LAYOUTS]
+        "layout", [each if each in usual else pytest.param(each, marks=pytest.mark.release) for each in LAYOUTS]
     )
 
 
@@ -137,7 +79,7 @@ def test_synchronous_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed,
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "is_async"), [("fully_parallel", True), pytest.param("atomic", False, marks=whole_matrix)]
+    ("algorithm", "is_async"), [("fully_parallel", True), pytest.param("atomic", False, marks=pytest.mark.release)]
 )
 def test_local_checkpoints_are_replicated_and_survive_a_kill_in_a_save(pretrain, undisturbed, algorithm, is_async):
     checkpoint = {
@@ -252,9 +194,10 @@ def test_bridges_caches_are_reset_in_a_resilient_function_without_the_adapter(pr
     assert weights(job) == undisturbed("dp")
 
 
-def test_the_example_runs(pretrain, launch):
-    example = Path(__file__).resolve().parents[3] / "examples" / "megatron_bridge.py"
-    source = f"import runpy, {SHIM}\nimport perdure.megatron\nrunpy.run_path({str(example)!r}, run_name='__main__')"
-    job = launch(source, head="", nproc=2, torch=True, env={"TMPDIR": pretrain.temporary})
+@pytest.mark.parametrize("old", [False, True])
+def test_the_example_runs(pretrain, tmp_path, old):
+    example, script = Path(__file__).resolve().parents[3] / "examples" / "megatron_bridge.py", tmp_path / "on_cpu.py"
+    script.write_text(f"import runpy, {SHIM}, perdure.megatron\nrunpy.run_path({str(example)!r}, run_name='__main__')")
+    job = pretrain({}, script=script, old=old)
     assert job.wait_end(DEADLINE_S) == 0
     assert (job.folder / "checkpoints" / "latest_checkpointed_iteration.txt").read_text() == "20"

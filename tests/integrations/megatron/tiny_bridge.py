@@ -4,6 +4,10 @@ blocks: fields by the block of Bridge's configuration, such as {"ft": {"enable_f
 home: the working directory
 faults: "kind:rank:step" strings. Each fault happens once per directory.
 step_s, slow_rank: extra seconds in each step, and the rank that takes three times as long
+lora: train LoRA adapters
+
+The configuration is the base of Bridge's recipes (bf16, the distributed optimizer, both overlaps) with an indexed data
+set. With Bridge 0.3.1, it is that of examples/megatron_bridge.py.
 """
 
 import hashlib
@@ -15,7 +19,7 @@ import time
 from pathlib import Path
 
 import perdure.megatron
-from perdure.tests.integrations.megatron import bridge_on_cpu  # noqa: F401
+from perdure.tests.integrations.megatron import bridge_on_cpu
 
 # isort: split
 import torch
@@ -23,6 +27,7 @@ from megatron.bridge.training import config as bridge
 from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
+from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 
 from perdure.examples.megatron_bridge import tiny_gpt
 from perdure.worker_runtime.results import device
@@ -35,8 +40,34 @@ OPTIONAL = {
 }
 
 
+def corpus():
+    """Return the prefix of an indexed data set in the working directory. Several ranks may write it at once."""
+    if not os.path.exists("corpus.idx"):
+        own = f"corpus{os.getpid()}"
+        builder = IndexedDatasetBuilder(f"{own}.bin")
+        for document in torch.randint(40, (400, 50), generator=torch.Generator().manual_seed(0)):
+            builder.add_document(document, [len(document)])
+        builder.finalize(f"{own}.idx")
+        for suffix in ("bin", "idx"):
+            os.replace(f"{own}.{suffix}", f"corpus.{suffix}")
+    return os.path.abspath("corpus")
+
+
+def recipe():
+    config, tiny = sys.modules["megatron.bridge.recipes.common"]._pretrain_common(), tiny_gpt()
+    config.model, config.tokenizer, config.dist = tiny.model, tiny.tokenizer, tiny.dist
+    data = config.dataset
+    data.seq_length, data.blend, data.split, data.num_workers = 16, ([corpus()], None), "8,1,1", 0
+    data.skip_getting_attention_mask_from_dataset = data.persistent_workers = data.pin_memory = False
+    config.train.train_iters, config.train.global_batch_size, config.scheduler.lr_warmup_iters = 20, 4, 2
+    config.validation.eval_interval, config.validation.eval_iters = 9, 1
+    config.checkpoint.save = config.checkpoint.load = "checkpoints"
+    config.checkpoint.save_interval = 4
+    return config
+
+
 def configuration(blocks):
-    config = tiny_gpt()
+    config = tiny_gpt() if bridge_on_cpu.IS_OLD else recipe()
     for name, fields in blocks.items():
         if name in OPTIONAL:
             setattr(config, name, OPTIONAL[name]())
@@ -69,9 +100,10 @@ class Faults(Callback):
         self.faults, self.step_s, self.slow_rank = faults, step_s, slow_rank
 
     def report(self, word, context):
-        weights = b"".join(each.detach().numpy().tobytes() for each in context.model[0].parameters())
+        weights = b"".join(each.detach().float().numpy().tobytes() for each in context.model[0].parameters())
         facts = {"word": word, "rank": torch.distributed.get_rank(), "step": context.state.train_state.step}
         facts |= {"weights": hashlib.sha256(weights).hexdigest(), "pid": os.getpid(), "at": time.time()}
+        facts["world"] = torch.distributed.get_world_size()
         with open("reports.jsonl", "a") as file:
             file.write(json.dumps(facts) + "\n")
 
@@ -146,15 +178,23 @@ class Faults(Callback):
         hook = layer.register_forward_hook(scale)
 
 
-if __name__ == "__main__":
-    options = json.loads(sys.argv[1])
+def main(options, callbacks=()):
     if options.pop("enable", True):
         perdure.megatron.enable()
     device.boot_id = lambda: os.environ["PERDURE_NODE"]  # each node's CPUs count as a device of their own
     os.chdir(options.pop("home", "."))
-    blocks, is_decorated = options.pop("blocks", {}), options.pop("decorated", False)
+    blocks, is_decorated, has_lora = (options.pop(name, {}) for name in ("blocks", "decorated", "lora"))
 
-    def main():
-        pretrain(configuration(blocks), forward_step, callbacks=[Faults(**options)])
+    def train():
+        config = configuration(blocks)
+        if has_lora:
+            from megatron.bridge.peft.lora import LoRA
 
-    perdure.resilient(lambda round: main())() if is_decorated else main()
+            config.peft = LoRA(dim=4)
+        pretrain(config, forward_step, callbacks=[Faults(**options), *callbacks])
+
+    perdure.resilient(lambda round: train())() if is_decorated else train()
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

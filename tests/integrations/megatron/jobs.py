@@ -1,0 +1,49 @@
+"""Builds the options of tiny_bridge.py, and reads what its jobs report."""
+
+import json
+
+DEADLINE_S = 240
+MOE = {
+    "num_moe_experts": 4,
+    "add_bias_linear": False,
+    "moe_token_dispatcher_type": "alltoall",
+    "moe_aux_loss_coeff": 0.01,
+}
+LAYOUTS = {
+    "dp": {},
+    "tp": {"tensor_model_parallel_size": 2},
+    "pp": {"pipeline_model_parallel_size": 2},
+    "ep": {**MOE, "expert_model_parallel_size": 2},
+    "tp-pp": {"tensor_model_parallel_size": 2, "pipeline_model_parallel_size": 2},
+    "tp-dp": {"tensor_model_parallel_size": 2},
+    "pp-dp": {"pipeline_model_parallel_size": 2},
+}
+
+
+def size_of(layout):
+    return 4 if "-" in layout else 2
+
+
+def options(layout="dp", faults=(), **blocks):
+    return {"blocks": {"model": LAYOUTS[layout], **blocks}, "faults": list(faults)}
+
+
+def reports(job, word):
+    path = job.home / "reports.jsonl"
+    return [each for each in map(json.loads, path.read_text().splitlines()) if each["word"] == word]
+
+
+def resumed_from(job):
+    return [each["step"] for each in reports(job, "begin") if each["rank"] == 0]
+
+
+def weights(job):
+    return {each["rank"]: each["weights"] for each in reports(job, "end")}
+
+
+def logged(job, event):
+    return [line["text"] for line in job.log(event)]
+
+
+def tracked_step(job):
+    return int((job.home / "checkpoints" / "latest_checkpointed_iteration.txt").read_text())
