@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from .costs import Costs
 from .cpu_sharing import CpuSharing
+from .suites import SUITES, StrictSkips, belongs_to
 
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
 # over TCP loses no replies and fails at once if there is no server.
@@ -27,7 +29,11 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Give child processes a private temporary directory, because killed processes leave files behind."""
+    """Register the plugins. Child processes get a private temporary directory, because killed ones leave files."""
+    if config.getoption("--strict-skips"):
+        config.pluginmanager.register(StrictSkips())
+    if costs := config.getoption("--costs"):
+        config.pluginmanager.register(Costs(Path(costs).resolve(), is_main=not hasattr(config, "workerinput")))
     if config.getoption("--cold"):
         os.environ["TESTS_START_COLD"] = "1"
     if hasattr(config, "workerinput"):  # workers inherit the directory
@@ -48,6 +54,9 @@ settings.load_profile("perdure")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite-docs", action="store_true", help="regenerate the generated parts of docs/")
     parser.addoption("--cold", action="store_true", help="every trainer imports torch itself: see tests/warm.py")
+    parser.addoption("--suite", choices=SUITES, default="all", help="the tests to run: see tests/suites.py")
+    parser.addoption("--strict-skips", action="store_true", help="fail a test that is skipped unexpectedly")
+    parser.addoption("--costs", metavar="FILE", help="write each test's CPU and wall time to this file")
 
 
 def take_signals_as_a_terminal_would() -> None:
@@ -91,12 +100,21 @@ ONE_AT_A_TIME = ("netns", "slurm")
 """Markers of tests that run serially because they share network addresses or Slurm nodes."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def select_suite(config: pytest.Config, items: list[pytest.Item]) -> None:
+    suite, selected, others = config.getoption("--suite"), [], []
+    for item in items:
+        (selected if belongs_to(suite, {mark.name for mark in item.iter_markers()}) else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = selected
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # The agent tests tolerate no other child processes, so they run before tests/warm.py starts its templates.
     items.sort(key=lambda item: not item.nodeid.startswith("tests/worker_runtime/agent/"))
     for item in items:
         if marker := OF_FOLDER.get(item.path.parent.name):
             item.add_marker(marker)
+    select_suite(config, items)
     for marker, reason in missing().items():
         for item in items:
             if item.get_closest_marker(marker):

@@ -1,50 +1,103 @@
 """Keeps parallel test workers from starving each other's processes, which would trip the timeouts under test.
 
-There are more workers than cores, because many tests mostly wait. While the running tests keep all cores busy, another
-test adds no throughput, so its start is delayed.
+There are more workers than cores, because many tests mostly wait. Tests start one at a time, by the rules of
+`may_start`. A running test holds a lock on its worker's file, so the test of a crashed worker no longer counts. The
+time limit of the running tests bounds every wait.
 """
 
+import fcntl
 import os
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-POLL_S = 0.1
-MAX_DELAY_S = 10.0
-"""Limits the delay of a test, because the rest of its group may be waiting for the same worker."""
+POLL_S = 0.03
+SAMPLES = 3
+"""A core counts as idle if that many samples in a row show it idle."""
+SHORT_TIMEOUT_S = 10.0
+TIMED = "timed"
 
 
-def runnable_tasks() -> int:
-    """Return how many other threads on this machine are running or waiting for a CPU."""
-    return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) - 1
+def may_start(running: int, cores: int, *, timed: bool, has_idle_core: Callable[[], bool]) -> bool:
+    """Return whether a test may start beside `running` others.
+
+    One test per core always may. A further one needs an idle core. While any of the tests examines a short timeout
+    (`timed`), there is at most one further test, because waiting tests can all become busy at once.
+    """
+    return running < cores or (not (timed and running > cores) and has_idle_core())
+
+
+def reserve_cpu() -> None:
+    """Wait until the machine is quiet enough for a short timeout, and keep it so until the calling test ends."""
+    if CpuSharing.active:
+        CpuSharing.active.reserve()
 
 
 class CpuSharing:
-    """A plugin for an xdist worker. `directory` is shared by all workers, and has a file for each running test."""
+    """A plugin for an xdist worker. `directory` is shared by all workers."""
+
+    active: "CpuSharing | None" = None
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
-        self._marker = directory / str(os.getpid())
+        self._directory = directory
+        self._own = os.open(directory / f"worker-{os.getpid()}", os.O_RDWR | os.O_CREAT)
+        self._queue = os.open(directory / "queue", os.O_RDWR | os.O_CREAT)
         self._cores = len(os.sched_getaffinity(0))
+        self._timed = False
+
+    def pytest_sessionstart(self) -> None:
+        CpuSharing.active = self
         # With autogroup scheduling, Linux shares the CPU between sessions. Each rank has a session of its own, so all
         # workers together would get as much CPU time as one rank.
         with suppress(PermissionError):
             os.setsid()
 
-    def _is_saturated(self) -> bool:
-        """The number of running tests is checked too, so that other programs' load cannot hold up all workers."""
-        return min(len(os.listdir(self._marker.parent)), runnable_tasks()) > self._cores
-
     @pytest.hookimpl(wrapper=True, tryfirst=True)
-    def pytest_runtest_protocol(self) -> Generator[None, object, object]:
-        deadline = time.monotonic() + MAX_DELAY_S
-        while self._is_saturated() and time.monotonic() < deadline:
-            time.sleep(POLL_S)
-        self._marker.touch()
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
+        self._start(timed=item.get_closest_marker(TIMED) is not None)
         try:
             return (yield)
         finally:
-            self._marker.unlink(missing_ok=True)
+            fcntl.flock(self._own, fcntl.LOCK_UN)
+
+    def reserve(self) -> None:
+        if not self._timed:
+            fcntl.flock(self._own, fcntl.LOCK_UN)
+            self._start(timed=True)
+
+    def _start(self, *, timed: bool) -> None:
+        fcntl.flock(self._queue, fcntl.LOCK_EX)
+        try:
+            while True:
+                others = self._running()
+                if may_start(len(others), self._cores, timed=timed or any(others), has_idle_core=self._has_idle_core):
+                    break
+                time.sleep(POLL_S)
+            self._timed = timed
+            os.ftruncate(self._own, int(timed))
+            fcntl.flock(self._own, fcntl.LOCK_EX)
+        finally:
+            fcntl.flock(self._queue, fcntl.LOCK_UN)
+
+    def _running(self) -> list[bool]:
+        """Return for each running test whether it examines a short timeout, in which case its file is not empty."""
+        found = []
+        for path in self._directory.glob("worker-*"):
+            with open(path, "rb") as file:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    found.append(bool(file.read()))
+        return found
+
+    def _has_idle_core(self) -> bool:
+        for _ in range(SAMPLES):
+            other_runnable_threads = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) - 1
+            if other_runnable_threads >= self._cores:
+                return False
+            time.sleep(0.001)
+        return True

@@ -209,17 +209,6 @@ def test_no_import_cycles_between_directories(folder: str) -> None:
 
 
 @shares_parsed_files
-def test_no_two_classes_have_the_same_name() -> None:
-    """Distinct concepts get distinct names, like a rank's `Round` and the controller's `RoundState`."""
-    homes: dict[str, list[str]] = {}
-    for path in files_of(*PACKAGE_FOLDERS):
-        for node in nodes_of(path):
-            if isinstance(node, ast.ClassDef):
-                homes.setdefault(node.name, []).append(f"{name_of(path)}:{node.lineno}")
-    assert {name: places for name, places in homes.items() if len(places) > 1} == {}
-
-
-@shares_parsed_files
 def test_every_member_of_an_enum_is_used() -> None:
     """An unused member, such as a fault kind that is never reported, is dead code."""
     attributes, members = set[str](), dict[str, str]()

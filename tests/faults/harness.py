@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..cpu_sharing import SHORT_TIMEOUT_S, reserve_cpu
 from ..warm import LightPopen, WarmPopen
 from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory
 
@@ -67,9 +68,18 @@ KNOBS: dict[str, object] = {
     "termination_grace_time": 0.5,
     "num_job_retries_on_failure": 0,
 }
-"""Default settings. The timeouts are short but cause no false alarms on a loaded machine; a test of a timeout sets its
-own. Requeuing is off, so the exit code shows how the job ended.
-"""
+"""Default settings. Requeuing is off, so the exit code shows how the job ended."""
+
+UNEXAMINED: dict[str, object] = {
+    "soft_timeout": 600,
+    "hard_timeout": 700,
+    "heartbeat_timeout": 600,
+    "barrier_timeout": 800,
+    "completion_timeout": 600,
+    "forming_timeout": 600,
+    "startup_timeout": 600,
+}
+"""Replaces the timeouts of `KNOBS` in a test that sets none of them. They cannot expire before the test's deadline."""
 
 HANGS: dict[str, object] = {"soft_timeout": 2, "hard_timeout": 4}
 """Timeouts for hang tests."""
@@ -100,13 +110,18 @@ Seats = dict[int, Event]
 
 def command_line(knobs: Mapping[str, object]) -> list[str]:
     words: list[str] = []
-    for name, value in {**KNOBS, **knobs}.items():
+    for name, value in {**KNOBS, **(UNEXAMINED if UNEXAMINED.keys().isdisjoint(knobs) else {}), **knobs}.items():
         flag = name.replace("_", "-")
         if isinstance(value, bool):
             words.append(f"--{flag}" if value else f"--no-{flag}")
         elif value is not None:
             words.append(f"--{flag}={value}")
     return words
+
+
+def has_short_timeout(options: Sequence[str]) -> bool:
+    values = " ".join(re.findall(r"timeouts?[= ](\S+)", " ".join(options)))
+    return any(float(number) < SHORT_TIMEOUT_S for number in re.findall(r"\d+(?:\.\d+)?", values))
 
 
 class Job:
@@ -185,6 +200,8 @@ class Job:
     # ---- starting and ending ----------------------------------------------------------------------------------
 
     def start(self) -> "Job":
+        if has_short_timeout([*self._options, *(self._launcher(0) if self._launcher else self._agent_options)]):
+            reserve_cpu()
         if len(self.nodes) > 1 and self._launcher is None:
             self.start_controller()
         for order, node in enumerate(self.nodes):

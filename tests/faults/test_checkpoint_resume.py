@@ -280,6 +280,7 @@ def writers(job: Job) -> list[tuple[int, int]]:
     return [(writer_of(job, rank), rank) for rank in (0, 1)]
 
 
+@pytest.mark.smoke
 def test_killing_the_whole_job_during_a_save_loses_at_most_one_interval(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:

@@ -232,6 +232,7 @@ if "controller" in sys.orig_argv:
 
 
 @pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGALRM])
+@pytest.mark.smoke
 def test_an_agent_restarts_its_own_controller(
     launch: Callable[..., Job], tmp_path: Path, death: signal.Signals
 ) -> None:

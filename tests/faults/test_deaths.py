@@ -28,6 +28,7 @@ def spare_slot(seats: Seats, nproc: int) -> str:
     return slot
 
 
+@pytest.mark.smoke
 def test_a_hot_spare_replaces_a_killed_rank(launch: Callable[..., Job]) -> None:
     """Each rank is killed in turn. The process respawned in its slot becomes the next hot spare."""
     # A respawned process that is ready before the survivors would get its own rank back.
@@ -57,6 +58,7 @@ def wait_spare(job: Job, slot: str) -> None:
     job.wait_for(lambda: reserves(job) == {slot}, f"a process of {slot} at the gate")
 
 
+@pytest.mark.smoke
 def test_without_a_hot_spare_the_rank_is_respawned(launch: Callable[..., Job]) -> None:
     """The first rank is killed, then the last."""
     job = launch(nproc=3)

@@ -2,9 +2,12 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from .harness import Job
 
 
+@pytest.mark.smoke
 def test_an_exception_on_one_rank_restarts_in_process(launch: Callable[..., Job]) -> None:
     job = launch(
         """

@@ -5,6 +5,8 @@ import signal
 import time
 from collections.abc import Callable
 
+import pytest
+
 from .harness import HANGS, Job, Seats
 
 LOCK = """
@@ -26,6 +28,7 @@ def fault_lines(job: Job) -> dict[int, str]:
     return {line["rank"]: line["kind"] for line in job.log("fault")}
 
 
+@pytest.mark.smoke
 def test_a_frozen_rank_is_killed_and_replaced(launch: Callable[..., Job]) -> None:
     job = launch(**HANGS)
     for rank in range(2):
@@ -206,6 +209,7 @@ def assert_peers_survive(job: Job, before: Seats, after: Seats, dead: set[int]) 
     assert killed == dead, "peers that wait in a collective must not be killed"
 
 
+@pytest.mark.smoke
 def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[..., Job]) -> None:
     job = launch(
         "def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, soft_timeout=3, hard_timeout=30

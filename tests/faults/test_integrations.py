@@ -1,6 +1,6 @@
 """Hugging Face, Lightning and torchtitan with one added line: faults do not change a bit of the result.
 
-The reference is the same script without perdure's launcher. Set TESTS_ALL_FRAMEWORK_CASES=1 for more configurations.
+The reference is the same script without perdure's launcher.
 """
 
 import json
@@ -34,8 +34,6 @@ PRELOADED_FOR_TORCHTITAN = ("perdure.tests.faults.frameworks.torchtitan_on_cpu",
 """torchtitan has a template of its own, because it can be imported only after torch has been patched."""
 DEADLINE_S = 400.0
 OFFLINE = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-
-wider = pytest.mark.skipif("TESTS_ALL_FRAMEWORK_CASES" not in os.environ, reason="set TESTS_ALL_FRAMEWORK_CASES=1")
 
 
 @pytest.fixture(autouse=True)
@@ -115,6 +113,7 @@ def script(launch, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("framework", "ranks"), [("huggingface", 3), ("lightning", 3), ("torchtitan", 2)])
+@pytest.mark.smoke
 def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     """Three ranks make DDP's bucket layout matter. Steps 6 and 12 end an epoch."""
     run = script(framework, ranks)
@@ -155,7 +154,7 @@ CASES = [
     pytest.param("lightning", {"fsdp": True}, id="lightning-fsdp"),
     pytest.param("huggingface", {"fsdp": True, "args": {"save_strategy": "no"}}, id="huggingface-fsdp"),
     *(
-        pytest.param(framework, options, id=f"{framework}-{name}", marks=wider)
+        pytest.param(framework, options, id=f"{framework}-{name}")
         for framework, name, options in (
             ("huggingface", "workers", {"args": {"dataloader_num_workers": 2, "dataloader_persistent_workers": True}}),
             ("huggingface", "stream", {"stream": True, "args": {"eval_strategy": "steps", "eval_steps": 4}}),
@@ -164,7 +163,7 @@ CASES = [
                 "sharded-stream",
                 {"stream": True, "args": {"accelerator_config": {"dispatch_batches": False}}},
             ),
-            *([("huggingface", "lora", {"lora": True})] if find_spec("peft") else []),
+            ("huggingface", "lora", {"lora": True}),
             ("huggingface", "by-length", {"args": {"train_sampling_strategy": "group_by_length"}}),
             ("huggingface", "best", {"patience": 2, "args": BEST}),
             ("lightning", "workers", {"loader": {"num_workers": 2, "persistent_workers": True}, "args": EPOCHS}),
@@ -186,7 +185,6 @@ def test_other_configurations_resume_exactly(script, framework, options):
     assert run.digests() == run.run_alone()
 
 
-@wider
 @pytest.mark.parametrize("framework", MODULES)
 def test_without_a_directory_restarts_and_stops_use_the_frameworks_checkpoints(script, framework):
     """The script never asks for a resume, and the step section has a timeout."""
@@ -198,7 +196,6 @@ def test_without_a_directory_restarts_and_stops_use_the_frameworks_checkpoints(s
     assert [*run.work.glob("out/*1[56]"), *run.work.glob("stopped.ckpt")]
 
 
-@wider
 @pytest.mark.parametrize("framework", ["huggingface", "lightning"])
 def test_a_smaller_world_continues(script, framework):
     run = script(framework, 3)
@@ -211,7 +208,6 @@ def test_a_smaller_world_continues(script, framework):
     assert run.first_steps() == [stopped + 1]
 
 
-@wider
 @pytest.mark.parametrize("framework", ["huggingface", "lightning"])
 def test_the_example_runs(launch, tmp_path, framework):
     command = [sys.executable, str(EXAMPLES / f"train_{framework}.py")]
@@ -221,7 +217,6 @@ def test_the_example_runs(launch, tmp_path, framework):
     assert list(job.folder.glob("out/*.ckpt")) or (job.folder / "out" / "model.safetensors").exists()
 
 
-@wider
 @pytest.mark.parametrize("framework", MODULES)
 def test_a_slow_rank_is_named(script, framework):
     steady = {"args": {"eval_strategy": "no", "save_strategy": "no"}} if framework == "huggingface" else {}
@@ -229,7 +224,6 @@ def test_a_slow_rank_is_named(script, framework):
     assert {rank for line in job.log("straggler") for rank in line["ranks"]} == {1}
 
 
-@wider
 def test_torchtitans_unfinished_checkpoints_mislead_no_later_load(script):
     run = script("torchtitan")
     run.run_alone()

@@ -211,6 +211,7 @@ def test_resume_uses_the_newer_local_step_and_replicas_of_damaged_shards(
 # ---- nodes ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_with_replicas_a_lost_node_loses_no_checkpoint(launch: Callable[..., Job], tmp_path: Path) -> None:
     """Rank 1's node is lost and a hot spare takes over. Then rank 0's is replaced by a node with an empty tier."""
     job = train(launch, tmp_path, replication=1, active_world_size=2, **THREE)

@@ -115,6 +115,7 @@ def test_a_ten_second_partition_changes_nothing(spread: Callable[..., Job], netw
     assert lost(job) == []
 
 
+@pytest.mark.smoke
 def test_a_fault_during_a_partition_is_handled_afterwards(spread: Callable[..., Job], network: Network) -> None:
     job = spread(heartbeat_timeout=20)
     before = job.wait_round(0)

@@ -29,6 +29,7 @@ TWO: dict[str, Any] = {"nodes": ("n0", "n1"), "nproc": 2}
 
 @pytest.mark.parametrize("granularity", ["node", "rank"])
 @pytest.mark.parametrize("node", ["n0", "n1"])
+@pytest.mark.smoke
 def test_a_lost_node_is_replaced_by_hot_spares(launch: Callable[..., Job], node: str, granularity: str) -> None:
     """n0 is the node of rank 0."""
     job = launch(granularity=granularity, **THREE)

@@ -4,6 +4,8 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from .harness import PERDURE, Job
 from .processes import lives
 
@@ -31,6 +33,7 @@ def resumed_after(job: Job, index: int) -> int:
     return step
 
 
+@pytest.mark.smoke
 def test_a_job_is_drained_reloaded_and_stopped_without_losing_a_step(
     launch: Callable[..., Job], tmp_path: Path
 ) -> None:

@@ -70,6 +70,7 @@ def assert_saved(job: Job, folder: Path, code: int) -> None:
     job.assert_rounds(1)
 
 
+@pytest.mark.smoke
 def test_every_process_gets_sigterm_and_none_dies_of_it(launch: Callable[..., Job], tmp_path: Path) -> None:
     """Agents, controller, ranks, DataLoader workers and all other processes get the signal twice in
     quick succession.

@@ -51,6 +51,7 @@ def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
     assert reasons(job) == ["no surviving replica has the state of ranks 1, 3"]
 
 
+@pytest.mark.smoke
 def test_fsdp_loses_no_step_while_all_processes_survive(start):
     job = start("fsdp", [[("forward", "raise", 1)], [("backward", "hang", 0)], [("forward", "kill", 1)]])
     assert_same_bits(job)
@@ -77,6 +78,7 @@ def test_a_fault_at_a_periodic_checkpoint_completes_it(start, tmp_path, local):
     assert [each["step"] for each in job.log("checkpoint")] == ([6, 12] if local else [3, 6, 9, 12])
 
 
+@pytest.mark.smoke
 def test_a_lost_node_loses_no_step_and_the_next_job_resumes_from_the_durable_tier(start):
     job = start("ddp", [[("forward", "node", 3)]], nodes=("n0", "n1"), min_world_size=4, replacement_timeout=0)
     lost = job.wait_event("strikes")

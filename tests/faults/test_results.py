@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from .harness import Job
 
 TRAINER = """
@@ -44,6 +46,7 @@ def test_each_corrupt_result_is_diagnosed(launch: Callable[..., Job]) -> None:
     assert len(job.events("entered", round=4)) == 2
 
 
+@pytest.mark.smoke
 def test_a_flipped_bit_of_a_gradient_is_found_by_replay(launch: Callable[..., Job]) -> None:
     """DDP has reduced the corrupt gradient into all ranks, but the log names the rank that computed it."""
     job = launch(

@@ -23,6 +23,7 @@ emit("returned")
 
 
 @pytest.mark.cold
+@pytest.mark.smoke
 def test_a_script_without_the_runtime_is_restarted_as_a_whole(launch: Callable[..., Job]) -> None:
     job = launch(TRAIN, head=SCRIPT)
     before = job.wait_round(0)

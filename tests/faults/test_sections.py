@@ -3,6 +3,8 @@
 import json
 from collections.abc import Callable
 
+import pytest
+
 from .harness import HANGS, Job
 
 SECTIONS = {**HANGS, "section_warmup_timeout": 0, "rank_out_of_section_timeout": 30, "respawn": False}
@@ -41,6 +43,7 @@ def test_long_work_in_or_between_sections_is_not_a_hang(launch: Callable[..., Jo
     assert job.log("fault") == []
 
 
+@pytest.mark.smoke
 def test_an_overdue_section_is_logged_and_recovered_in_process(launch: Callable[..., Job]) -> None:
     """The outer section expires before the inner one. The rank hangs in Python in round 0 and in C in round 1."""
     job = launch(

@@ -1,0 +1,45 @@
+"""Which tests belong to which suite, and which of them may be skipped in CI. Each suite includes the one before it."""
+
+import re
+from collections.abc import Collection, Generator
+
+import pytest
+
+SUITES = ("quick", "smoke", "all", "release")
+NOT_QUICK = frozenset({"slow", "fault", "slurm", "netns", "soak"})
+
+EXPECTED_SKIPS = re.compile(
+    "user nobody cannot run this installation|this machine shows no OOM counts|no memory cgroup can be made here"
+    "|no loop device can be mounted here|this file system cannot reserve|the tests run under nohup"
+)
+"""Reasons that lie in the machine's kernel or layout, which no installation changes."""
+
+
+def belongs_to(suite: str, markers: Collection[str]) -> bool:
+    """Return whether a test with these markers is part of `suite`."""
+    if "release" in markers:
+        smallest = "release"
+    elif NOT_QUICK.isdisjoint(markers):
+        smallest = "quick"
+    else:
+        smallest = "smoke" if "smoke" in markers else "all"
+    return SUITES.index(smallest) <= SUITES.index(suite)
+
+
+class StrictSkips:
+    """A plugin that turns each unexpected skip into a failure, so that a failed installation cannot hide."""
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        return _fail_unexpected_skip((yield))
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_make_collect_report(self) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+        return _fail_unexpected_skip((yield))
+
+
+def _fail_unexpected_skip(report):
+    if report.skipped and not hasattr(report, "wasxfail") and not EXPECTED_SKIPS.search(reason := report.longrepr[2]):
+        report.outcome = "failed"
+        report.longrepr = f"{reason}. With --strict-skips, only the reasons in tests/suites.py are accepted"
+    return report
