@@ -1,7 +1,7 @@
 """Prints the public surface of the installed perdure, one fact per line. It also works on earlier releases.
 
-To pin a release: `python tests/surface.py > tests/stored/surface/VERSION.txt`. `test_surface.py` then fails if a later
-version lacks any of the lines.
+`python -P tests/surface.py --pin` rewrites the pin of the unreleased version. `test_surface.py` fails if the surface
+differs from that pin, or lacks a line of a release. To release a version, add it to `RELEASED`, which freezes its pin.
 """
 
 import argparse
@@ -22,8 +22,19 @@ from unittest import mock
 
 STORED = Path(__file__).parent / "stored"
 
-MODULES = ("perdure", "perdure.checkpoint_io", "perdure.worker_runtime")
+RELEASED = ("dce0f70", "782fc1d", "0.2.0", "328f39a")
+"""The pins that never change. 0.2.0 is an earlier, partial pin of 328f39a."""
+
+FRAMEWORKS = ("huggingface", "lightning", "torchtitan", "megatron", "inprocess")
+MODULES = ("perdure", "perdure.checkpoint_io", "perdure.worker_runtime", *(f"perdure.{name}" for name in FRAMEWORKS))
 """Everything in their `__all__` is public."""
+
+DROP_INS = (
+    "perdure.integrations.megatron.rerun_state_machine",
+    "perdure.integrations.nvrx.fault_tolerance",
+    *(f"perdure.inprocess.{name}" for name in ("abort", "finalize", "health_check", "initialize", "rank_assignment")),
+)
+"""Replacements for modules of other packages. Every class that they define is public."""
 
 DOCUMENTED = (
     "perdure.bin.main.main",
@@ -31,6 +42,14 @@ DOCUMENTED = (
     "perdure.checkpoint_io.checkpointer.Checkpointer",
     "perdure.checkpoint_io.saving.handle.Saving",
     "perdure.checkpoint_io.nvrx_local.LocalCheckpointManager",
+    "perdure.inprocess.wrap.CallWrapper",
+    "perdure.inprocess.wrap.Wrapper",
+    "perdure.integrations.megatron.rerun_state_machine.destroy_rerun_state_machine",
+    "perdure.integrations.megatron.rerun_state_machine.get_rerun_state_machine",
+    "perdure.integrations.megatron.rerun_state_machine.initialize_rerun_state_machine",
+    "perdure.integrations.nvrx.local_checkpoints.LocalCheckpointManager",
+    "perdure.megatron.__main__.main",
+    "perdure.megatron.rerun_state_machine.get_rerun_state_machine",
     "perdure.launchers.batch_script.LAST",
     "perdure.launchers.batch_script.srun_function",
     "perdure.launchers.nemo_run.FaultTolerancePlugin",
@@ -43,9 +62,9 @@ DOCUMENTED = (
     "perdure.worker_runtime.trainers.rerun_state_machine.initialize_rerun_state_machine",
 )
 
-CREATED_BY_PERDURE = {"Round", "Checkpointer", "Saving"}
+CREATED_BY_PERDURE = {"Round", "Checkpointer", "Saving", "CallWrapper"}
 """Users receive these objects, and do not call their constructors."""
-RUNTIME_ONLY = {"begin", "close", "drop", "end_round"}
+RUNTIME_ONLY = {"begin", "close", "drop", "end_round", "rescue"}
 """Methods of `Checkpointer` that only perdure calls."""
 
 
@@ -72,8 +91,23 @@ def parameters(name, function):
             yield f"optional {name} {each.name}"
 
 
+def load(module):
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if not error.name.startswith("perdure."):  # earlier releases have fewer modules
+            raise
+        return types.SimpleNamespace(__all__=())
+
+
 def python_names():
-    names = [f"{module}.{name}" for module in MODULES for name in importlib.import_module(module).__all__]
+    names = [f"{module}.{name}" for module in MODULES for name in load(module).__all__]
+    names += [
+        f"{module}.{name}"
+        for module in DROP_INS
+        for name, kind in inspect.getmembers(load(module), inspect.isclass)
+        if not name.startswith("_") and inspect.getmodule(kind) is load(module)
+    ]
     for name in (*names, *DOCUMENTED):
         found = find(name)
         if found is None:
@@ -83,14 +117,22 @@ def python_names():
             yield from parameters(name, found)
         elif inspect.isclass(found) and issubclass(found, BaseException):
             yield from (f"base {name} {base.__name__}" for base in found.__mro__ if base.__module__ == "builtins")
+            exported = {each: find(f"perdure.{each}") for each in load("perdure").__all__}
+            yield from (f"base {name} {each}" for each, base in exported.items() if base in found.__mro__)
+        elif isinstance(found, enum.EnumType):
+            yield from (f"member {name}.{each.name} {each.value}" for each in found)
         elif inspect.isclass(found):
             yield from members(name, found)
 
 
 def members(name, kind):
-    if kind.__name__ not in CREATED_BY_PERDURE:
+    """Yield a class's parameters and members, except those of built-in bases, which vary by Python version."""
+    if kind.__name__ not in CREATED_BY_PERDURE and not issubclass(kind, int):
         yield from parameters(name, kind)
+    yield from (f"member {name}.{field}" for field in getattr(kind, "__dataclass_fields__", ()) if field[0] != "_")
     for member, value in inspect.getmembers(kind):
+        if issubclass(kind, int) and hasattr(int, member):
+            continue
         if not member.startswith("_") and not (kind.__name__ == "Checkpointer" and member in RUNTIME_ONLY):
             yield f"member {name}.{member}"
             if inspect.isfunction(value):
@@ -133,6 +175,17 @@ def constants():
     for name, event in (find("perdure.protocol.log_events.catalog.DECLARED") or {}).items():
         yield f"event {name}"
         yield from (f"event {name} {field}" for field in event.__struct_encode_fields__)
+
+
+def metrics(sample):
+    if job_metrics := find("perdure.controller.exporter.metrics.job_metrics"):
+        attempts = find("perdure.controller.history.reader.HistoryReader")(Path(sample)).read()
+        for family in job_metrics(find("perdure.controller.model.build.build_model")(attempts, 2e9)):
+            name = f"metric {family.name}{'_total' * (family.type == 'counter')}"
+            yield f"{name} {family.type}"
+            yield from (f"{name} label {label}" for label in family._labelnames)
+            labels = (pair for each in family.samples for pair in each.labels.items())
+            yield from (f"{name} label {label} {value}" for label, value in labels if label != "perdure_job")
 
 
 def key_paths(value, path):
@@ -185,8 +238,23 @@ def logged_events(sample):
             yield from (f"event {line['event']} {key}" for key in line.keys() - lines[0].keys())
 
 
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    samples = [STORED / "finished" / release for release in ("782fc1d", "328f39a")]
+    parser.add_argument("samples", nargs="*", default=samples, help="run directories that this perdure can read")
+    parser.add_argument("--pin", action="store_true", help="rewrite the pin of the unreleased version")
+    args, version = parser.parse_args(), find("perdure.__version__")
+    if args.pin and version in RELEASED:
+        parser.error(f"{version} is released, so its pin cannot change: raise perdure.__version__ first")
+    # The surface does not depend on these packages, which take long to import.
+    sys.modules["nemo_run"] = types.SimpleNamespace(Plugin=object)
+    sys.modules["transformers.trainer"] = types.ModuleType("transformers.trainer")
+    lines = {*python_names(), *flags(), *constants()}
+    for sample in args.samples:
+        lines |= {*json_keys(sample), *logged_events(sample), *metrics(sample)}
+    write = (STORED / "surface" / f"{version}.txt").write_text if args.pin else sys.stdout.write
+    write("".join(f"{line}\n" for line in sorted(lines)))
+
+
 if __name__ == "__main__":
-    sample = sys.argv[1] if sys.argv[1:] else STORED / "finished" / "782fc1d"
-    sys.modules["nemo_run"] = types.SimpleNamespace(Plugin=object)  # the plugins are pinned without NeMo-Run
-    lines = {*python_names(), *flags(), *constants(), *json_keys(sample), *logged_events(sample)}
-    print(*sorted(lines), sep="\n")
+    main()

@@ -1,4 +1,4 @@
-"""Nothing that a release offered has been removed: imports, parameters, flags, settings, exit codes and JSON keys."""
+"""The public surface keeps everything that a release offered, and changes only together with its pin."""
 
 import subprocess
 import sys
@@ -9,20 +9,39 @@ import pytest
 
 import perdure
 
+from .surface import RELEASED
+
 HERE = Path(__file__).parent
 PINNED = HERE / "stored" / "surface"
 
 WITHDRAWN = {"exit 2 USAGE", "event begins_anew", "event too_wide"}
 """What the second release changed in the first, and the event of a limit that is gone. CHANGELOG.md lists these."""
 
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("surface")]
 
-@pytest.mark.slow
-def test_every_released_interface_still_exists():
-    printed = subprocess.run([sys.executable, "-P", HERE / "surface.py"], stdout=subprocess.PIPE, text=True, check=True)
-    today = set(printed.stdout.splitlines())
-    releases = {path.stem: set(path.read_text().splitlines()) for path in PINNED.glob("*.txt")}
-    assert {"dce0f70", "782fc1d", perdure.__version__} <= releases.keys()
-    missing = set().union(*releases.values()) - today - WITHDRAWN
+
+def comparable(text):
+    lines = set(text.splitlines())
     if find_spec("nvidia_resiliency_ext") is None:  # it has no wheel for Python 3.13
-        missing = {each for each in missing if ".nvrx_local." not in each}
-    assert sorted(missing) == []
+        return {each for each in lines if ".LocalCheckpointManager" not in each}
+    return lines
+
+
+def pinned(version):
+    return comparable((PINNED / f"{version}.txt").read_text())
+
+
+@pytest.fixture(scope="module")
+def surface():
+    return comparable(subprocess.check_output([sys.executable, "-P", HERE / "surface.py"], text=True))
+
+
+@pytest.mark.parametrize("release", RELEASED)
+def test_every_released_interface_still_exists(surface, release):
+    assert sorted(pinned(release) - surface - WITHDRAWN) == []
+
+
+def test_every_change_is_pinned(surface):
+    assert {path.stem for path in PINNED.iterdir()} == {*RELEASED, perdure.__version__}
+    changed = sorted(surface ^ pinned(perdure.__version__))
+    assert changed == [], "if these are meant to be public, run: python -P tests/surface.py --pin"

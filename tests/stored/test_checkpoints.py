@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from perdure.checkpoint_io import load, read_back
-from perdure.checkpoint_io.folder.catalog import newest_usable, scan_durable
+from perdure.checkpoint_io.folder.catalog import newest_usable, scan_durable, scan_local
 from perdure.checkpoint_io.folder.verify import verify_save
 from perdure.checkpoint_io.format.names import MANIFEST
 from perdure.checkpoint_io.format.sidecar import VERSION, BadFormat, decode_manifest, encode_manifest
@@ -37,7 +37,7 @@ def problems(sample):
     return [each.problem for each in verify_save(SAMPLES / sample / "iter_0000030") if each.problem]
 
 
-@pytest.mark.parametrize("sample", ["format1-dce0f70", "format1-782fc1d"])
+@pytest.mark.parametrize("sample", ["format1-dce0f70", "format1-782fc1d", "format2-328f39a"])
 @pytest.mark.parametrize("rank", [None, 0, 1])
 def test_released_checkpoints_open(sample, rank):
     assert problems(sample) == []
@@ -83,3 +83,8 @@ def test_a_newer_format_is_refused(tmp_path):
     (folder / MANIFEST).write_bytes(encode_manifest(msgspec.structs.replace(manifest, version=VERSION + 1)))
     with pytest.raises(BadFormat, match=f"version {VERSION + 1} of the format; this perdure reads versions 1 to"):
         read_back(folder)
+
+
+def test_a_released_local_tier_is_found_complete():
+    found = scan_local(SAMPLES, "local-328f39a")
+    assert sorted((each.step, each.rank, each.usable) for each in found) == [(35, 0, True), (35, 1, True)]

@@ -37,7 +37,7 @@ def differences(old, new, path=""):
         yield path, old, new
 
 
-@pytest.mark.parametrize("release", ["dce0f70", "782fc1d", "b299275b", "history-1"])
+@pytest.mark.parametrize("release", ["dce0f70", "782fc1d", "b299275b", "history-1", "328f39a"])
 def test_a_finished_job_has_the_history_that_its_release_printed(release, capsys):
     code, out, err = inspect(capsys, SAMPLES / release, "--json")
     assert (code, err) == (0, "")
@@ -49,6 +49,14 @@ def test_a_finished_job_has_the_history_that_its_release_printed(release, capsys
     assert all("plan_ms" in each["phases"] and "life" in each["cause"] for each in rounds[:2])
     code, out, _ = inspect(capsys, SAMPLES / release, "--details")
     assert (code, out.count("\nROUND "), out.count("\n2 incidents\n")) == (0, 3, 1)
+
+
+def test_a_finished_job_has_the_status_that_its_release_printed(capsys):
+    assert main(["status", str(SAMPLES / "328f39a"), "--json"]) == 0
+    printed = json.loads((SAMPLES / "328f39a" / "status.json").read_text())
+    changed = differences(printed, json.loads(capsys.readouterr().out))
+    varying = (".time", ".since_progress_s", ".age_s", ".action")
+    assert [path for path, old, new in changed if not path.endswith(varying) and new != pytest.approx(old)] == []
 
 
 @pytest.mark.parametrize("release", ["dce0f70", "782fc1d", "b299275b"])
