@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from ..protocol.patching.patches import Patches, attribute, ignored
 from .common import files
-from .common.patches import FrameworkPatches, ignored, require
 from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import StateParts
 from .pytorch.loader import ResumableLoader
@@ -356,7 +356,7 @@ def _save_atomically(
         if args.local_process_index == 0:
             files.remove(hidden)
         wait()
-        with FrameworkPatches() as patches:
+        with Patches() as patches:
             patches.replace(trainer, "_get_output_dir", lambda trial: str(hidden))  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
             patches.replace(trainer, "_push_from_checkpoint", ignored)
             original(model, trial, **more)
@@ -377,6 +377,6 @@ def _save_atomically(
         if args.push_to_hub:
             trainer._push_from_checkpoint(str(directory / name))
         if args.should_save:
-            rotate = require(_module, "rotate_checkpoints")
+            rotate = attribute(_module, "rotate_checkpoints")
             rotate(str(directory), args.save_total_limit, state.best_model_checkpoint, use_mtime=True)
     training.framework_saved = True

@@ -20,8 +20,8 @@ from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..protocol.patching.patches import Patches, ignored
 from .common import files
-from .common.patches import FrameworkPatches, ignored
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import StateParts
 from .pytorch.loader import ResumableLoader
@@ -171,7 +171,7 @@ class _FitAdapter:
 
     def _dump(self, *, with_tensors: bool) -> dict[str, Any]:
         """Return Lightning's checkpoint. For the tensors, ModelParallelStrategy would copy or gather the shards."""
-        with FrameworkPatches() as patches:
+        with Patches() as patches:
             if not with_tensors:
                 patches.replace(self._trainer.strategy, "lightning_module_state_dict", dict)
                 patches.replace(self._trainer.strategy, "optimizer_state", ignored)
@@ -277,7 +277,7 @@ class _FitAdapter:
             self._loaders_created = self._trainer.current_epoch, get_random()
             return original()
         epoch, random = self._loaders_created
-        with FrameworkPatches() as patches, preserved_random():
+        with Patches() as patches, preserved_random():
             patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
             set_random(random)
             return original()
@@ -330,7 +330,7 @@ class _FitAdapter:
             loader.load_state_dict(position)
         set_random(saved["random"])
 
-    def _continue_epoch(self, saved: dict[str, Any], once: FrameworkPatches, original: Any, fetcher: Any) -> None:
+    def _continue_epoch(self, saved: dict[str, Any], once: Patches, original: Any, fetcher: Any) -> None:
         """Replace the start of the epoch loop, in the first epoch after a restore."""
         once.close()
         loop = self._trainer.fit_loop
@@ -343,7 +343,7 @@ class _FitAdapter:
         iterables[:] = [each if each.running else () for each in self._loaders]
         iter(fetcher)
         fetcher.combined_loader._flattened = list(self._loaders)
-        with FrameworkPatches() as patches:
+        with Patches() as patches:
             patches.replace(loop.epoch_loop, "_restarting", True)  # keeps the iterator
             original(fetcher)
 
@@ -409,7 +409,7 @@ class _FitAdapter:
         with _kept_hyperparameters(self._trainer.optimizers):
             original()
         reload_callbacks()
-        once = self._training.patches.enter_context(FrameworkPatches())
+        once = self._training.patches.enter_context(Patches())
         once.replace(loop.epoch_loop, "reset", ignored)
         once.wrap(loop.epoch_loop, "on_run_start", partial(self._continue_epoch, saved, once))
 

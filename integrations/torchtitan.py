@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from .common.patches import FrameworkPatches, require
+from ..protocol.patching.patches import Patches, attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import RecordedState, StateParts
 from .pytorch.loader import ResumableLoader
@@ -65,7 +65,7 @@ def _attach(training: FrameworkRound) -> None:
                 trainer.close()
             raise
 
-    training.patches.wrap(require(import_module("torchtitan.train"), "Trainer"), "train", train)
+    training.patches.wrap(attribute(import_module("torchtitan.train"), "Trainer"), "train", train)
     if os.environ.get(ERROR_HANDLING) == "0":
         training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training))
 
@@ -81,7 +81,7 @@ class _TitanAdapter:
     """Connects one call of `Trainer.train` to the round."""
 
     def __init__(self, training: FrameworkRound, trainer: Any) -> None:
-        self._training, self._trainer, self._manager = training, trainer, require(trainer, "checkpointer")
+        self._training, self._trainer, self._manager = training, trainer, attribute(trainer, "checkpointer")
         self._loader: ResumableLoader[Any] = ResumableLoader(trainer.dataloader)
         self.has_stopped = False
         patches, phases = training.patches, training.phases
@@ -128,7 +128,7 @@ class _TitanAdapter:
     def save_natively(self) -> None:
         manager = self._manager
         if manager.enable:
-            with FrameworkPatches() as patches:
+            with Patches() as patches:
                 patches.replace(manager, "interval", 1)
                 manager.save(self._trainer.step)
 
@@ -140,7 +140,7 @@ class _TitanAdapter:
             training.round.checkpointer.restore(self.state())
             loaded = True
         else:
-            with FrameworkPatches() as patches:
+            with Patches() as patches:
                 # Version 0.2 ignores initial_load_path once the folder exists, even with only an unfinished checkpoint.
                 if manager.enable and step == -1 and manager._find_load_step() == -1:
                     patches.replace(manager, "folder", os.path.join(manager.folder, "none"))

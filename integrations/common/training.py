@@ -18,9 +18,9 @@ from typing import Any, Protocol
 import torch
 
 from ... import Round, resilient
+from ...protocol.patching.patches import Patches
 from ..pytorch.random_state import get_random, set_random
 from .files import FrameworkSaves
-from .patches import FrameworkPatches
 from .phases import TrainingPhases
 from .reuse import InitialWeights
 from .updates import MarkedUpdates, UpdateSource
@@ -54,7 +54,7 @@ class FrameworkRound:
     def __init__(self, round: Round, framework: str, call: int, initial: InitialWeights, *, rescue: bool) -> None:
         settings = round.settings
         self.round = round
-        self.patches = FrameworkPatches()
+        self.patches = Patches()
         self.phases = TrainingPhases(round)
         self.saves = settings.save is not None or settings.non_persistent_local_ckpt_dir is not None
         self.framework_saved = False

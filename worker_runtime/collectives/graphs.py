@@ -12,8 +12,8 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ...protocol.patching.patches import Decorator
 from .backends import backends
-from .hooks import Maker
 
 CAPTURE = ("torch.cuda", "CUDAGraph.capture_begin")
 COMPILED = "torch._inductor.cudagraph_trees"
@@ -26,7 +26,7 @@ class CapturedGraphs:
     def __init__(self) -> None:
         self._graphs: weakref.WeakSet[Any] = weakref.WeakSet()
         self._any_destroyed = False
-        self.makers: Mapping[tuple[str, str], Maker] = {CAPTURE: self._around_capture}
+        self.makers: Mapping[tuple[str, str], Decorator] = {CAPTURE: self._around_capture}
         """For `TorchHooks`."""
 
     def _around_capture(self, original: Callable[..., Any]) -> Callable[..., Any]:

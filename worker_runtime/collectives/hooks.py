@@ -14,27 +14,24 @@ patched the same function in the meantime, the wrapper stays and only forwards c
 
 import codecs
 import functools
-import importlib.machinery
 import math
 import os
 import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, cast
 
 from ...protocol.config.rules import ConfigurationError
+from ...protocol.patching.patches import Decorator, Patches
 from ...protocol.settings import Settings
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, check_process_group
 from .gloo import GlooConnections
 from .teardown import note_group
-
-Maker = Callable[[Callable[..., Any]], Callable[..., Any]]
-"""Takes an original function and returns its replacement."""
 
 PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
 """Matches the descriptions of pipeline groups: Megatron's PIPELINE_MODEL_PARALLEL_GROUP, a DeviceMesh's mesh_pp."""
@@ -60,13 +57,13 @@ codecs.lookup("idna")
 
 
 class TorchHooks:
-    """The patches of torch, which are active between `install` and `remove`. Also an import hook on `sys.meta_path`."""
+    """The patches of torch, which are active between `install` and `remove`."""
 
     def __init__(
         self,
         watchers: Mapping[str, Callable[[ModuleType], object]] | None = None,
         note_nccl: Callable[[float], None] = lambda timeout_s: None,
-        makers: Mapping[tuple[str, str], Maker] | None = None,
+        makers: Mapping[tuple[str, str], Decorator] | None = None,
         note_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
         """Prepare the patches of torch without applying them.
@@ -91,8 +88,7 @@ class TorchHooks:
         self.on_distributed_import: Callable[[], None] | None = None
         """Called if `torch.distributed` is imported during the current round."""
         self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
-        self._wrapped: dict[tuple[str, str], tuple[Callable[..., Any], Callable[..., Any]]] = {}
-        """The original function and its replacement, for each applied patch."""
+        self._patches = Patches()
         self._watchers = {
             COMPILER_RULES: _exclude_from_compile,
             "torch.distributed": self._distributed_imported,
@@ -110,55 +106,21 @@ class TorchHooks:
         self._hard_s = settings.hard_timeout
 
     def install(self) -> None:
-        sys.meta_path.insert(0, self)
-        for module in self._modules():
-            if module in sys.modules:
-                self._wrap(sys.modules[module])
-
-    def _modules(self) -> list[str]:
-        return [*(module for module, _ in self._makers), *self._watchers]
+        for (module, path), maker in self._makers.items():
+            self._patches.when_imported(module, functools.partial(self._patch, path, maker))
+        for module, watcher in self._watchers.items():
+            self._patches.when_imported(module, watcher)
 
     def remove(self) -> None:
-        if self in sys.meta_path:
-            sys.meta_path.remove(self)
-        for (name, attribute), (original, ours) in self._wrapped.items():
-            owner, last = _owner(sys.modules.get(name), attribute)
-            if owner.__dict__.get(last) is ours:
-                setattr(owner, last, original)
-        self._wrapped.clear()
+        self._patches.close()
         self.connections, self.store_port = None, 0
 
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        """Find a module that needs patches as usual, and arrange to patch it after it has been executed."""
-        if fullname not in self._modules():
-            return None
-        spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def exec_module(module: ModuleType) -> None:
-                execute(module)
-                self._wrap(module)
-
-            spec.loader.exec_module = exec_module
-        return spec
-
-    def _wrap(self, module: ModuleType) -> None:
-        for key, maker in self._makers.items():
-            if key[0] != module.__name__ or key in self._wrapped or self not in sys.meta_path:
-                continue
-            owner, last = _owner(module, key[1])
-            original: Callable[..., Any] | None = owner.__dict__.get(last)
-            if original is not None:
-                ours = maker(original)
-                self._wrapped[key] = original, ours
-                setattr(owner, last, ours)
-            else:
-                self.on_missing(*key)
-        if module.__name__ in self._watchers and self in sys.meta_path:
-            self._watchers[module.__name__](module)
+    def _patch(self, path: str, maker: Decorator, module: ModuleType) -> None:
+        owner, last = _owner(module, path)
+        if vars(owner).get(last) is None:
+            self.on_missing(module.__name__, path)
+        else:
+            self._patches.decorate(owner, last, maker)
 
     def _around_helper(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
@@ -231,10 +193,10 @@ def _exclude_from_compile(rules: Any) -> None:
         rules.add(__name__.rpartition(".collectives.")[0])
 
 
-def _owner(module: ModuleType | None, path: str) -> tuple[Any, str]:
+def _owner(module: ModuleType, path: str) -> tuple[Any, str]:
     """Return the object that holds the last attribute of the dotted `path`, and that attribute's name."""
     *classes, last = path.split(".")
-    return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module or NOWHERE), last
+    return functools.reduce(lambda owner, name: getattr(owner, name, NOWHERE), classes, module), last
 
 
 def check_nccl_group(made: Any, hard_s: float) -> float:

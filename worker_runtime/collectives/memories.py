@@ -27,6 +27,7 @@ from types import ModuleType
 from typing import Any, ClassVar, cast
 
 from ...protocol.host.versions import numbers
+from ...protocol.patching.patches import Patches
 from .teardown import release
 
 Note = Callable[[str, str], None]
@@ -357,8 +358,7 @@ class _Meshes:
     def __init__(self) -> None:
         self._kind: Any = None
         self._expired_kind: Any = None
-        self._original: Callable[..., None] | None = None
-        self._wrapper: Callable[..., None] | None = None
+        self._patches = Patches()
         self._made: dict[int, weakref.ref[Any]] = {}
         """The meshes of the current round."""
         self._retired: dict[int, weakref.ref[Any]] = {}
@@ -370,9 +370,13 @@ class _Meshes:
 
     def watch(self, module: ModuleType) -> None:
         kind: Any = getattr(module, "DeviceMesh", None)
-        if kind is None or self._original is not None:
-            return
-        original, made, retired = kind.__init__, self._made, self._retired
+        if kind is not None:
+            self.unwatch()
+            self._kind = kind
+            self._patches.decorate(kind, "__init__", self._tracking)
+
+    def _tracking(self, original: Callable[..., None]) -> Callable[..., None]:
+        made, retired = self._made, self._retired
 
         @functools.wraps(original)
         def __init__(mesh: Any, *args: Any, **kwargs: Any) -> None:
@@ -387,13 +391,10 @@ class _Meshes:
             self.any_made = True
             original(mesh, *args, **kwargs)
 
-        self._kind, self._original, self._wrapper = kind, original, __init__
-        kind.__init__ = __init__
+        return __init__
 
     def unwatch(self) -> None:
-        if self._original is not None and self._kind.__init__ is self._wrapper:
-            self._kind.__init__ = self._original
-        self._original = None
+        self._patches.close()
 
     def retire(self) -> None:
         """Retire the round's meshes. They expire only when the next round begins, because finalize hooks may use

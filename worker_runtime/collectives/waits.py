@@ -22,10 +22,10 @@ from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import Any
 
+from ...protocol.patching.patches import Decorator
 from ..shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
 from .backends import C10D
 from .device_waits import DeviceWaits
-from .hooks import Maker
 
 FUNCTIONAL = "torch.distributed._functional_collectives"
 COMPILED_AUTOGRAD = "torch._dynamo.compiled_autograd"
@@ -51,7 +51,7 @@ class Waits:
         """Whether autograd's final callbacks are running. That time already counts as waiting, so the `Work.wait` calls
         that FSDP makes there must not count again."""
         self._device = DeviceWaits(self._device_has_waited)
-        self.makers: Mapping[tuple[str, str], Maker] = {
+        self.makers: Mapping[tuple[str, str], Decorator] = {
             (C10D, "Work.wait"): self._around_wait,
             **{(C10D, f"ProcessGroup.{name}"): partial(self._around_collective, name) for name in COLLECTIVES},
             ("torch.cuda", "Stream.wait_event"): self._around_stream_wait,

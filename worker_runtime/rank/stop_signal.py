@@ -18,6 +18,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from ...protocol.host.signals import WARNINGS
+from ...protocol.patching.patches import Patches
 from ...protocol.settings import Settings
 from ..shared.beat_page import W_HANDLES_SIGTERM
 
@@ -96,38 +97,32 @@ class LoaderWorkers:
         """A ring buffer, shared with the children, of the pids to which this process has sent SIGTERM. Its own pid
         stands for all children."""
         self._count = 0
-        self._undo: list[Callable[[], None]] = []
+        self._patches = Patches()
 
     def watch(self, module: ModuleType) -> None:
         """Patch the DataLoader workers' signal setup in `module`, and record which children are terminated."""
-        original: Callable[[], None] | None = getattr(module, _TAKE_SIGNALS, None)
-        if original is None or self._undo:
+        if not hasattr(module, _TAKE_SIGNALS):
             return
+        self._patches.close()
         self._ended[:] = bytes(len(self._ended))
-        parent, send = os.getpid(), popen_fork.Popen._send_signal  # pyright: ignore[reportAttributeAccessIssue, reportUnknownVariableType, reportUnknownMemberType]
+        parent = os.getpid()
 
-        def take_signals() -> None:
+        def take_signals(original: Callable[[], None]) -> None:
             original()
             if self.protects and os.getppid() == parent:
                 signal.signal(signal.SIGTERM, lambda number, frame: self._on_worker_sigterm(parent))
 
-        def send_signal(child: Any, number: int) -> None:
+        def send_signal(send: Callable[[Any, int], None], child: Any, number: int) -> None:
             if number == signal.SIGTERM and os.getpid() == parent:
                 self._note(child.pid)
             send(child, number)
 
-        setattr(module, _TAKE_SIGNALS, take_signals)
-        popen_fork.Popen._send_signal = send_signal  # pyright: ignore[reportAttributeAccessIssue]
-        self._undo = [
-            lambda: setattr(module, _TAKE_SIGNALS, original),
-            lambda: setattr(popen_fork.Popen, "_send_signal", send),
-        ]
+        self._patches.wrap(module, _TAKE_SIGNALS, take_signals)
+        self._patches.wrap(popen_fork.Popen, "_send_signal", send_signal)
 
     def unwatch(self) -> None:
         """Undo `watch`, and let SIGTERM kill the remaining DataLoader workers again, as Python's exit requires."""
-        for undo in self._undo:
-            undo()
-        self._undo.clear()
+        self._patches.close()
         self._note(os.getpid())
 
     def _note(self, pid: int) -> None:

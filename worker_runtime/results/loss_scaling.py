@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
+from ...protocol.patching.patches import PERMANENT
 from .agreement import any_rank, place
 from .outcome import summed_gradient
 from .signature import local_part
@@ -105,7 +106,7 @@ def _instrument(kind: type[GradScaler]) -> None:
     for name in ("scale", "unscale_"):
         method = vars(kind).get(name)
         if callable(method) and not hasattr(method, "records_scaler"):
-            setattr(kind, name, _recording(method))
+            PERMANENT.decorate(kind, name, _recording)
     for subclass in kind.__subclasses__():
         _instrument(subclass)
 

@@ -1,0 +1,101 @@
+"""Checks that torch or a framework has the private names that a feature of perdure uses.
+
+Many of these names are first used during a recovery. Without a check at the start, a job would train after an
+incompatible upgrade, and fail at its first fault. So each feature declares its names as `Internals`, and
+`tests/protocol/patching/test_declared.py` fails if the source uses a private name that is not declared.
+"""
+
+import functools
+import inspect
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import NamedTuple
+
+from ..errors import PerdureError
+
+Names = Mapping[str, Iterable[str]]
+"""For each module, the dotted names that it must have.
+
+`Class.name` may also be an attribute that the class assigns to its instances. `name(a, b)` also requires these
+parameters, and `old|new` accepts either name.
+"""
+
+
+class UnsupportedVersion(PerdureError, RuntimeError):
+    """The installed torch or framework lacks names that a feature in use relies on. The message lists all of them."""
+
+
+class Internals(NamedTuple):
+    """The names of one package that one feature of perdure relies on."""
+
+    feature: str
+    package: str
+    """The package's name in messages."""
+    names: Names
+    advice: str
+    """What is lost without these names, or what the user can do about it."""
+
+    def missing(self) -> list[str]:
+        """Import the modules, and return the full names of what they lack."""
+        return [each for module in self.names for each in self.missing_in(module)]
+
+    def missing_in(self, module: str) -> list[str]:
+        """Import one of the modules, and return the full names of what it lacks."""
+        names = self.names[module]
+        try:
+            found = sys.modules.get(module) or import_module(module)
+        except ModuleNotFoundError as error:
+            if not f"{module}.".startswith(f"{error.name}."):
+                raise  # a dependency of the module is missing
+            return [f"{module}.{name}" for name in names] or [module]
+        return [f"{module}.{name}" for name in names if not any(_exists(found, each) for each in name.split("|"))]
+
+    def describe(self, missing: Iterable[str]) -> str:
+        lacks = "; ".join(missing)
+        return f"{self.feature} does not support this version of {self.package}, which lacks {lacks}. {self.advice}"
+
+    def require(self) -> None:
+        """Import the modules, and raise `UnsupportedVersion` if they lack anything. Call it before the first patch."""
+        if missing := self.missing():
+            raise UnsupportedVersion(self.describe(missing))
+
+
+def members(owner: str, names: str) -> tuple[str, ...]:
+    """Return `owner.name` for each of the space-separated `names`."""
+    return tuple(f"{owner}.{name}" for name in names.split())
+
+
+def parts_of(declared: str) -> tuple[str, list[str]]:
+    """Split a declared name into its dotted name and its required parameters."""
+    name, _, parameters = declared.removesuffix(")").partition("(")
+    return name, parameters.split(", ") if parameters else []
+
+
+def _exists(module: object, declared: str) -> bool:
+    name, parameters = parts_of(declared)
+    *path, last = name.split(".")
+    try:
+        owner = functools.reduce(getattr, path, module)
+    except AttributeError:
+        return False
+    if not hasattr(owner, last):
+        return isinstance(owner, type) and any(_assigns(each.__module__, last) for each in owner.__mro__)
+    return not parameters or inspect.signature(getattr(owner, last)).parameters.keys() >= set(parameters)
+
+
+@functools.cache
+def _assigns(module: str, name: str) -> bool:
+    """Return whether a module's source assigns or annotates the attribute `name`.
+
+    An attribute of instances may not exist until training has begun, so only the source shows it at the start.
+    """
+    path: str = getattr(sys.modules.get(module), "__file__", None) or ""
+    if path.endswith(".py"):
+        with suppress(OSError):
+            lines = (line for line in Path(path).read_text("utf-8", "replace").splitlines() if name in line)
+            return any(re.match(rf"\s+([\w.]+, )*(\w+\.)?{name}(, [\w.]+)*\s*(:|=[^=])", line) for line in lines)
+    return path.endswith((".py", ".pyc"))  # without the source, a refusal might be wrong

@@ -1,0 +1,186 @@
+"""Replaces attributes of other packages at run time. Every patch that perdure applies goes through `Patches`.
+
+Prefer a framework's extension point to a patch. Declare each private name as `internals.py` describes.
+"""
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from .internals import UnsupportedVersion
+
+Around = Callable[..., Any]
+"""A replacement that receives the original function, followed by the arguments of the call."""
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+"""Takes an original function and returns its replacement."""
+
+
+class Patches(ExitStack):
+    """A group of patches. `close`, or the end of a `with` block, undoes them in reverse order.
+
+    An owner is a module, a class or an object. Patching an attribute that it lacks raises `UnsupportedVersion`.
+    """
+
+    _watcher: "_ImportWatcher | None" = None
+
+    def replace(self, owner: Any, name: str, value: object) -> None:
+        """Set an attribute. Its present value returns at the end, even if it is assigned again in between."""
+        attribute(owner, name)
+        self.callback(_restorer(owner, name))
+        setattr(owner, name, value)
+
+    def decorate(self, owner: Any, name: str, decorator: Decorator) -> None:
+        """Apply a decorator to a function or method.
+
+        If another package patches the function later, its patch stays at the end, and still calls the decorated
+        function. So that function must remain safe to call.
+        """
+        original, restore = attribute(owner, name), _restorer(owner, name)
+        decorated = decorator(original)
+        self.callback(lambda: vars(owner).get(name) is decorated and restore())
+        setattr(owner, name, decorated)
+
+    def wrap(self, owner: Any, name: str, around: Around, *, also_in: Collection[str] = ()) -> None:
+        """Route the calls of a function or method through `around`.
+
+        `also_in` lists top-level packages, or `__main__`, whose modules may have imported the function by name. Their
+        references are replaced too.
+        """
+        original = attribute(owner, name)
+
+        @functools.wraps(original)
+        def replacement(*args: Any, **kwargs: Any) -> Any:
+            return around(original, *args, **kwargs)
+
+        self.replace(owner, name, replacement)
+        for module_name, module in list(sys.modules.items()) if also_in else ():
+            if module_name.partition(".")[0] in also_in and getattr(module, "__dict__", {}).get(name) is original:
+                self.replace(module, name, replacement)
+
+    def before(self, owner: Any, name: str, action: Callable[[], object]) -> None:
+        """Call `action` before each call of a function or method."""
+
+        def around(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+            action()
+            return original(*args, **kwargs)
+
+        self.wrap(owner, name, around)
+
+    def after(self, owner: Any, name: str, action: Callable[[], object]) -> None:
+        """Call `action` after each call of a function or method that has returned."""
+
+        def around(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+            result = original(*args, **kwargs)
+            action()
+            return result
+
+        self.wrap(owner, name, around)
+
+    def inside(self, owner: Any, name: str, context: Callable[[], Any]) -> None:
+        """Run each call of a function or method in the context manager that `context` returns."""
+
+        def around(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+            with context():
+                return original(*args, **kwargs)
+
+        self.wrap(owner, name, around)
+
+    def when_imported(self, name: str, action: Callable[[ModuleType], object]) -> None:
+        """Call `action` once with the module `name`: now if it is loaded, and otherwise right after its import."""
+        if (module := sys.modules.get(name)) is not None:
+            action(module)
+            return
+        if self._watcher is None:
+            self._watcher = _ImportWatcher()
+        if self._watcher not in sys.meta_path:
+            self.callback(self._watcher.remove)
+            sys.meta_path.insert(0, self._watcher)
+        self._watcher.actions.setdefault(name, []).append(action)
+
+
+PERMANENT = Patches()
+"""The patches that last as long as the process. Apply each of them only once."""
+
+
+class _ImportWatcher:
+    """The `sys.meta_path` finder behind `when_imported`. The other finders locate the module."""
+
+    def __init__(self) -> None:
+        self.actions: dict[str, list[Callable[[ModuleType], object]]] = {}
+        self._searching: set[str] = set()
+        """Prevents an endless recursion with a finder that also asks all others. The import lock protects it."""
+
+    def remove(self) -> None:
+        self.actions.clear()
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self.actions or name in self._searching or self not in sys.meta_path:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (finder.find_spec(name, path, target) for finder in later if hasattr(finder, "find_spec"))
+        self._searching.add(name)
+        try:
+            spec = next((each for each in specs if each is not None), None)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and spec.loader is not None:
+            spec.loader.exec_module = functools.partial(self._execute, spec.loader.exec_module)
+        return spec
+
+    def _execute(self, original: Callable[[ModuleType], None], module: ModuleType) -> None:
+        original(module)
+        for action in self.actions.get(module.__name__, ()):
+            action(module)
+        # If an action fails, so does the import. A second import must not yield the module without its patches.
+        self.actions.pop(module.__name__, None)
+
+
+def _restorer(owner: Any, name: str) -> Callable[[], None]:
+    """Return a function that gives an attribute its present value again."""
+    if name in vars(owner):
+        return functools.partial(setattr, owner, name, vars(owner)[name])
+
+    def inherit() -> None:
+        if name in vars(owner):
+            delattr(owner, name)
+
+    return inherit
+
+
+def attribute(owner: Any, name: str) -> Any:
+    """Return an attribute of another package that perdure relies on, or raise `UnsupportedVersion`."""
+    if not hasattr(owner, name):
+        where = getattr(owner, "__name__", type(owner).__name__)
+        raise UnsupportedVersion(
+            f"{where} has no attribute {name!r}, which perdure's integration needs: install a version of the framework "
+            "that the integration's page in the docs lists, or use perdure.resilient with your own callbacks"
+        )
+    return getattr(owner, name)
+
+
+def fields_of(holder: object) -> dict[str, Any]:
+    """Return a copy of the attributes of a framework's object."""
+    return dict(vars(holder))
+
+
+def argument(function: Callable[..., Any], name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Return the value that a call of `function` passes for the parameter `name`, or None if it passes none."""
+    at = _position(function, name)
+    return args[at] if at < len(args) else kwargs.get(name)
+
+
+@functools.cache
+def _position(function: Callable[..., Any], name: str) -> int:
+    return list(inspect.signature(function).parameters).index(name)
+
+
+def ignored(*args: Any, **kwargs: Any) -> None:
+    """A replacement that does nothing."""
