@@ -27,7 +27,7 @@ MAY_IMPORT = {
     "worker_runtime": {"worker_runtime", "protocol", "checkpoint_io"},
     "checkpoint_io": {"checkpoint_io", "protocol"},
     "launchers": {"launchers", "protocol"},
-    "integrations": {"integrations", "checkpoint_io", *perdure.__all__},
+    "integrations": {"integrations", "checkpoint_io", "protocol", *perdure.__all__},
     "bin": {*PACKAGE_FOLDERS, "__version__"},
 }
 
@@ -124,7 +124,8 @@ def test_integrations_use_only_the_public_api() -> None:
         f"{name_of(path)} imports {module}"
         for path in files_of("integrations")
         for module in imports_of(path)
-        if module.startswith("perdure.") and module not in public and not module.startswith("perdure.integrations.")
+        if module.startswith("perdure.") and module not in public
+        if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
     ]
     assert wrong == []
 

@@ -54,7 +54,7 @@ _LOST = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST})
 _DETERMINISTIC_ERRORS = frozenset(
     {
         "ImportError", "ModuleNotFoundError", "SyntaxError", "IndentationError", "NameError", "TypeError",
-        "AttributeError", "ArgumentError", "ConfigurationError", "UnknownSection",
+        "AttributeError", "ArgumentError", "ConfigurationError", "UnknownSection", "UnsupportedVersion",
     }
 )  # fmt: skip
 """Exceptions that would recur on every retry if the program raises them before it has done any work."""
