@@ -40,13 +40,21 @@ def read_site(script: str) -> Site:
     return Site(config, _fields(record.split()))
 
 
+def read_batch_script(job: str) -> str:
+    """Return the batch script of a Slurm job; empty if it has none or Slurm cannot be asked."""
+    try:
+        return _run("scontrol", "write", "batch_script", job, "-", timeout_s=5.0)
+    except NoSlurm:
+        return ""
+
+
 def _fields(parts: list[str]) -> dict[str, str]:
     """Parse parts of the form `NAME = VALUE`."""
     pairs = [part.partition("=") for part in parts]
     return {name.strip(): value.strip() for name, _, value in pairs}
 
 
-def _run(*command: str, script: str | None = None) -> str:
+def _run(*command: str, script: str | None = None, timeout_s: float = ANSWER_S) -> str:
     """Run a Slurm command with `script` as its standard input, and return its output."""
     try:
         done = subprocess.run(
@@ -55,12 +63,13 @@ def _run(*command: str, script: str | None = None) -> str:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=ANSWER_S,
+            errors="replace",
+            timeout=timeout_s,
         )
     except OSError as error:
         raise NoSlurm(f"cannot run {command[0]} ({error.strerror}); run this command on a login node") from None
     except subprocess.TimeoutExpired:
-        raise NoSlurm(f"{command[0]} has not answered for {ANSWER_S:g} s; check with `scontrol ping`") from None
+        raise NoSlurm(f"{command[0]} has not answered for {timeout_s:g} s; check with `scontrol ping`") from None
     if done.returncode:
         lines = [line.removeprefix(f"{command[0]}: error: ") for line in done.stdout.splitlines() if line]
         raise (NoSlurm if script is None else JobRefused)(f"{command[0]} failed: {'; '.join(lines)}")

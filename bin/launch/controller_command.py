@@ -39,13 +39,14 @@ from ...protocol.log_events.processes import DeputyEvent, LeaseEvent, ReplacedEv
 from ...protocol.names import are_random_ids
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
-from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, JobEnd
+from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
 from . import joining
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, find_job, find_node, find_run_dir
+from .step_controller import HOLDER, StepController, UserController
 
 USER_ERRORS = (
     ConfigurationError,
@@ -97,6 +98,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     # The pid of the agent that started this controller, for a single-node job or for failover.
     parser.add_argument("--owner", type=int, default=0, help=argparse.SUPPRESS)
     parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--of-agent", action="store_true", help=argparse.SUPPRESS)  # an agent runs this command
+    parser.add_argument("--of-step", nargs=2, help=argparse.SUPPRESS)  # the arguments of StepController
+    parser.add_argument("--abandoned-attempt", type=int, default=0, help=argparse.SUPPRESS)  # see Sibling
     configuration.add_arguments(parser)
 
 
@@ -118,7 +122,7 @@ def main(args: argparse.Namespace) -> int:
             # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
             configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
             check_webhook(chosen.settings, os.environ)
-        lease = _await_turn(directory, job, chosen.settings, replaced_in)
+        lease = _get_lease(args, directory, job, chosen.settings, replaced_in, is_running=is_running)
         if isinstance(lease, int):
             return lease
         with lease:
@@ -149,26 +153,67 @@ def _report_if_frozen(run_dir: Path) -> Generator[None]:
         timer.cancel()
 
 
-def _await_turn(directory: RunDirectory, job: str, settings: Settings, replaced_in: int) -> Lease | int:
+def _get_lease(
+    args: argparse.Namespace,
+    directory: RunDirectory,
+    job: str,
+    settings: Settings,
+    replaced_in: int,
+    *,
+    is_running: bool,
+) -> Lease | int:
+    """Return the lease, or the exit code if this controller is not needed. Archives an attempt that cannot continue."""
+    step = StepController(*args.of_step) if args.of_step else None
+    user = None if args.of_agent or is_running else UserController(directory.path, os.environ, args.agents, settings)
+    if user is not None and (end := user.missed_end()) is not None:
+        return end.code
+    if step is not None and not is_running:
+        lease = step.await_lease(directory, job, settings.controller_timeout)
+    else:
+        who = f"{HOLDER if step else 'controller'} of job {job}"
+        lease = _await_turn(directory, job, who, settings, replaced_in, is_late=user is not None and user.is_late)
+    if isinstance(lease, int):
+        return lease
+    if step is not None:
+        step.yield_when_asked(settings.controller_timeout)
+    if user is not None and user.is_late and (end := user.launch_end()) is not None:
+        lease.release()
+        return end.code
+    if user is not None:
+        user.restart_if_needed(directory)
+    if directory.is_unfinished and 0 < directory.unfinished_attempt() == args.abandoned_attempt:
+        with suppress(OtherRules):
+            require_own_journal(directory.journal, job)
+            reason = f"attempt {args.abandoned_attempt} ended without an exit status: its Slurm step was killed"
+            directory.rotate_finished(JobEnd(int(ExitCode.CONTROLLER_LOST), reason, "", time.time()))
+    return lease
+
+
+def _await_turn(
+    directory: RunDirectory, job: str, who: str, settings: Settings, replaced_in: int, *, is_late: bool
+) -> Lease | int:
     """Wait until no other controller leads the job. Return the lease, or the exit code if the attempt ends meanwhile.
 
     Args:
         replaced_in: The attempt in which this controller has stepped down, or 0.
+        is_late: The controller of a Slurm step may hold the lease, and is about to release it.
 
     Raises:
         LeaseHeld: If the holder is neither this controller's successor nor a failover controller of this attempt.
     """
-    who, has_waited = f"controller of job {job}", bool(replaced_in)
+    has_waited = bool(replaced_in)
     if replaced_in and directory.unfinished_attempt() > replaced_in:
         return int(ExitCode.CONTROLLER_LOST)
     try:
         with _report_if_frozen(directory.path):
             lease = Lease.acquire(directory.lock, who)
     except LeaseHeld as held:
-        if not replaced_in and (held.holder is None or held.holder.deputy_in < scheduled_attempt(os.environ.get)):
+        is_failover = held.holder is not None and held.holder.deputy_in >= scheduled_attempt(os.environ.get)
+        yields = is_late and (held.holder is None or held.holder.who.startswith(HOLDER))
+        if not (replaced_in or is_failover or yields):
             raise
         _announce_standby(held.holder.describe() if held.holder else "another controller")
-        lease, has_waited = Lease.acquire(directory.lock, who, wait=True), True
+        lease, has_waited = Lease.acquire(directory.lock, who, wait=True), not yields
     # Locks may not exclude other nodes, so the leader's heartbeat decides.
     attempt = max(directory.unfinished_attempt(), scheduled_attempt(os.environ.get))
     if leader := live_leader(directory.path, attempt, now=lease.file_time):
@@ -229,7 +274,7 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
     training and wait for the next controller.
     """
     known = args.run_dir or args.job or {"PERDURE_RUN_DIR", "PERDURE_JOB", "SLURM_JOB_ID"} & os.environ.keys()
-    if args.owner or not known:
+    if (args.owner and not args.of_step) or not known:
         return
     with suppress(*USER_ERRORS):
         job = find_job(os.environ, args.job)
@@ -237,6 +282,8 @@ def _write_startup_failure(args: argparse.Namespace, why: str) -> None:
         with Lease.acquire(directory.lock, f"controller of job {job}"):
             directory.rotate_finished()
             if not directory.journal.exists():
+                if not args.of_agent:  # or the step would train without this controller's settings
+                    UserController(directory.path, os.environ, args.agents, Settings())
                 first = why.splitlines()[0]
                 directory.write_exit_status(int(ExitCode.USAGE), f"the controller could not start: {first}", why)
 
@@ -278,8 +325,8 @@ def _lead(
         attempt = directory.rotate_finished(end)
         return run(attempt)
     except Superseded:
-        if args.deputy:
-            return int(ExitCode.USAGE)
+        if args.deputy or args.of_step:
+            return YIELDED if args.of_step else int(ExitCode.USAGE)
     # This controller's parent treats an exit as the end of the job, so the process restarts and stands by.
     return os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, REPLACED_IN: str(attempt)})
 
@@ -331,7 +378,7 @@ def _run_controller(
             ),
             args.agents,
             *where,
-            deputy=args.deputy,
+            deputy=args.deputy or bool(args.of_step and args.agents > 1),
             signalled=signalled,
             sources=chosen.sources,
             past=past,

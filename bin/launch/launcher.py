@@ -1,6 +1,7 @@
 """Determines this agent's identity from the command line, PERDURE_* variables and Slurm's variables.
 
-A Slurm step is recognized by SLURM_STEP_ID, because the batch shell also has SLURM_PROCID=0.
+A Slurm step is recognized by SLURM_STEP_ID, because the batch shell also has SLURM_PROCID=0. A command that is typed
+into the shell of `srun --pty` or `salloc` is no task of that shell's step, because the other tasks do not run it.
 """
 
 import argparse
@@ -13,6 +14,9 @@ from pathlib import Path
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.host.urls import URL_RULE, url_fix
 from ...protocol.names import AgentName, random_job_id
+
+SPECIAL_STEPS = 0xFFFFFFF0
+"""Step IDs from here on stand for the batch script, the shell of salloc, or an ssh session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +65,9 @@ def find_place(environ: Mapping[str, str], job: str | None, agents: int | None) 
     tasks = _tasks_on_node(environ)
     local_id = _number(environ.get("SLURM_LOCALID")) or 0
     name = node if tasks == 1 else f"{node}.{local_id}"
-    count = requested or _number(environ.get("SLURM_STEP_NUM_TASKS")) or _number(environ.get("SLURM_NTASKS")) or 1
+    count = requested or tasks_of_step(environ)
     order = _number(environ.get("SLURM_PROCID")) or 0
-    # In a step the controller is started beside srun, unless --agents or PERDURE_AGENTS is 1.
+    # Even a step of one task may have its controller beside srun; see `step_controller.py`.
     return AgentIdentity(job_id, node, AgentName(name), group, order, count, local_id, tasks, alone=requested == 1)
 
 
@@ -100,7 +104,35 @@ def is_job_named(environ: Mapping[str, str], job: str | None, run_dir: str | Non
 
 
 def in_slurm_step(environ: Mapping[str, str]) -> bool:
-    return "SLURM_JOB_ID" in environ and "SLURM_STEP_ID" in environ
+    """Whether this process is one of the tasks of a Slurm step, which all run the same command."""
+    step = _number(environ.get("SLURM_STEP_ID"))
+    is_typed = "SLURM_PTY_PORT" in environ and _is_under_job_control()
+    return "SLURM_JOB_ID" in environ and step is not None and step < SPECIAL_STEPS and not is_typed
+
+
+def tasks_of_step(environ: Mapping[str, str]) -> int:
+    """Return the number of tasks in this process's Slurm step, or 1 outside a step."""
+    tasks = _number(environ.get("SLURM_STEP_NUM_TASKS")) or _number(environ.get("SLURM_NTASKS"))
+    return tasks if tasks and in_slurm_step(environ) else 1
+
+
+def array_element(environ: Mapping[str, str], job: str) -> str:
+    """Return `ARRAYID_INDEX` in a job array. Empty otherwise, and if the user has given the job a name.
+
+    Elements that share a name continue one training, whereas other elements must not resume each other's checkpoints.
+    """
+    array, index = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
+    is_named = not job.partition(".job")[0].isdecimal()  # --rdzv-id is usually an arbitrary number
+    return f"{array}_{index}" if array and index and not is_named else ""
+
+
+def _is_under_job_control() -> bool:
+    """Whether an interactive shell has started this process. The tasks of a further srun have no terminal."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_CLOEXEC))
+    except OSError:
+        return False
+    return os.getpgrp() != os.getsid(0)
 
 
 def _number(text: str | None) -> int | None:

@@ -20,8 +20,10 @@ from ...worker_runtime.shared.environment_rules import check_environment, observ
 from .. import configuration, early_signals
 from ..options import Parser
 from . import cluster_defaults, joining, torchrun_options
+from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
+from .slurm_step import Membership, join_allocation
 
 
 def add_arguments(parser: Parser) -> None:
@@ -37,8 +39,12 @@ def add_arguments(parser: Parser) -> None:
         "--agents",
         type=int,
         metavar="N",
-        help="Number of agents in the job, usually one per node. With 1, this agent also starts the controller, "
-        "unless that number came from Slurm. (default: the tasks of the Slurm step, otherwise 1)",
+        help="Number of agents in the job, usually one per node. (default: the tasks of the Slurm step, otherwise 1)",
+    )
+    parser.add_argument(
+        "--external-controller",
+        action="store_true",
+        help="Start no controller, and wait for `perdure controller` with the same run directory.",
     )
     joining.add_arguments(parser)
     torchrun_options.add_arguments(parser)
@@ -58,7 +64,8 @@ def main(args: argparse.Namespace) -> int:
         settings = chosen.settings
         place = find_place(os.environ, args.job, args.agents)
         way = joining.plan(args, os.environ, alone=place.alone)
-        place = replace(place, job=args.job or place.job, alone=place.alone and not way.is_external)
+        is_external = way.is_external or args.external_controller
+        place = replace(place, job=args.job or place.job, alone=place.alone and not is_external)
         torchrun_options.check_node_rank(args, alone=place.alone)
         stack = observe(os.environ)
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
@@ -87,9 +94,18 @@ def main(args: argparse.Namespace) -> int:
         print(f"perdure run: {lacking}", file=sys.stderr)
         return int(ExitCode.USAGE)
     order = place.order if args.node_rank is None else args.node_rank
+    member = None if way.is_external else join_allocation(args, os.environ, place, settings, run_dir)
+    if member is not None and member.index:
+        run_dir = member.registry.directory_of(member.index)
+        # Nodes that join by address may each have a table of their own, but must agree on the ID.
+        place = replace(place, job=place.job if way.address else sibling_name(place.job, member.index))
+        notes.append(f"the allocation has several jobs; this one is {place.job}, with the run directory {run_dir}")
     for note in notes if order == 0 or place.alone else ():
         print(f"perdure run: {note}", file=sys.stderr)
-    leads = place.alone or (not way.is_external and torchrun_options.leads(args))
+    leads_step = member is not None and member.starts_controller
+    is_external = is_external or (member is not None and member.sibling.is_external and place.alone)
+    leads = not is_external and (place.alone or leads_step or torchrun_options.leads(args))
+    controller = (*_controller_command(place, run_dir, chosen, args, member), *way.controller_options())
     options = AgentOptions(
         job=place.job,
         agent=place.agent,
@@ -109,10 +125,12 @@ def main(args: argparse.Namespace) -> int:
         stack=stack,
         gpus=torchrun_options.visible_gpus(os.environ, os.listdir("/dev")),
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
-        controller=(*_controller_command(place, run_dir, chosen, args), *way.controller_options()) if leads else (),
+        controller=controller if leads else (),
+        leads_step=leads_step,
+        other_jobs=member.other_jobs if member is not None else lambda: None,
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
-        is_unnamed=way.is_unnamed,
+        is_unnamed=way.is_unnamed or (member is not None and member.begins_attempt),
         plain_text=way.plain_text,
         evictable=cluster_defaults.is_evictable(os.environ, args.nnodes),
         forwarded=args.signals_to_handle or FORWARDED,
@@ -167,7 +185,11 @@ def _run_dir_violations(run_dir: Path) -> list[Violation]:
 
 
 def _controller_command(
-    place: AgentIdentity, run_dir: Path, chosen: configuration.Configuration, args: argparse.Namespace
+    place: AgentIdentity,
+    run_dir: Path,
+    chosen: configuration.Configuration,
+    args: argparse.Namespace,
+    member: Membership | None,
 ) -> tuple[str, ...]:
     """Return the command that starts a controller with this agent's configuration.
 
@@ -176,9 +198,16 @@ def _controller_command(
     knobs = [*(["--config", args.config] if args.config else []), *chosen.command_line()]
     if args.local_addr and not place.alone:  # for a job that is joined by address, a later --advertise overrides it
         knobs += ["--advertise", args.local_addr]
-    command = _controller_of(place, run_dir, "--agents", str(place.agents), *knobs)
+    command = _controller_of(place, run_dir, "--agents", str(place.agents), "--of-agent", *knobs)
     loopback = () if chosen.settings.network_interface else ("--host", "127.0.0.1")
-    return (*command, *loopback, "--owner", str(os.getpid())) if place.alone else command
+    owner = "--owner", str(os.getpid())
+    if member is not None:
+        command += "--abandoned-attempt", str(member.sibling.abandoned_attempt)
+    if member is not None and member.starts_controller:
+        is_local = cluster_defaults.is_only_slurm_node(os.environ) and not args.local_addr
+        step = "--of-step", str(member.registry.run_dir), str(member.index)
+        return (*command, *(loopback if is_local else ()), *owner, *step)
+    return (*command, *loopback, *owner) if place.alone else command
 
 
 def _controller_of(place: AgentIdentity, run_dir: Path, *more: str) -> tuple[str, ...]:

@@ -267,6 +267,11 @@ def min_agents(args: argparse.Namespace) -> int:
     return min(args.nnodes[0], args.agents) if args.nnodes else 0
 
 
+def names_leader(args: argparse.Namespace) -> bool:
+    """Whether the options determine which node starts the controller of a multi-node job."""
+    return "is_host" in args.rdzv_conf or args.node_rank is not None or args.endpoint is not None
+
+
 def leads(args: argparse.Namespace) -> bool:
     """Whether this node starts the controller of a multi-node job."""
     if "is_host" in args.rdzv_conf:

@@ -40,7 +40,7 @@ HOLDER_WAIT_S = 2.0
 LOCAL_LOCKS = frozenset({"nolock", "local_lock=all", "local_lock=posix", "localflock"})
 """Mount options of NFS and Lustre with which locking succeeds, but excludes only processes of the same node."""
 
-_FLOCK = struct.Struct("@hhqqi0q")
+FLOCK = struct.Struct("@hhqqi0q")
 """struct flock of <fcntl.h>: l_type, l_whence, l_start, l_len, l_pid (zero for OFD locks)."""
 
 
@@ -241,7 +241,7 @@ def describe_local_locks(directory: Path, options: frozenset[str]) -> str:
 
 def _lock(fd: int, path: Path, operation: int) -> None:
     try:
-        fcntl.fcntl(fd, operation, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        fcntl.fcntl(fd, operation, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
             raise LeaseHeld(path, _await_holder(path)) from None

@@ -53,8 +53,7 @@ class RunDirectory:
         self.identity = self.path / "identity.json"
         self.log = self.path / READABLE_NAME
         self.log_json = self.path / STRUCTURED_NAME
-        _create(self.path)
-        _check_ownership(self.path)
+        create_run_directory(self.path)
         if not self.is_unfinished:  # a running job must get a controller even if the disk is full
             _check_writable(self.path)
         self._check_versions()
@@ -200,7 +199,8 @@ def _is_listed(path: Path) -> bool:
         return False
 
 
-def _create(path: Path) -> None:
+def create_run_directory(path: Path) -> None:
+    """Create the directory if needed, and check that only this user can write to it. Raises RunDirectoryError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=_DIRECTORY_MODE, exist_ok=True)
@@ -208,6 +208,7 @@ def _create(path: Path) -> None:
         raise RunDirectoryError(f"cannot create the run directory {path}: {error.filename} is a file") from None
     except OSError as error:
         raise RunDirectoryError(f"cannot create the run directory {path}: {error.strerror}; choose another") from error
+    _check_ownership(path)
 
 
 def _check_ownership(path: Path) -> None:

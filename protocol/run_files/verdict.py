@@ -13,6 +13,8 @@ RESTARTED = "_PERDURE_CONTROLLER_RESTARTED"
 """The environment variable that is not empty for a controller whose job is known to be running."""
 AFTER_JOINING = "joined"
 """The value of RESTARTED if a predecessor has accepted an agent, so that an existing exit status is this attempt's."""
+YIELDED = 79
+"""The exit code with which a Slurm step's controller reports to its agent that another controller leads the job."""
 
 
 class JobEnd(msgspec.Struct, frozen=True):
@@ -21,6 +23,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     ended: The wall-clock time of the end.
     safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
     unfinished: The journal could not be continued, so the next attempt also inherits the fault and restart counts.
+    agents_rejoin: The next attempt runs on the same agents, which join it with new processes.
     """
 
     code: int
@@ -30,6 +33,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     safe_step: int = -1
     unfinished: bool = False
     version: int = 1
+    agents_rejoin: bool = False
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":

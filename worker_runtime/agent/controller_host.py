@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.run_files.verdict import YIELDED
 from .allocation import Allocation
 from .context import AgentContext
 from .controller_keeper import keep_controller
@@ -81,6 +82,8 @@ class ControllerHost:
 
     def _controller_exited(self, code: int) -> None:
         context, self._exit_code = self._context, code
+        if code == YIELDED:
+            return
         leave = after_controller_exit(code, agents=context.options.expected, connected=context.link.up)
         if leave is not None and self.agent_code is None:
             context.do(context.machine.abandoned(leave.code, leave.reason, time.monotonic()))
@@ -89,4 +92,8 @@ class ControllerHost:
         if self.job_ended or self.agent_code is None:
             return None
         drained = self._context.machine.job.directive.drained
-        return controller_stop_signal(self.agent_code, drained=drained, is_failover=self._failover_runs)
+        options = self._context.options
+        has_successor = options.leads_step and options.expected > 1 and bool(self._context.machine.incarnation)
+        return controller_stop_signal(
+            self.agent_code, drained=drained, is_failover=self._failover_runs or has_successor
+        )

@@ -132,6 +132,7 @@ class ControllerLink:
             refused=handlers.refused,
             ended=handlers.ended,
             warn=handlers.warn,
+            superseded=handlers.superseded,
         )
         self._key_error = ""
         """Why the controller will never accept this agent's keys; empty if it may."""
@@ -291,11 +292,7 @@ class ControllerLink:
                 return found
             if time.monotonic() >= patient_until:
                 patient_until = float("inf")
-                self._finder.warn(
-                    "waiting for a controller. If the nodes share no run directory, run `perdure keys FILE` once, "
-                    "copy FILE to every node, and pass --keys FILE beside --master-addr or --rdzv-endpoint. Otherwise "
-                    f"start node 0 or `perdure controller`: {self._run_dir} has no endpoint.json for this attempt"
-                )
+                self._finder.warn_of_missing_controller()
             await trio.sleep(pause)
             pause = min(pause * 2, longest)
 

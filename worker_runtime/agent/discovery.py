@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import trio
 
 from ...protocol.names import are_random_ids
@@ -40,13 +41,16 @@ class ControllerFinder:
         refused: Callable[[str], None],
         ended: Callable[[int, str], None],
         warn: Callable[[str], None],
+        superseded: Callable[[str], None],
     ) -> None:
         """See `ControllerLink` and `Handlers` for the arguments."""
         self._job, self._given = job, given
         self._is_connected, self._refused, self._ended, self._warn = is_connected, refused, ended, warn
         self._waits_until = float("inf") if expects_attempt else time.monotonic() + ANOTHER_ATTEMPT_S
         self._run_dir, self._expects_attempt = run_dir, expects_attempt
-        self._environ = environ
+        self._environ, self._superseded = environ, superseded
+        self._archived: JobEnd | None = None
+        """The exit status of this agent's attempt, once a later attempt has begun."""
         # Each Slurm requeue starts a new attempt.
         restarts = environ.get("SLURM_RESTART_COUNT", "")
         self._attempt = int(restarts) + 1 if restarts.isdigit() else 1
@@ -166,6 +170,9 @@ class ControllerFinder:
         if endpoint.job != self._job:
             unfinished = not ended and not self._ending.is_there() and (self._run_dir / "journal").exists()
             return (endpoint, None), end, unfinished
+        if self._joined and endpoint.attempt > self._attempt:
+            with suppress(OSError, msgspec.MsgspecError):
+                self._archived = JobEnd.read(self._run_dir / f"attempt-{self._attempt}" / "verdict.json")
         if not endpoint.server_public:
             return (endpoint, None), end, False
         # Read the keys after the endpoint, because a controller writes them in the opposite order.
@@ -177,7 +184,10 @@ class ControllerFinder:
             self._check_other_job(endpoint, unfinished)
             return False
         newer = endpoint.attempt > self._attempt
-        if newer and self._joined:
+        if self._archived is not None and self._archived.agents_rejoin and not self._over:
+            self._over = True
+            self._superseded(self._archived.reason)
+        elif newer and self._joined:
             self.refuse(
                 f"attempt {endpoint.attempt} of the job has started, but this agent belongs to attempt {self._attempt}"
             )
@@ -216,6 +226,16 @@ class ControllerFinder:
         source = given_source(self._environ) or str(self._run_dir / "keys.json")
         fix = "copy the controller's keys.json"
         return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
+
+    def warn_of_missing_controller(self) -> None:
+        advice = (
+            "Under Slurm, the step's first task or the batch script starts it. Check that all nodes share the run "
+            "directory, that a container mounts it, and that the step has as many tasks as --nnodes or --agents"
+            if "SLURM_STEP_ID" in self._environ
+            else "If the nodes share no run directory, run `perdure keys FILE` once, copy FILE to every node, and pass "
+            "--keys FILE beside --master-addr or --rdzv-endpoint. Otherwise start node 0 or `perdure controller`"
+        )
+        self.warn(f"waiting for a controller. {advice}: {self._run_dir} has no endpoint.json for this attempt")
 
     def warn(self, text: str) -> None:
         """Log `text`, unless it is the same as last time."""

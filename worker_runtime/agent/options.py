@@ -3,7 +3,7 @@
 import hashlib
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -51,6 +51,10 @@ class AgentOptions:
     """The local rank of the first slot. Not 0 if a node has several agents."""
     controller: tuple[str, ...] = ()
     """The command of the controller that this agent keeps running; empty if it is started elsewhere."""
+    leads_step: bool = False
+    """`controller` is that of a Slurm step. It ends with this agent, as a failover controller does."""
+    other_jobs: Callable[[], list[str] | None] = lambda: None
+    """Returns the other jobs that still run in the Slurm allocation; None if it has only ever had one. Blocks."""
     deputy: tuple[str, ...] = ()
     """The command of the failover controller; empty if this agent never starts one."""
     address: str = ""

@@ -63,7 +63,7 @@ def test_several_tasks_on_a_node(tasks_per_node: str, nodeid: int, localid: int,
     assert (place.order, place.agents) == (5, 7)
 
 
-def test_a_step_of_one_task_has_its_controller_beside_it() -> None:
+def test_a_step_of_one_task_may_have_its_controller_beside_it() -> None:
     environ = step("1", 0, 0, 0, 1, "n0")
     assert not find_place(environ, None, None).alone
     assert find_place(environ, None, 1).alone

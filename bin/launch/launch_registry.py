@@ -1,0 +1,178 @@
+"""Keeps the table of `launches.py` in the run directory, where all tasks of all steps update it at once.
+
+Each version of the table is a file `launches/N.json`. A process changes the table by creating the next file, and
+decides again if another process has created it first. All tasks of a step therefore reach the same result, without a
+leader and without file locks.
+
+Locks only show whether a launch that has no exit status was killed: each agent holds a shared lock on its launch's
+byte of `launches/alive`. Where locks do not reach other nodes, such a launch counts as running.
+"""
+
+import fcntl
+import hashlib
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from ...controller.journal.format import JournalError
+from ...controller.journal.journal import read_header
+from ...controller.journal.lease import FLOCK, local_locks
+from ...controller.journal.run_directory import create_run_directory
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.host.lookup import refresh_lookup
+from ...protocol.run_files.verdict import JobEnd
+from ...protocol.run_files.versions import decode_versioned
+from .launches import Launch, LaunchTable, Sibling, begin_launch, choose_sibling, is_requeue_of
+
+VERSIONS_KEPT = 256
+"""Old versions stay for a while, so that a slow process cannot create one of them again."""
+CONTROLLER_KEY = "controller"
+REGISTRY_ERRORS = (OSError, msgspec.MsgspecError)
+
+
+def sibling_name(name: str, index: int) -> str:
+    """Return the job ID or directory name of a sibling, given that of sibling 0."""
+    return f"{name}.job{index + 1}" if index else name
+
+
+class LaunchRegistry:
+    """The launches that have derived one run directory. All methods block, and raise one of REGISTRY_ERRORS."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self.run_dir = run_dir
+        self.path = run_dir / "launches"
+        self._lock_fd = -1
+
+    def directory_of(self, index: int) -> Path:
+        return Path(sibling_name(str(self.run_dir), index))
+
+    def enter(self, launch: Launch) -> tuple[int, Sibling]:
+        """Register this agent, and return its sibling with the index. Raises DirectoryTaken, RunDirectoryError."""
+        self._hold(launch.key)
+        while True:
+            number, table = self._read()
+            table = replace(table, controller_waits=table.controller_waits and self._has_controller())
+            running = [
+                not is_requeue_of(launch, each.launch) and self._is_running(index, each)
+                for index, each in enumerate(table.siblings)
+            ]
+            index = choose_sibling(table, running, launch)
+            if index < len(running) and running[index]:
+                self._hold(table.siblings[index].launch.key)
+                return index, table.siblings[index]
+            end = self._read_end(index)
+            table = begin_launch(table, index, launch, end.ended if end else 0.0, 0 if end else self._attempt(index))
+            if self._write(number + 1, table):
+                return index, table.siblings[index]
+
+    def announce_controller(self, launch: Launch, window_s: float) -> Sibling | None:
+        """Record that the user has started a controller for sibling 0. Raises RunDirectoryError.
+
+        Args:
+            launch: The controller's allocation, start time and --agents.
+            window_s: How long after its agents a controller may start.
+
+        Returns:
+            The sibling, if its agents came first and so may have started a controller. It is closed if they are gone.
+        """
+        self._hold(CONTROLLER_KEY)
+        while True:
+            number, table = self._read()
+            late, is_running = None, False
+            if table.siblings:
+                first = table.siblings[0]
+                is_current = not is_requeue_of(launch, first.launch)
+                is_running = is_current and self._is_running(0, first)
+                is_own = is_current and launch.allocation in ("", first.launch.allocation)
+                is_late = is_own and not first.is_external and launch.began - first.launch.began < window_s
+                if is_running and not is_late:
+                    return None
+                first = replace(first, is_external=True, is_closed=not is_running)
+                table, late = table.with_sibling(0, first), first if is_late else None
+            if self._write(
+                number + 1, replace(table, controller_waits=not is_running, controller_agents=launch.agents)
+            ):
+                return late
+
+    def table(self) -> LaunchTable:
+        return self._read()[1]
+
+    def end_of(self, index: int, sibling: Sibling) -> JobEnd | None:
+        """Return the exit status that the sibling's last launch has ended with, if any."""
+        end = self._read_end(index)
+        return end if end is not None and end.ended != sibling.former_end else None
+
+    def running_beside(self, index: int) -> list[str]:
+        """Return the keys of the other running launches in the allocation of the sibling `index`."""
+        siblings = dict(enumerate(self.table().siblings))
+        own = siblings.pop(index, None)
+        return [
+            each.launch.key
+            for other, each in siblings.items()
+            if own is not None and each.launch.allocation == own.launch.allocation and self._is_running(other, each)
+        ]
+
+    def close(self) -> None:
+        """Release this process's locks, as its exit does."""
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
+
+    def _is_running(self, index: int, sibling: Sibling) -> bool:
+        return not sibling.is_closed and self.end_of(index, sibling) is None and self._is_held(sibling.launch.key)
+
+    def _has_controller(self) -> bool:
+        """Whether the user's controller is alive or has refused its settings. No agent may replace it then."""
+        return self._is_held(CONTROLLER_KEY) or ((end := self._read_end(0)) is not None and end.code == ExitCode.USAGE)
+
+    def _read_end(self, index: int) -> JobEnd | None:
+        path = self.directory_of(index) / "verdict.json"
+        refresh_lookup(path)
+        with suppress(*REGISTRY_ERRORS):  # the controller reports what is wrong with the file
+            return JobEnd.read(path)
+        return None
+
+    def _attempt(self, index: int) -> int:
+        with suppress(JournalError):
+            return read_header(self.directory_of(index) / "journal").attempt
+        return 0
+
+    def _read(self) -> tuple[int, LaunchTable]:
+        names = (re.fullmatch(r"(\d+)\.json", name) for name in os.listdir(self.path))
+        number = max((int(found[1]) for found in names if found), default=0)
+        path = self.path / f"{number}.json"
+        return number, decode_versioned(path.read_bytes(), LaunchTable, path) if number else LaunchTable()
+
+    def _write(self, number: int, table: LaunchTable) -> bool:
+        """Create version `number` of the table. Return False if another process was first."""
+        try:
+            write_atomic(self.path / f"{number}.json", msgspec.json.encode(table), 0o600, replace=False)
+        except FileExistsError:
+            return False
+        remove_file(self.path / f"{number - VERSIONS_KEPT}.json")
+        return True
+
+    def _hold(self, key: str) -> None:
+        if self._lock_fd < 0:
+            create_run_directory(self.run_dir)
+            self.path.mkdir(0o755, exist_ok=True)
+            self._lock_fd = os.open(self.path / "alive", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with suppress(OSError):  # the controller reports a file system without locks
+            fcntl.fcntl(self._lock_fd, fcntl.F_OFD_SETLK, _lock_request(fcntl.F_RDLCK, key))
+
+    def _is_held(self, key: str) -> bool:
+        """Whether any process, including this one, may hold the lock of `key`."""
+        with suppress(OSError), open(self.path / "alive", "r+b") as file:
+            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _lock_request(fcntl.F_WRLCK, key))
+            return FLOCK.unpack(found)[0] != fcntl.F_UNLCK or bool(local_locks(self.path))
+        return True
+
+
+def _lock_request(kind: int, key: str) -> bytes:
+    offset = int.from_bytes(hashlib.sha256(os.fsencode(key)).digest()[:4]) >> 1  # some NFS servers allow 31 bits
+    return FLOCK.pack(kind, os.SEEK_SET, offset, 1, 0)

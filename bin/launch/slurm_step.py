@@ -1,0 +1,128 @@
+"""Finds the job of an agent that runs under Slurm, and decides whether that agent starts the job's controller."""
+
+import argparse
+import hashlib
+import os
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...controller.journal.run_directory import RunDirectoryError, scheduled_attempt
+from ...protocol.host.folder_trial import within
+from ...protocol.settings import Settings
+from . import joining, torchrun_options
+from .launch_registry import REGISTRY_ERRORS, LaunchRegistry
+from .launcher import AgentIdentity, in_slurm_step, tasks_of_step
+from .launches import DirectoryTaken, Launch, Sibling
+from .peer_options import refusal
+
+REGISTER_S = 600.0
+"""The timeout for the run directory. It allows for the recovery of a Lustre server."""
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """An agent's job among the jobs of its allocation."""
+
+    registry: LaunchRegistry
+    index: int
+    sibling: Sibling
+    starts_controller: bool
+    """This agent is the first task of a step for which nothing else starts a controller."""
+
+    @property
+    def begins_attempt(self) -> bool:
+        """Whether the launch starts its own controller, so that an earlier exit status is never this agent's."""
+        return not self.sibling.is_external and not self.sibling.launch.is_partial
+
+    def other_jobs(self) -> list[str] | None:
+        """Return the launches that still run in the allocation; None if it has only ever had one job."""
+        with suppress(*REGISTRY_ERRORS):
+            return self.registry.running_beside(self.index) if self.registry.table().siblings[1:] else None
+        return None
+
+
+def digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]
+
+
+def describe_launch(
+    args: argparse.Namespace, environ: Mapping[str, str], place: AgentIdentity, settings: Settings, run_dir: Path
+) -> Launch | None:
+    """Return this agent's launch; None outside Slurm, and if the options name a job that spans several launches."""
+    if "SLURM_JOB_ID" not in environ:
+        return None
+    allocation, restarts = environ["SLURM_JOB_ID"], scheduled_attempt(environ.get) - 1
+    tasks, address = tasks_of_step(environ), _address(args)
+    # Nodes with one rendezvous address form a job of up to MAX nodes, as under torchrun.
+    is_partial = tasks < (place.agents if address else torchrun_options.min_agents(args) or place.agents)
+    has_name = bool(args.job != args.rdzv_id or environ.get("PERDURE_JOB"))
+    has_directory = bool(args.run_dir or environ.get("PERDURE_RUN_DIR"))
+    if is_partial and not address and (has_name or has_directory) and not args.nnodes:
+        return None
+    if place.alone:
+        who = f"process {os.getpid()} on {place.node} ({secrets.token_hex(2)})"
+    elif is_partial:
+        who = f"the nodes of {address or place.job}"
+    else:
+        who = f"step {environ.get('SLURM_STEP_ID')}" + (f" at {address}" if place.agents < tasks else "")
+    # Slurm's variables describe the placement, which a requeue changes.
+    variables = [each for each in environ.items() if not each[0].startswith("SLURM")]
+    traits: Sequence[object] = [*enumerate(args.program), *variables, settings, args.master_port, place.agents]
+    return Launch(
+        f"{who} of Slurm job {allocation}" + (f" after requeue {restarts}" if restarts else ""),
+        allocation,
+        restarts,
+        place.agents,
+        address,
+        digest(args.program),
+        digest(settings),
+        frozenset(int(digest(each)[:4], 16) for each in traits),  # 16 bits, which reveal no secret
+        is_partial,
+        is_named=has_name and not place.alone and "SLURM_ARRAY_TASK_ID" not in environ,
+        has_fixed_directory=has_name or has_directory or _expects_controller(args, environ, run_dir),
+        began=time.time(),
+    )
+
+
+def _address(args: argparse.Namespace) -> str:
+    host = args.master_addr or (None if args.master_port is None else "127.0.0.1")
+    address = None if args.agents == 1 else joining.torchrun_address(args.rdzv_endpoint, host, args.master_port)
+    return address.name if address else ""
+
+
+def _expects_controller(args: argparse.Namespace, environ: Mapping[str, str], run_dir: Path) -> bool:
+    """Whether the user's script is known to start the controller. All releases of job.sbatch leave these traces."""
+    is_ours = {"SLURM_OOM_KILL_STEP", "PERDURE_RUN_DIR"} <= environ.keys() and os.path.exists(run_dir / "started")
+    return args.external_controller or is_ours
+
+
+def join_allocation(
+    args: argparse.Namespace, environ: Mapping[str, str], place: AgentIdentity, settings: Settings, run_dir: Path
+) -> Membership | None:
+    """Register this agent's launch. Returns None if `describe_launch` does. Raises ConfigurationError."""
+    launch = describe_launch(args, environ, place, settings, run_dir)
+    if launch is None:
+        return None
+    registry, entered = LaunchRegistry(run_dir), list[tuple[int, Sibling]]()
+
+    def enter() -> str:
+        try:
+            entered.append(registry.enter(launch))
+        except DirectoryTaken as error:
+            return f"{error} is running in it, and {launch.key} is another job"
+        except (RunDirectoryError, *REGISTRY_ERRORS) as error:
+            return str(error)
+        return ""
+
+    if why := within(REGISTER_S, enter, f"it has not responded for {REGISTER_S:g} s"):
+        fix = "give each job a usable directory of its own, with --run-dir or --job"
+        raise refusal(f"run directory {run_dir}", f"the run directory cannot be used: {why}", fix)
+    index, sibling = entered[0]
+    is_first = in_slurm_step(environ) and place.order == 0 and sibling.launch.key == launch.key
+    has_leader = place.alone or torchrun_options.names_leader(args) or launch.is_partial or sibling.is_external
+    starts = is_first and not has_leader and not _expects_controller(args, environ, run_dir)
+    return Membership(registry, index, sibling, starts)

@@ -1,0 +1,101 @@
+"""`srun perdure run` on a real Slurm cluster, without the example batch script."""
+
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from .harness import TRAINER, SlurmJob, heal, kill_node, node_daemon, slurm, until
+
+SRUN = "srun --no-kill --kill-on-bad-exit=0"
+
+
+@pytest.fixture
+def batch(submit, tmp_path):
+    """Return a function that submits the text of a batch script. The job has the default run directory."""
+
+    def start(text, *options, **settings):
+        script = tmp_path / "job.sh"
+        script.write_text(f"#!/bin/bash\n{text}\n")
+        job = submit(script=script, options=options, own_run_dir=False, network_interface="lo", **settings)
+        job.run_dir = job.folder / "perdure-runs" / job.id
+        return job
+
+    return start
+
+
+def test_a_step_with_a_task_per_rank_survives_losing_the_controllers_node(batch):
+    if node_daemon("n1") is None:
+        pytest.skip("the nodes of this cluster are not daemons on this machine")
+    line = f'{SRUN} --nodelist=n1,n2 --nodes=2 --ntasks=4 --ntasks-per-node=2 perdure run -- "$@"'
+    options = "--nodelist=n[0-2]", "--nodes=3", "--ntasks-per-node=2", "--no-kill"
+    job = batch(line, *options, active_world_size=2, takeover_timeout=3, respawn="false")
+    assert [seat["PERDURE_SLOT"] for _, seat in sorted(job.wait_round(0, size=2).items())] == ["n1.0/0", "n1.1/1"]
+    until(lambda: job.log("running"), job.story)
+    try:
+        kill_node("n1")
+        slurm("scontrol", "update", "nodename=n1", "state=down", "reason=lost")
+        assert {seat["SLURMD_NODENAME"] for seat in job.wait_round(1, size=2).values()} == {"n2"}
+        assert job.finish() == ("COMPLETED", "0:0"), job.story()
+        assert job.verdict()["code"] == 0
+    finally:
+        heal(["n1"])
+
+
+def test_concurrent_steps_are_two_jobs_that_keep_their_directories_after_a_requeue(batch):
+    """The steps start in the opposite order after the requeue."""
+    text = f"""
+        for name in $([ -z "$SLURM_RESTART_COUNT" ] && echo a b || echo b a); do
+            mkdir -p $name
+            {SRUN} --nodes=2 --ntasks=2 perdure run -- python {TRAINER} $name &
+            until [ -e go$SLURM_RESTART_COUNT ]; do sleep 0.1; done
+        done
+        wait
+    """
+    job = batch(text, "--nodes=4", "--requeue", "--open-mode=append", respawn="false")
+    a, b = SlurmJob(job.folder / "a"), SlurmJob(job.folder / "b")
+    for step, name in ((a, job.id), (b, f"{job.id}.job2")):
+        step.id, step.output, step.run_dir = job.id, job.output, job.run_dir.with_name(name)
+    a.wait_round(0, size=2)
+    (job.folder / "go").touch()
+    b.wait_round(0, size=2)
+    slurm("scontrol", "requeue", job.id)
+    b.wait_round(0, size=2, attempt=2)
+    assert (a.endpoint()["attempt"], b.endpoint()["attempt"]) == (1, 2)
+    (job.folder / "go1").touch()
+    a.wait_round(0, size=2, attempt=2)
+    a.let_rank_exit(0, 16)
+    (b.folder / "finish").touch()
+    assert job.wait_end() == ("COMPLETED", "0:0")
+    assert (a.verdict()["code"], b.verdict()["code"]) == (16, 0)
+
+
+def test_a_step_waits_for_the_controller_that_its_batch_script_starts_late(batch):
+    text = f"""
+        {SRUN} perdure run -- "$@" &
+        until grep -q 'for the controller of the batch script' output; do sleep 0.1; done
+        perdure controller --active-world-size 1
+    """
+    job = batch(text, "--nodes=2", respawn="false")
+    job.wait_round(0, size=1)
+    assert job.finish() == ("COMPLETED", "0:0")
+    assert (job.endpoint()["attempt"], job.endpoint()["incarnation"]) == (1, 1)
+
+
+def test_the_shell_of_a_step_with_two_tasks_runs_jobs_of_one_node_and_of_both(tmp_path):
+    run = "perdure run --network-interface lo -- sh -c 'echo $WORLD_SIZE >> sizes'"
+    environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HISTFILE": os.devnull}
+    keyboard, terminal = pty.openpty()
+    command = ["srun", "--nodes=2", "--pty", "bash", "--norc"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environ, stdin=terminal, stdout=terminal) as shell:
+        try:
+            os.write(keyboard, f"{run} &> log && {SRUN} --overlap {run} &>> log; exit\n".encode())
+            shell.wait(150)
+        finally:
+            shell.terminate()
+            os.close(keyboard)
+            os.close(terminal)
+    assert (shell.returncode, (tmp_path / "sizes").read_text().split()) == (0, ["1", "2", "2"])
