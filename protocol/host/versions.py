@@ -3,8 +3,8 @@
 import re
 from functools import cache
 
-TESTED_TORCH = ((2, 13), (2, 14), (2, 15))
-"""2.13 and 2.15 were tested with the whole suite, 2.14 with parts of it. Other versions run, but log a warning."""
+TESTED_TORCH = ((2, 13), (2, 14))
+"""Other versions run, but log a warning and have their checkpoint format checked at the first save."""
 TESTED_PYTHON = ((3, 11), (3, 12), (3, 13))
 
 

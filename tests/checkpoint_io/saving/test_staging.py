@@ -47,7 +47,7 @@ def some_state(scale: int = 1) -> dict[str, Any]:
         "medium turned": torch.arange(20_000.0).view(100, 200).t(),
         "large": torch.arange(2_200_000.0),
         "conjugate": torch.complex(base, base + 1).conj(),
-        "eight": base.to(torch.float8_e4m3fn),
+        "eight": (base % 400).to(torch.float8_e4m3fn),
         "scalar": torch.tensor(3, dtype=torch.int64),
         "empty": torch.empty(0, 5),
         "grad": torch.ones(3, requires_grad=True),
