@@ -38,6 +38,7 @@ __all__ = [
     "StepChecker",
     "StepsDiffer",
     "UnknownSection",
+    "UnsupportedVersion",
     "Untrusted",
     "ValuesDiffer",
     "__version__",
@@ -77,6 +78,7 @@ _MODULES = {
     "StepChecker": "worker_runtime.trainers.step_checker",
     "StepsDiffer": "worker_runtime.results.agreement",
     "UnknownSection": "worker_runtime.rank.round",
+    "UnsupportedVersion": "protocol.patching.internals",
     "Untrusted": "checkpoint_io.restore.restore",
     "ValuesDiffer": "worker_runtime.results.agreement",
     "current_round": "worker_runtime.rank.process_hooks",
@@ -103,6 +105,7 @@ if TYPE_CHECKING:
     from perdure.integrations.pytorch.state import exact_state
     from perdure.protocol.config.rules import ConfigurationError
     from perdure.protocol.errors import PerdureError
+    from perdure.protocol.patching.internals import UnsupportedVersion
     from perdure.worker_runtime import (
         NotSupervised,
         Round,

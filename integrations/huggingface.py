@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from ..protocol.patching.declared import HUGGINGFACE
 from ..protocol.patching.patches import Patches, attribute, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, resilient_main
@@ -64,6 +65,7 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 
 
 def _attach(training: FrameworkRound) -> None:
+    HUGGINGFACE.require()
     patches, phases, kind = training.patches, training.phases, _module.Trainer
 
     def train(original: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:

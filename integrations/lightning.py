@@ -20,6 +20,7 @@ from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..protocol.patching.declared import LIGHTNING
 from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
@@ -68,6 +69,7 @@ def _attach_package(training: FrameworkRound, package: Any) -> None:
     patches, phases = training.patches, training.phases
 
     def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        LIGHTNING[package.__name__].require()  # not earlier, because the other package may be unused
         training.begin_training()
         _FitAdapter(training, trainer, package)
         return original(trainer, *args, **kwargs)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from ..protocol.patching.declared import TORCHTITAN
 from ..protocol.patching.patches import Patches, attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import RecordedState, StateParts
@@ -65,7 +66,9 @@ def _attach(training: FrameworkRound) -> None:
                 trainer.close()
             raise
 
-    training.patches.wrap(attribute(import_module("torchtitan.train"), "Trainer"), "train", train)
+    kind = attribute(import_module("torchtitan.train"), "Trainer")
+    TORCHTITAN.require()
+    training.patches.wrap(kind, "train", train)
     if os.environ.get(ERROR_HANDLING) == "0":
         training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training))
 

@@ -3,15 +3,23 @@
 import json
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib import import_module
+
+from ...protocol.patching.declared import REQUIRED
+from ...protocol.patching.internals import Internals, source_of
+
+MEGATRON_ADAPTERS = {
+    "megatron.bridge": "perdure.integrations.megatron.bridge",
+    "megatron.training": "perdure.integrations.megatron.megatron_lm",
+}
 
 LIMIT_S = 120.0
 """How long the child may take. It imports torch, perhaps from a busy file server."""
 
 
 def torch_problems(environ: Mapping[str, str]) -> list[str]:
-    """Return the warnings that a rank would log about the installed versions of Python and torch."""
+    """Return the warnings that a rank would log about the installed versions of Python, torch and the frameworks."""
     command = [sys.executable, "-P", "-c", f"from {__name__} import check; check()"]
     try:
         child = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT_S, check=False)
@@ -25,7 +33,7 @@ def torch_problems(environ: Mapping[str, str]) -> list[str]:
 
 def check() -> None:
     """Apply perdure's patches to torch, and print the problems as one line of JSON. Runs in a child process."""
-    from ...worker_runtime.collectives.compatibility import Compatibility
+    from ...worker_runtime.collectives.compatibility import Compatibility, watched
     from ...worker_runtime.collectives.graphs import CapturedGraphs
     from ...worker_runtime.collectives.hooks import DDP, HELPER, STORE, TorchHooks
     from ...worker_runtime.collectives.waits import Waits
@@ -41,7 +49,22 @@ def check() -> None:
             import_module(module)
         except ImportError as error:
             problems.append(f"cannot patch {module}: {error}")
-    hooks = TorchHooks(compatibility.watchers, makers=makers)
-    hooks.on_missing = compatibility.patch_missing
+    hooks = TorchHooks(makers=makers, compatibility=compatibility)
     hooks.install()
-    print(f"\n{json.dumps(problems)}")
+    hooks.remove()
+    for internals in (*watched(sys.modules["torch"]), *REQUIRED):
+        problems += (internals.describe(each) for each in map(internals.missing_in_source, internals.names) if each)
+    problems += _megatron_problems()
+    print(f"\n{json.dumps(list(dict.fromkeys(problems)))}")
+
+
+def _megatron_problems() -> Iterator[str]:
+    for framework, adapter in MEGATRON_ADAPTERS.items():
+        if source_of(framework) is None:
+            continue
+        try:
+            for each in list(vars(import_module(adapter)).values()):
+                if isinstance(each, Internals) and (missing := each.missing()):
+                    yield each.describe(missing)
+        except Exception as error:  # Megatron's import fails in many ways on a node without GPUs
+            yield f"perdure's patches of {framework} were not checked: {type(error).__name__}: {error}"

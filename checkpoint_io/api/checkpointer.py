@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, SupportsIndex, cast
 
+from ...protocol.patching.declared import CHECKPOINTS
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
 from ..restore.restore import Where, fill
@@ -32,6 +33,8 @@ class Checkpointer(Saver):
     """
 
     def __init__(self, settings: CheckpointSettings, on_report: OnReport, note: Note, agent: int = -1) -> None:
+        if settings.keeps:
+            CHECKPOINTS.require()
         super().__init__(settings, on_report, note, keeps=settings.keeps, agent=agent)
         self._fetching: Fetching | None = None
         self._has_restored = self._warned_rollback = False

@@ -15,6 +15,9 @@ from typing import Any
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from ... import current_round
+from ...protocol.patching.declared import DDP_BUCKETS
+
 BUILTIN_HOOK = "BuiltinCommHookType."
 
 
@@ -26,6 +29,9 @@ class BucketLayout:
     """
 
     def __init__(self, model: DistributedDataParallel) -> None:
+        round = current_round()
+        if round is not None and (round.settings.save or round.settings.non_persistent_local_ckpt_dir):
+            DDP_BUCKETS.require()
         self._model: Any = model
         self._order: tuple[str, ...] = ()
         """The parameters' names in bucket order. Empty until DDP has rebuilt its buckets, which it does only once."""

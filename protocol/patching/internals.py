@@ -7,11 +7,13 @@ incompatible upgrade, and fail at its first fault. So each feature declares its 
 
 import functools
 import inspect
+import os
 import re
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +40,8 @@ class Internals(NamedTuple):
     names: Names
     advice: str
     """What is lost without these names, or what the user can do about it."""
+    since: tuple[int, ...] = ()
+    """The first version of torch that has these names."""
 
     def missing(self) -> list[str]:
         """Import the modules, and return the full names of what they lack."""
@@ -53,6 +57,19 @@ class Internals(NamedTuple):
                 raise  # a dependency of the module is missing
             return [f"{module}.{name}" for name in names] or [module]
         return [f"{module}.{name}" for name in names if not any(_exists(found, each) for each in name.split("|"))]
+
+    def missing_in_source(self, module: str) -> list[str]:
+        """Like `missing_in`, but only search the source of a module that is not loaded for the private names."""
+        if module in sys.modules:
+            return self.missing_in(module)
+        if (path := source_of(module)) is None:
+            return [module] if is_removed(module) else []
+        words = set(re.findall(r"\w+", path.read_text("utf-8", "replace")))
+        return [
+            f"{module}.{name}"
+            for name in self.names[module]
+            if not any(words.issuperset(re.findall(r"\b_\w+", each)) for each in name.split("|"))
+        ]
 
     def describe(self, missing: Iterable[str]) -> str:
         lacks = "; ".join(missing)
@@ -73,6 +90,22 @@ def parts_of(declared: str) -> tuple[str, list[str]]:
     """Split a declared name into its dotted name and its required parameters."""
     name, _, parameters = declared.removesuffix(")").partition("(")
     return name, parameters.split(", ") if parameters else []
+
+
+def source_of(module: str) -> Path | None:
+    """Return the source file of an installed module without importing the module or its packages."""
+    package, *inner = module.split(".")
+    if package in sys.modules:
+        roots: Iterable[str] = getattr(sys.modules[package], "__path__", ())
+    else:
+        roots = getattr(find_spec(package), "submodule_search_locations", None) or ()
+    files = (os.path.join(root, *inner) + end for root in roots for end in (".py", "/__init__.py"))
+    return next((Path(each) for each in files if os.path.isfile(each)), None)
+
+
+def is_removed(module: str) -> bool:
+    """Return whether the module's package is installed with its source, and lacks the module."""
+    return module not in sys.modules and not source_of(module) and bool(source_of(module.partition(".")[0]))
 
 
 def _exists(module: object, declared: str) -> bool:

@@ -8,6 +8,7 @@ import pytest
 
 from perdure.bin.doctor.torch_check import torch_problems
 from perdure.protocol.host.versions import untested_python, untested_torch
+from perdure.protocol.patching.patches import Patches
 from perdure.worker_runtime.collectives import compatibility
 
 OTHER_TORCH = """
@@ -29,8 +30,12 @@ def test_each_problem_is_logged_once_in_a_job(launch):
 
 def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(f"import sys\n{OTHER_TORCH}")
+    (tmp_path / "torchtitan" / "components").mkdir(parents=True)
+    (tmp_path / "torchtitan" / "__init__.py").write_text("raise AssertionError('slow to import')")
+    (tmp_path / "torchtitan" / "components" / "checkpoint.py").write_text("_create_checkpoint_id = _should_save = 1")
     found = [text for text in torch_problems({**os.environ, "PYTHONPATH": str(tmp_path)}) if "Python" not in text]
-    assert len(found) == 2
+    assert len(found) == 3, found
+    assert "lacks torchtitan.components.checkpoint.CheckpointManager._find_load_step. " in str(found)
     assert "_create_c10d_store" in str(found)
     assert "2.99.0" in str(found)
 
@@ -61,6 +66,25 @@ def test_a_torch_without_gloos_symbols_or_group_tables(monkeypatch):
     monkeypatch.setattr(compatibility, "SYMBOLS", ("no_such_symbol",))
     monkeypatch.delattr(distributed_c10d, "_world")
     found = []
-    compatibility.Compatibility(found.append).watchers[compatibility.C10D](distributed_c10d)
-    assert "has no _world.pg_map" in found[0]
-    assert "torch does not export no_such_symbol" in found[1]
+    with Patches() as patches:
+        compatibility.Compatibility(found.append).watch(patches)
+    assert "lacks torch.distributed.distributed_c10d._world.pg_map" in found[-2]
+    assert "torch does not export no_such_symbol" in found[-1]
+
+
+def test_a_name_that_only_a_resume_uses_ends_the_job_before_its_first_step(launch, tmp_path):
+    script = """
+import perdure, torch
+del torch.distributed.Reducer._push_all_rebuilt_params
+
+@perdure.resilient
+def main(round):
+    torch.distributed.init_process_group("gloo")
+    perdure.exact_state(model=torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)))
+
+main()
+"""
+    job = launch(script, nproc=1, save=str(tmp_path / "checkpoints"))
+    assert job.finish() == 1, "a retry would fail in the same way"
+    assert "lacks torch.distributed.Reducer._push_all_rebuilt_params" in str(job.log("fault"))
+    assert launch(script, nproc=1).finish() == 0, "a job without checkpoints never resumes"

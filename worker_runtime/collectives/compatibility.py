@@ -7,17 +7,18 @@ Without these checks a protection would be lost silently. A rank logs each probl
 import dis
 import os
 import platform
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import Any
 
 from ...protocol.host import futex
-from ...protocol.host.versions import untested_python, untested_torch
+from ...protocol.host.versions import numbers, untested_python, untested_torch
+from ...protocol.patching.declared import CUDA, WATCHED
+from ...protocol.patching.internals import Internals, is_removed
+from ...protocol.patching.patches import Patches
 from .backends import C10D
 from .gloo_waits import SYMBOLS, torch_library
-
-PRIVATE_NAMES = ("_world.pg_map", "_world.pg_names", "_world.group_count", "ProcessGroup._get_backend")
-"""The private attributes of C10D that the abort and the teardown use."""
 
 EFFECTS = {
     "_new_process_group_helper": "an abort may miss connections, and NCCL groups are not checked",
@@ -33,13 +34,16 @@ class Compatibility:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self.watchers: Mapping[str, Callable[[ModuleType], None]] = {"torch": self._check_torch, C10D: self._check_c10d}
-        """For `TorchHooks`, which calls each one with its module once that is imported."""
+
+    def watch(self, patches: Patches) -> None:
+        """Check each module that is loaded, or is imported before `patches` is closed. This imports nothing."""
+        patches.when_imported("torch", partial(self._check_torch, patches))
+        patches.when_imported(C10D, self._check_c10d)
 
     def check_python(self) -> None:
         if text := untested_python(platform.python_version()):
             self._warn(text)
-        if not getattr(dis.Bytecode(_has_attribute), "exception_entries", None):
+        if not getattr(dis.Bytecode(_handles_exception), "exception_entries", None):
             effect = "an interrupt may arrive between taking a lock and the block that releases it"
             self._warn(f"cannot read the exception tables of Python {platform.python_version()}: {effect}")
 
@@ -50,26 +54,39 @@ class Compatibility:
         effect = EFFECTS.get(name, "waits are not measured there, so stragglers may be missed")
         self._warn(f"cannot patch {module}.{name}, which this torch does not have: {effect}")
 
-    def _check_torch(self, torch: ModuleType) -> None:
+    def _check_torch(self, patches: Patches, torch: ModuleType) -> None:
         if text := untested_torch(str(getattr(torch, "__version__", ""))):
             self._warn(text)
+        for internals in watched(torch):
+            for name in internals.names:
+                if name.startswith("torch.") and is_removed(name):
+                    self._warn(internals.describe([name]))
+                else:
+                    patches.when_imported(name, partial(self._check_names, internals, name))
+
+    def _check_names(self, internals: Internals, name: str, module: ModuleType) -> None:
+        if missing := internals.missing_in(name):
+            self._warn(internals.describe(missing))
 
     def _check_c10d(self, c10d: Any) -> None:
-        if missing := [name for name in PRIVATE_NAMES if not _has_attribute(c10d, name)]:
-            effect = "process groups cannot be aborted or destroyed; set restart_mode=process"
-            self._warn(f"{C10D} has no {', '.join(missing)}: {effect}")
         if c10d.is_gloo_available() and (why := _why_lost_waits_unsupported()):
             effect = "a gloo rank that is left waiting after its peer has died is replaced instead"
             self._warn(f"cannot end gloo's lost waits, because {why}: {effect}")
 
 
-def _has_attribute(owner: object, path: str) -> bool:
+def watched(torch: ModuleType) -> list[Internals]:
+    """Return the declarations that apply to this version and build of torch."""
+    version = numbers(str(getattr(torch, "__version__", "")))
+    has_cuda = getattr(getattr(torch, "version", None), "cuda", None)
+    return [each for each in ((*WATCHED, CUDA) if has_cuda else WATCHED) if version >= each.since]
+
+
+def _handles_exception() -> None:
+    """Never called: `check_python` reads this function's exception table."""
     try:
-        for name in path.split("."):
-            owner = getattr(owner, name)
-    except AttributeError:
-        return False
-    return True
+        os.getpid()
+    except OSError:
+        return
 
 
 def _why_lost_waits_unsupported() -> str:

@@ -30,6 +30,7 @@ from ...protocol.config.rules import ConfigurationError
 from ...protocol.patching.patches import Decorator, Patches
 from ...protocol.settings import Settings
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, check_process_group
+from .compatibility import Compatibility
 from .gloo import GlooConnections
 from .teardown import note_group
 
@@ -65,6 +66,7 @@ class TorchHooks:
         note_nccl: Callable[[float], None] = lambda timeout_s: None,
         makers: Mapping[tuple[str, str], Decorator] | None = None,
         note_stage: Callable[[int], None] = lambda stage: None,
+        compatibility: Compatibility | None = None,
     ) -> None:
         """Prepare the patches of torch without applying them.
 
@@ -73,14 +75,14 @@ class TorchHooks:
             note_nccl: Receives the timeout of each NCCL group, in seconds.
             makers: Further patches, by module and attribute path, such as `Work.wait`.
             note_stage: Receives this rank's pipeline stage when its pipeline group is created.
+            compatibility: Checks torch's private names, and reports the functions that cannot be patched.
         """
         self.connections: GlooConnections | None = None
         """The connections of the current round, or None between rounds."""
         self._note_nccl = note_nccl
         self._note_stage = note_stage
         self._hard_s = math.inf
-        self.on_missing: Callable[[str, str], None] = lambda module, name: None
-        """Called with each function that cannot be replaced because this version of torch lacks it."""
+        self._compatibility = compatibility
         self.store_port = 0
         """The port of the round's store."""
         self.hosts_store = False
@@ -106,6 +108,8 @@ class TorchHooks:
         self._hard_s = settings.hard_timeout
 
     def install(self) -> None:
+        if self._compatibility is not None:
+            self._compatibility.watch(self._patches)
         for (module, path), maker in self._makers.items():
             self._patches.when_imported(module, functools.partial(self._patch, path, maker))
         for module, watcher in self._watchers.items():
@@ -117,10 +121,10 @@ class TorchHooks:
 
     def _patch(self, path: str, maker: Decorator, module: ModuleType) -> None:
         owner, last = _owner(module, path)
-        if vars(owner).get(last) is None:
-            self.on_missing(module.__name__, path)
-        else:
+        if vars(owner).get(last) is not None:
             self._patches.decorate(owner, last, maker)
+        elif self._compatibility is not None:
+            self._compatibility.patch_missing(module.__name__, path)
 
     def _around_helper(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
