@@ -327,7 +327,7 @@ def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **optio
         FileNotFoundError: There is no such checkpoint.
         StateMismatch: The state does not fit the checkpoint.
         RestoreError, BadFormat: The checkpoint is damaged.
-        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
+        Untrusted: Reading the checkpoint would run code, and `trust` is False.
         TypeError, ValueError: An argument is not supported.
 
     Example:

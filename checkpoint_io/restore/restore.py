@@ -45,8 +45,19 @@ _SHOWN = 5
 _T = TypeVar("_T")
 
 
-class Untrusted(RestoreError):
-    """Unpickling the checkpoint would run code, and this user is not known to have written it. See `trust=True`."""
+class Untrusted(RestoreError, PermissionError):
+    """Unpickling the checkpoint would run code, and this user is not known to have written it. See `trust=True`.
+
+    This applies to every checkpoint that torch wrote, for which `step` is -1. `NotTrusted` is a deprecated name of this
+    class.
+    """
+
+    def __init__(self, save: Any = "", reasons: list[str] | None = None) -> None:
+        """Take a `SaveId` and the reasons, or only a message."""
+        if reasons is None:
+            self.step, self.reasons, self.args = -1, [str(save)], (save,)
+        else:
+            super().__init__(save, reasons)
 
 
 @dataclass(frozen=True)

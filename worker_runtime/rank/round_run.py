@@ -99,10 +99,7 @@ class RankRuntime:
         self._local_rank = int(supervised.slot.rpartition("/")[2])
         self._compatibility, self.graphs = Compatibility(self.link.warn_once), CapturedGraphs()
         makers = {**self.waits.makers, **self.graphs.makers}
-        self.torch = TorchHooks(
-            {**watchers, **self._compatibility.watchers}, self.page.note_group, makers, self.page.note_stage
-        )
-        self.torch.on_missing = self._compatibility.patch_missing
+        self.torch = TorchHooks(watchers, self.page.note_group, makers, self.page.note_stage, self._compatibility)
         self.checkpoints = Checkpoints(
             lambda report: self.link.send(SaveReports((report,))),
             self.link.note,
