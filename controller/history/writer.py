@@ -7,13 +7,13 @@ content is copied from the open descriptor into a new one.
 
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
 
+from ...protocol.host.write_queue import WriteQueue
 from ..log.rotation import HISTORY_NAME
 from .records import (
     LIVE_SUFFIX,
@@ -45,20 +45,17 @@ class HistoryWriter:
     def __init__(self, run_dir: Path, warn: Callable[[str], None]) -> None:
         """`warn` is called from the writer's thread when writing begins to fail, and when it works again."""
         self._directory, self._warn = run_dir / HISTORY_NAME, warn
-        self._changed = threading.Condition()
-        self._queue = bytearray()
+        self._queue = WriteQueue[bytearray]("history", QUEUE_LIMIT, self._run)
         """The bytes that are not in the file yet."""
+        self._changed = self._queue.changed
         self._live: bytes | None = None
         self._header = b""
         self._dropping_since: float | None = None
-        self._is_closing = False
         self._path = self._directory
         self._fd: int | None = None
         self._size = 0
         self._is_failing = self._is_unsynced = False
-        # A daemon thread, so that a hung file system cannot keep the process from exiting.
-        self._thread = threading.Thread(target=self._run, name="history", daemon=True)
-        self._thread.start()
+        self._queue.start()
 
     def append(self, records: Sequence[HistoryRecord]) -> None:
         """Queue `records`, or drop them if the queue is or was full; see `end_gap`."""
@@ -67,14 +64,12 @@ class HistoryWriter:
         if not self._header and isinstance(records[0], HistoryHeader):
             self._header = _encoder.encode_lines(records[:1])
         data = _encoder.encode_lines(records)
-        with self._changed:
-            if len(self._queue) > QUEUE_LIMIT:
-                self._dropping_since = records[0].at
-                return
-            self._queue += data
-            # Waking the thread costs a restart time, so records that a successor would repeat can wait for CHECK_S.
-            if not all(isinstance(record, JobCounters | ProgressSample) for record in records):
-                self._changed.notify_all()
+        if not self._queue.fits(0):  # one batch may exceed the limit, so that no batch is too large for an empty queue
+            self._dropping_since = records[0].at
+            return
+        # Waking the thread costs a restart time, so records that a successor would repeat can wait for CHECK_S.
+        can_wait = all(isinstance(record, JobCounters | ProgressSample) for record in records)
+        self._queue.append(bytearray(data), len(data), wake=not can_wait)
 
     def end_gap(self, at: float) -> bool:
         """If records were dropped and the disk works again, record the gap, accept records again and return True."""
@@ -100,10 +95,7 @@ class HistoryWriter:
 
     def close(self, timeout_s: float) -> None:
         """Write the queued records and end the thread, waiting at most `timeout_s`."""
-        with self._changed:
-            self._is_closing = True
-            self._changed.notify_all()
-        self._thread.join(timeout_s)
+        self._queue.close(timeout_s)
 
     # ---- the thread -------------------------------------------------------------------------------------------
 
@@ -112,9 +104,9 @@ class HistoryWriter:
         while not is_last:
             with self._changed:
                 self._changed.wait_for(
-                    lambda: self._is_closing or (not self._is_failing and (self._queue or self._live)), CHECK_S
+                    lambda: self._queue.closed or (not self._is_failing and (self._queue or self._live)), CHECK_S
                 )
-                is_last = self._is_closing
+                is_last = self._queue.closed
             try:
                 if is_due := is_last or time.monotonic() >= check_at:
                     check_at = time.monotonic() + CHECK_S
@@ -144,13 +136,12 @@ class HistoryWriter:
         while self._queue:
             if self._fd is None:
                 self._path, self._fd = self._create()
-            with self._changed:
-                data = bytes(self._queue[: 1 << 20])
-            written = os.pwrite(self._fd, data, self._size)
+            data = self._queue.peek()
+            written = os.pwrite(self._fd, bytes(data), self._size)
             self._size, self._is_unsynced = self._size + written, True
-            with self._changed:
-                del self._queue[:written]
-                self._changed.notify_all()
+            del data[:written]
+            if not data:
+                self._queue.pop()
 
     def _create(self) -> tuple[Path, int]:
         self._directory.mkdir(exist_ok=True)  # the journal's writer restores the run directory itself

@@ -11,14 +11,13 @@ import os
 import select
 import stat
 import sys
-import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 
 from ...protocol.host.line_state import VARIABLE, LineWriter, ends_mid_line
+from ...protocol.host.write_queue import WriteQueue
 from .rotation import Rotation
 
 QUEUE_LIMIT = 8 << 20
@@ -185,36 +184,22 @@ class Output:
         self._gap = gap
         self._unreported = 0
         self._failing = False
-        self._queue: deque[bytes] = deque()
-        self._waiting = 0
-        self._closing = False
-        self._changed = threading.Condition()
-        # A daemon thread, so that a hung file system cannot keep the process from exiting.
-        self._thread = threading.Thread(target=self._run, name=f"log {self.name}", daemon=True)
-        self._thread.start()
+        self._queue = WriteQueue[bytes](f"log {self.name}", QUEUE_LIMIT, self._run)
+        self._queue.start()
 
     def put(self, data: bytes) -> None:
-        with self._changed:
-            if self._closing or self._waiting + len(data) > QUEUE_LIMIT:
-                self._count_lost()
-                return
-            self._queue.append(data)
-            self._waiting += len(data)
-            self._changed.notify()
+        if not self._queue.offer(data, len(data)):
+            self._count_lost(1)
 
     def close(self, deadline: float) -> None:
         """Write the queued log lines until `deadline` (`time.monotonic`), and count the remaining lines as lost."""
-        with self._changed:
-            self._closing = True
-            self._changed.notify()
-        self._thread.join(max(0.0, deadline - time.monotonic()))
-        with self._changed:
-            while self._queue:
-                self._queue.popleft()
-                self._count_lost()
+        self._queue.close(deadline - time.monotonic())
+        self._count_lost(len(self._queue.pop_all()))
 
     def _run(self) -> None:
-        while (data := self._next()) is not None:
+        while self._queue.wait(CHECK_S):
+            with self._queue.changed:
+                data = self._queue.pop() if self._queue else b""
             if data:
                 self._write(data)
                 continue
@@ -222,38 +207,26 @@ class Output:
                 self._target.check()
         self._target.close()
 
-    def _next(self) -> bytes | None:
-        """Return the next line; nothing if there has been none for CHECK_S; or None once the output is closed."""
-        with self._changed:
-            while not self._queue:
-                if self._closing:
-                    return None
-                if not self._changed.wait(CHECK_S):
-                    return b""
-            data = self._queue.popleft()
-            self._waiting -= len(data)
-            return data
-
     def _write(self, data: bytes) -> None:
         unreported = self._unreported
         try:
             self._target.write(self._gap(unreported) + data if unreported else data)
         except OSError as error:
-            with self._changed:
-                self._count_lost()
+            self._count_lost(1)
             if not self._failing:
                 self._failing = True
                 _print_to_stderr(
                     f"perdure: cannot write {self.name}: {error.strerror}; its lines are dropped and counted"
                 )
             return
-        with self._changed:
+        with self._queue.changed:
             self._unreported -= unreported
         self._failing = False
 
-    def _count_lost(self) -> None:
-        self.lost += 1
-        self._unreported += 1
+    def _count_lost(self, lines: int) -> None:
+        with self._queue.changed:
+            self.lost += lines
+            self._unreported += lines
 
 
 def _print_to_stderr(text: str) -> None:

@@ -267,7 +267,7 @@ def test_a_stalled_reader_does_not_block_logging(tmp_path: Path) -> None:
     os.close(frozen)
     os.close(reading)
     for output in book._readable:
-        output._thread.join(20)
+        output._queue.close(20)
     stream.close()
 
 

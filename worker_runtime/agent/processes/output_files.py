@@ -2,10 +2,9 @@
 
 import os
 import shutil
-import threading
-from collections import deque
 from contextlib import suppress
 
+from ....protocol.host.write_queue import WriteQueue
 from .screen import LogCallback
 
 QUEUE_BYTES = 4 << 20
@@ -29,44 +28,32 @@ class OutputFiles:
             file_bytes: The size at which a file is renamed to `NAME.1` and begun again; 0 for no limit.
         """
         self.folder = folder
-        self._queue_bytes, self._file_bytes = queue_bytes or QUEUE_BYTES, file_bytes
+        self._file_bytes = file_bytes
         self.dropped = 0
         """The number of bytes dropped."""
         self.error = ""
         """The most recent reason for dropping output."""
         self._log = log
         self._files: dict[str, int] = {}
-        self._waiting: deque[tuple[str, bytes | None]] = deque()
+        self._queue = WriteQueue[tuple[str, bytes | None]]("perdure-logs", queue_bytes or QUEUE_BYTES, self._work)
         """File names with data to append, or directory names with None to delete them."""
-        self._size = 0
-        self._closed = False
-        self._wake = threading.Condition()
-        self._thread = threading.Thread(target=self._work, name="perdure-logs", daemon=True)
-        self._thread.start()
+        self._queue.start()
 
     def put(self, name: str, data: bytes) -> None:
         """Queue `data` for the file `name`. Never blocks."""
-        with self._wake:
-            if not self._closed and self._size + len(data) <= self._queue_bytes:
-                self._waiting.append((name, data))
-                self._size += len(data)
-                self._wake.notify()
-                return
+        if self._queue.offer((name, data), len(data)):
+            return
+        with self._queue.changed:
             self.dropped += len(data)
         self._fail(f"the ranks print faster than {self.folder} can be written")
 
     def remove(self, directory: str) -> None:
         """Delete a subdirectory once the data that is queued now has been written. Never blocks."""
-        with self._wake:
-            self._waiting.append((directory, None))
-            self._wake.notify()
+        self._queue.append((directory, None), 0)
 
     def close(self, within_s: float) -> None:
         """Flush the queue, blocking for at most `within_s` seconds. The rest is lost."""
-        with self._wake:
-            self._closed = True
-            self._wake.notify()
-        self._thread.join(within_s)
+        self._queue.close(within_s)
 
     def _fail(self, why: str) -> None:
         first, self.error = not self.error, why
@@ -76,20 +63,14 @@ class OutputFiles:
     def _work(self) -> None:
         with suppress(OSError):
             os.makedirs(self.folder, exist_ok=True)
-        while True:
-            with self._wake:
-                while not self._waiting and not self._closed:
-                    self._wake.wait()
-                if not self._waiting:
-                    break
-                name, data = self._waiting.popleft()
+        while self._queue.wait():
+            name, data = self._queue.peek()
             if data is None:
                 self._remove(directory=name)
-                continue
-            left = self._write(name, data)
-            with self._wake:
-                self._size -= len(data)
-                self.dropped += left
+            elif left := self._write(name, data):
+                with self._queue.changed:
+                    self.dropped += left
+            self._queue.pop()
         for descriptor in self._files.values():
             os.close(descriptor)
 

@@ -19,12 +19,12 @@ import signal
 import stat
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from ....protocol.host.line_state import LineWriter
+from ....protocol.host.write_queue import WriteQueue
 
 MEMORY_BYTES = 8 << 20
 """Queued output above this size moves to the spill file. Memory holds up to twice as much while the disk is slow."""
@@ -69,9 +69,7 @@ class Screen:
         self._lines = LineWriter(descriptor, b"%d" % descriptor, state)
         self._chunk = LARGE_CHUNK if stat.S_ISREG(os.fstat(descriptor).st_mode) else CHUNK
         self._log = log
-        self._memory: deque[bytes] = deque()
-        self._queued_bytes = 0
-        """The number of bytes in `_memory`."""
+        self._memory = WriteQueue[bytes](f"perdure-{name}", 2 * MEMORY_BYTES, self._write_all)
         self._file = _SpillFile(folder / f"{prefix}.{name}.waiting")
         self._spilling = False
         """Whether the spiller is writing or removing the spill file."""
@@ -91,24 +89,22 @@ class Screen:
         """The number of bytes dropped since `put` last accepted data."""
         self._reader_gone = False
         """Whether the reader has exited or was given up."""
-        self._closed = False
         self._full = False
         """Whether `put` drops everything until the reader has caught up."""
         self._dropping = False
         """Whether the warning about dropped output has been logged."""
         self._last_read_at = time.monotonic()
         """When the reader last read something or was fully caught up."""
-        self._changed = threading.Condition()
+        self._changed = self._memory.changed
         self._spiller: threading.Thread | None = None
-        self._writer = threading.Thread(target=self._write_all, name=f"perdure-{name}", daemon=True)
-        self._writer.start()
+        self._memory.start()
 
     # ---- called from any thread ---------------------------------------------------------------------------------
 
     def put(self, owner: str, data: bytes) -> None:
         """Queue `data` without blocking. `owner` identifies its source: a rank's stream or the agent."""
         with self._changed:
-            if self._reader_gone or self._closed or self._queued_bytes + len(data) > 2 * MEMORY_BYTES or self._full:
+            if self._reader_gone or self._full or not self._memory.fits(len(data)):
                 self.lost += len(data)
                 self._gap += len(data)
                 return
@@ -120,14 +116,12 @@ class Screen:
             self._unfinished_by = "" if data.endswith(b"\n") else owner
             if not self._pending_bytes():
                 self._last_read_at = time.monotonic()  # the reader was caught up until now
-            self._memory.append(data)
-            self._queued_bytes += len(data)
-            if self._queued_bytes > MEMORY_BYTES and self._spiller is None:
+            self._memory.append(data, len(data))
+            if self._memory.size > MEMORY_BYTES and self._spiller is None:
                 spiller = threading.Thread(target=self._spill, name=f"perdure-kept-{self.name}", daemon=True)
                 with suppress(RuntimeError):  # the thread limit is reached; the next `put` retries
                     spiller.start()
                     self._spiller = spiller
-            self._changed.notify_all()
 
     def stall_warnings(self) -> str:
         """Return a warning for the end of the job if the stream's reader is far behind, else an empty string."""
@@ -143,14 +137,11 @@ class Screen:
 
         Blocks for at most CLOSE_TIMEOUT_S + SAVE_TIMEOUT_S. Returns a warning if any output was not shown.
         """
-        with self._changed:
-            self._closed = True
-            self._last_read_at = time.monotonic()
-            self._changed.notify_all()
+        self._last_read_at = time.monotonic()
         end = time.monotonic() + CLOSE_TIMEOUT_S
-        while self._writer.is_alive() and time.monotonic() < min(end, self._last_read_at + STALLED_S):
-            self._writer.join(0.05)
-        shown = not self._writer.is_alive()
+        shown = self._memory.close(0)
+        while not shown and time.monotonic() < min(end, self._last_read_at + STALLED_S):
+            shown = self._memory.close(0.05)
         last = threading.Thread(target=self._file.remove if shown else self._save_unread, daemon=True)
         last.start()
         last.join(SAVE_TIMEOUT_S)
@@ -161,7 +152,7 @@ class Screen:
         return warning
 
     def _pending_bytes(self) -> int:
-        return len(self._rest) + self._queued_bytes + self._moving + self._file.size
+        return len(self._rest) + self._memory.size + self._moving + self._file.size
 
     # ---- the writer -------------------------------------------------------------------------------------------
 
@@ -184,11 +175,10 @@ class Screen:
             self._log("info", f"{self.name} is being read again, and all buffered output has been shown")
         with self._changed:
             while not self._file.size:
-                if self._reader_gone or (self._closed and not self._spilling and not self._memory):
+                if self._reader_gone or (self._memory.closed and not self._spilling and not self._memory):
                     return False
                 if self._memory and not self._spilling:
-                    self._rest = memoryview(self._memory.popleft())
-                    self._queued_bytes -= len(self._rest)
+                    self._rest = memoryview(self._memory.pop())
                     return True
                 if self._behind and not self._spilling:
                     return True  # the next call reports that the reader has caught up
@@ -229,8 +219,7 @@ class Screen:
         with self._changed:
             self._reader_gone = True
             self.lost += self._pending_bytes()
-            self._memory.clear()
-            self._queued_bytes = 0
+            self._memory.pop_all()
         self._log("warning", f"{self.name} has lost its reader ({error.strerror}): further output is dropped")
 
     # ---- the spiller ------------------------------------------------------------------------------------------
@@ -241,15 +230,15 @@ class Screen:
             with self._changed:
                 self._spilling = False
                 self._changed.notify_all()
-                while self._queued_bytes <= MEMORY_BYTES and not self._stale:
-                    if self._closed:
+                while self._memory.size <= MEMORY_BYTES and not self._stale:
+                    if self._memory.closed:
                         return
                     self._changed.wait()
                 stale, self._stale = self._stale, False
                 batch: list[bytes] = []
-                if self._queued_bytes > MEMORY_BYTES:
-                    batch, self._memory = list(self._memory), deque[bytes]()
-                    self._queued_bytes, self._moving = 0, self._queued_bytes
+                if self._memory.size > MEMORY_BYTES:
+                    self._moving = self._memory.size
+                    batch = self._memory.pop_all()
                 self._spilling = True
             if stale:
                 self._file.remove()
@@ -284,7 +273,7 @@ class Screen:
             if not self._changed.wait_for(lambda: not self._spilling and not self._reading, SAVE_TIMEOUT_S):
                 self.lost += self._moving
             self._reader_gone = True
-            memory = list(self._memory)
+            memory = self._memory.pop_all()
         if self._file.save_as(self.unshown, bytes(self._rest), memory):
             self._file.remove()
 

@@ -151,7 +151,7 @@ class ScreenReader:
         """As ranks do: piece by piece, so that the disk keeps up."""
         for at in range(0, len(data), 1000):
             self.screen.put("n0/0", data[at : at + 1000])
-            self.until(lambda: self.screen._queued_bytes <= MEMORY)  # pyright: ignore[reportPrivateUsage]
+            self.until(lambda: self.screen._memory.size <= MEMORY)  # pyright: ignore[reportPrivateUsage]
 
     def close(self) -> None:
         os.set_blocking(self.read, False)
