@@ -187,9 +187,7 @@ class ConfigurationBuilder:
             self.wrong.append(Violation((), f"{name} is an option, not a setting", fix, source.cite(field)))
         elif source.file or nearest(name, NAMES, TYPO):
             meant = nearest(name, NAMES) if len(self.wrong) < 100 else None  # the search takes milliseconds
-            fix = (
-                f"did you mean {source.key(meant)}?" if meant else "delete it; `perdure run --help` lists the settings"
-            )
+            fix = f"did you mean {source.key(meant)}?" if meant else "delete it; see `perdure run --help-all`"
             self.wrong.append(Violation((), f"unknown setting {source.key(field.name)}", fix, source.cite(field)))
         else:
             self.ignored.setdefault("not a setting of perdure", []).append(source.key(field.name))

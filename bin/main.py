@@ -17,6 +17,7 @@ from .. import __version__
 from ..protocol.exit_codes import ExitCode
 from . import early_signals
 from .options import Parser, nearest
+from .short_help import SHORT_HELP
 
 COMMANDS = {
     "run": "start and supervise this node's ranks; for a single-node job, also start the controller",
@@ -81,7 +82,12 @@ def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
     for name, summary in COMMANDS.items():
         description = summary[0].upper() + summary[1:] + "."
         command = parsers[name] = commands.add_parser(
-            name, help=summary, description=description, allow_abbrev=False, usage=USAGES.get(name)
+            name,
+            help=summary,
+            description=description,
+            allow_abbrev=False,
+            usage=USAGES.get(name),
+            short_help=SHORT_HELP.get(name),
         )
         if name == chosen:
             load(name).add_arguments(command)
@@ -103,9 +109,11 @@ def _run(argv: Sequence[str] | None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     chosen = words[0] if words and words[0] in COMMANDS else None
     parser, parsers = build_parsers(chosen)
-    if words and words[0].startswith("--") and words[0] not in ("--help", "--version"):
+    if not words:
+        parser.exit(int(ExitCode.USAGE), parser.format_help())
+    if words[0].startswith("--") and words[0] not in ("--help", "--version"):
         parser.error(f"{words[0]} must come after the command: write `perdure run {words[0]} ...`")
-    if words and not words[0].startswith("-") and chosen is None:
+    if not words[0].startswith("-") and chosen is None:
         parser.error(f"unknown command {words[0]}{_suggestion(words[0])}")
     if argv is None:
         gc.freeze()  # exclude imported objects from later collections, in rounds and at exit

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from ..protocol.exit_codes import ExitCode
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
+from .short_help import ShortHelp
 
 TORCHRUN: dict[str, str] = {
     "nproc-per-node": "write --nproc {value}",
@@ -33,13 +34,37 @@ def readable_help(prog: str) -> argparse.HelpFormatter:
     return argparse.HelpFormatter(prog, max_help_position=OPTION_COLUMNS, width=columns)
 
 
+class _FullHelp(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> NoReturn:
+        assert isinstance(parser, Parser)
+        parser.short_help = None
+        parser.print_help()
+        parser.exit()
+
+
 class Parser(argparse.ArgumentParser):
     """An ArgumentParser whose errors end with ExitCode.USAGE."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, short_help: ShortHelp | None = None, **options: Any) -> None:
         super().__init__(formatter_class=readable_help, **options)
         self.abbreviated: Sequence[str] = ()
         """The options that may be abbreviated, because torchrun allows that: `--nnode` is common."""
+        self.short_help = short_help
+        if short_help is not None:
+            text = "List all options and settings."
+            self.add_argument("--help-all", action=_FullHelp, nargs=0, default=argparse.SUPPRESS, help=text)
+
+    def format_help(self) -> str:
+        if self.short_help is None:
+            return super().format_help()
+        actions = {flag: action for action in self._actions for flag in action.option_strings}
+        head, options = readable_help(self.prog), readable_help(self.prog)
+        head.add_usage(self.usage, (), ())
+        head.add_text(self.description)
+        options.start_section("common options")
+        options.add_arguments(actions[flag] for flag in (*self.short_help.options, "--help-all"))
+        options.end_section()
+        return f"{head.format_help()}\nexamples:\n{self.short_help.examples}\n{options.format_help()}"
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         return super().parse_known_args(self._expanded(list(args)) if self.abbreviated else args, namespace)
@@ -112,4 +137,4 @@ def unknown_option_message(word: str, words: Sequence[str], known: Sequence[str]
     meant = nearest("--" + name, known)
     if meant is not None:
         return f"unknown option {flag}; did you mean {meant}?"
-    return f"unknown option {flag}; see --help"
+    return f"unknown option {flag}; see {'--help-all' if '--help-all' in known else '--help'}"

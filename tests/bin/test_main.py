@@ -1,5 +1,6 @@
 """The `perdure` command finds its subcommands."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import perdure
-from perdure.bin.main import COMMANDS, load, main
+from perdure.bin.main import COMMANDS, build_parsers, load, main
 from perdure.protocol.exit_codes import ExitCode
 
 
@@ -18,6 +19,28 @@ def test_every_command_has_a_module_and_a_help(name: str, capsys: pytest.Capture
         main([name, "--help"])
     assert caught.value.code == 0
     assert capsys.readouterr().out.startswith(f"usage: perdure {name}")
+
+
+@pytest.mark.parametrize("name", ["run", "controller", "slurm", "doctor"])
+def test_the_help_fits_two_screens_and_its_examples_parse(name, capsys, monkeypatch) -> None:
+    def printed(option):
+        with pytest.raises(SystemExit, match=r"^0$"):
+            main([name, option])
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("COLUMNS", "80")
+    short = printed("--help")
+    assert len(short.splitlines()) <= 48
+    assert max(map(len, short.splitlines())) <= 80
+    examples = re.findall(r"^  (?:srun \S+ )?perdure ([^|>\n]+)", short.partition("common options")[0], re.MULTILINE)
+    assert {build_parsers(name)[0].parse_args(each.split()).command for each in examples} == {name}
+    assert "--relay-min-agents" in printed("--help-all")
+
+
+def test_a_bare_perdure_lists_the_commands(capsys) -> None:
+    with pytest.raises(SystemExit):
+        main([])
+    assert re.findall(r"^    (\w+)", capsys.readouterr().err, re.MULTILINE) == list(COMMANDS)
 
 
 @pytest.mark.parametrize("words", [[], ["dance"], ["run", "--no-such-option"], ["--no-such-option"]])
@@ -45,7 +68,7 @@ def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.Ca
         ("inspekt run", "unknown command inspekt; did you mean inspect?"),
         ("train.py", "unknown command train.py: write `perdure run -- python train.py`"),
         ("xyzzy", f"unknown command xyzzy; choose from {', '.join(COMMANDS)}"),
-        ("run --xyzzy -- python t.py", "unknown option --xyzzy; see --help"),
+        ("run --xyzzy -- python t.py", "unknown option --xyzzy; see --help-all"),
     ],
 )
 def test_an_unknown_option_gets_a_suggestion(line: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:

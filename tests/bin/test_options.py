@@ -20,5 +20,5 @@ def test_the_help_width_is_limited(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "200")
     with pytest.raises(SystemExit):
-        main([command, "--help"])
+        main([command, "--help-all" if command in ("run", "controller") else "--help"])
     assert max(map(len, capsys.readouterr().out.splitlines())) <= HELP_COLUMNS

@@ -1,0 +1,51 @@
+"""The `--help` of the commands that have an option for every setting: examples, then the most common options."""
+
+from typing import NamedTuple
+
+
+class ShortHelp(NamedTuple):
+    examples: str
+    options: tuple[str, ...]
+
+
+SHORT_HELP = {
+    "run": ShortHelp(
+        """\
+  # One node, with a checkpoint every 500 steps:
+  perdure run --nproc 8 --save ckpt --save-interval 500 -- python train.py
+  # Several nodes under Slurm, with one task per node:
+  srun --kill-on-bad-exit=0 perdure run --nproc 8 -- python train.py
+  # The command lines of torchrun and ft_launcher work unchanged:
+  perdure run --standalone --nproc-per-node 8 train.py
+""",
+        (
+            *("--nproc", "--nnodes", "--run-dir", "--config", "--save", "--save-interval", "--active-world-size"),
+            *("--num-in-job-restarts", "--soft-timeout"),
+        ),
+    ),
+    "controller": ShortHelp(
+        """\
+  # For 4 nodes, each of which runs `perdure run` with the same options:
+  perdure controller --job gpt --run-dir /shared/gpt --agents 4
+""",
+        ("--job", "--run-dir", "--agents", "--port", "--keys", "--config"),
+    ),
+    "slurm": ShortHelp(
+        """\
+  # Write a batch script for 4 nodes and one hot spare:
+  perdure slurm --nodes 4 --reserves 1 --nproc 8 -- python train.py >job.sbatch
+  # Submit directly, with an option for sbatch:
+  perdure slurm --nodes 4 --sbatch time=8:00:00 -- python train.py | sbatch
+""",
+        ("--nodes", "--nproc", "--reserves", "--sbatch", "--config", "--save", "--save-interval"),
+    ),
+    "doctor": ShortHelp(
+        """\
+  # Check this node:
+  perdure doctor --nproc 8
+  # Check all nodes, their connections, and the checkpoint directory:
+  srun --ntasks-per-node=1 perdure doctor --nproc 8 --save /shared/ckpt
+""",
+        ("--nproc", "--run-dir", "--config", "--save"),
+    ),
+}
