@@ -1,5 +1,6 @@
 """The names that users import from `perdure`, and `python -m perdure`."""
 
+import pickle
 import subprocess
 import sys
 from importlib import import_module
@@ -24,6 +25,14 @@ def test_every_exported_exception_is_a_perdure_error_except_the_interrupt():
 )
 def test_exceptions_keep_their_built_in_base(name, base):
     assert issubclass(getattr(perdure, name), base)
+
+
+def test_both_names_of_the_trust_error_are_one_class_with_both_bases():
+    assert perdure.NotTrusted is perdure.Untrusted
+    error = pickle.loads(pickle.dumps(perdure.NotTrusted("pass trust=True")))
+    assert isinstance(error, PermissionError)
+    assert isinstance(error, perdure.RestoreError)
+    assert (str(error), error.reasons) == ("pass trust=True", ["pass trust=True"])
 
 
 def test_the_package_runs_as_a_module(tmp_path):

@@ -14,10 +14,10 @@ import torch.distributed as dist
 from torch.distributed.checkpoint import api, default_planner, filesystem, state_dict_loader
 from torch.distributed.checkpoint.planner import ReadItem
 
-from ...protocol.errors import PerdureError
 from ..format.names import DCP_METADATA
 from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
 from ..restore.plan import Misfit, convert_into, loses
+from ..restore.restore import Untrusted
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
 from ..state.sharded import ShardedState
@@ -28,9 +28,8 @@ _load: Any = vars(state_dict_loader)["load"]
 _load_into: Any = vars(state_dict_loader)["_load_state_dict"]
 _TakeAll: Any = vars(default_planner)["_EmptyStateDictLoadPlanner"]
 
-
-class NotTrusted(PerdureError, PermissionError):
-    """The checkpoint was written by torch, so reading it runs code from its pickles. Pass `trust=True` to allow it."""
+NotTrusted = Untrusted
+"""A deprecated name."""
 
 
 def is_foreign(folder: Path) -> bool:
@@ -40,7 +39,7 @@ def is_foreign(folder: Path) -> bool:
 
 def _require_trust(folder: Path, trust: bool) -> None:
     if not trust:
-        raise NotTrusted(
+        raise Untrusted(
             f"{folder} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code chosen by "
             "its writer. If you trust the writer, pass trust=True"
         )

@@ -86,7 +86,7 @@ def read_back(
         FileNotFoundError: There is no such checkpoint.
         StateMismatch: Ranks saved conflicting data under one name. Pass `rank`.
         RestoreError, BadFormat: The checkpoint is damaged.
-        Untrusted, NotTrusted: Reading the checkpoint would run code, and `trust` is False.
+        Untrusted: Reading the checkpoint would run code, and `trust` is False.
         ValueError: The checkpoint has no such rank.
 
     Example:
