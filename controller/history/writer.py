@@ -136,8 +136,11 @@ class HistoryWriter:
         while self._queue:
             if self._fd is None:
                 self._path, self._fd = self._create()
-            data = self._queue.peek()
-            written = os.pwrite(self._fd, bytes(data), self._size)
+            with self._changed:  # join the batches, because each write may be slow
+                data, *later = self._queue.pop_all()
+                data += b"".join(later)
+                self._queue.append(data, len(data), wake=False)
+            written = os.pwrite(self._fd, bytes(data[: 1 << 20]), self._size)
             self._size, self._is_unsynced = self._size + written, True
             del data[:written]
             if not data:

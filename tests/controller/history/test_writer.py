@@ -62,9 +62,9 @@ def test_a_full_disk_delays_records_and_loses_none(start, small_disk, fill):
 
 
 def test_a_frozen_disk_needs_bounded_memory_and_leaves_a_gap(start, tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "QUEUE_LIMIT", 2500)
     writer, _ = start(tmp_path)
     thaw, pwrite = threading.Event(), os.pwrite
-    monkeypatch.setattr(module, "QUEUE_LIMIT", 2500)
     monkeypatch.setattr(os, "pwrite", lambda *arguments: thaw.wait(20) and pwrite(*arguments))
     for line in lines(3, 100, size=1000):
         writer.append([line])
