@@ -115,7 +115,7 @@ _CACHES = Internals(
     "the reset of global caches",
     "torch",
     {
-        _DTENSOR: ("DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding",),
+        f"{_DTENSOR}._api": ("DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding",),
         f"{_DTENSOR}._collective_utils": ("MeshTopoInfo.build_from_mesh.cache_clear",),
         f"{_DTENSOR}._random": ("_rng_tracker",),
         f"{_DTENSOR}._redistribute": ("_gen_transform_infos.cache_clear",),

@@ -26,6 +26,9 @@ Names = Mapping[str, Iterable[str]]
 parameters, and `old|new` accepts either name.
 """
 
+_ASSIGNMENT = re.compile(rb"(, [\w.]+)*(: \w| = )")
+"""Matches what follows the target of an assignment."""
+
 
 class UnsupportedVersion(PerdureError, RuntimeError):
     """The installed torch or framework lacks names that a feature in use relies on. The message lists all of them."""
@@ -116,19 +119,21 @@ def _exists(module: object, declared: str) -> bool:
     except AttributeError:
         return False
     if not hasattr(owner, last):
-        return isinstance(owner, type) and any(_assigns(each.__module__, last) for each in owner.__mro__)
+        return isinstance(owner, type) and any(
+            last in vars(each).get("__annotations__", ()) or _assigns(each.__module__, last) for each in owner.__mro__
+        )
     return not parameters or inspect.signature(getattr(owner, last)).parameters.keys() >= set(parameters)
 
 
 @functools.cache
 def _assigns(module: str, name: str) -> bool:
-    """Return whether a module's source assigns or annotates the attribute `name`.
+    """Return whether a module's source assigns the attribute `name`.
 
     An attribute of instances may not exist until training has begun, so only the source shows it at the start.
     """
     path: str = getattr(sys.modules.get(module), "__file__", None) or ""
     if path.endswith(".py"):
         with suppress(OSError):
-            lines = (line for line in Path(path).read_text("utf-8", "replace").splitlines() if name in line)
-            return any(re.match(rf"\s+([\w.]+, )*(\w+\.)?{name}(, [\w.]+)*\s*(:|=[^=])", line) for line in lines)
+            _, *uses = Path(path).read_bytes().split(f".{name}".encode())
+            return any(map(_ASSIGNMENT.match, uses))
     return path.endswith((".py", ".pyc"))  # without the source, a refusal might be wrong

@@ -13,7 +13,7 @@ from perdure.worker_runtime.collectives import compatibility
 
 OTHER_TORCH = """
 import torch, torch.distributed
-torch.__version__ = "2.99.0"
+torch.__version__ = "2.7.99"
 del sys.modules["torch.distributed.rendezvous"]._create_c10d_store
 """
 
@@ -25,7 +25,7 @@ def test_each_problem_is_logged_once_in_a_job(launch):
     assert job.finish() == 0
     patch, version = sorted(line["text"] for line in job.log("compatibility") if "Python" not in line["text"])
     assert patch.startswith("cannot patch torch.distributed.rendezvous._create_c10d_store")
-    assert version.endswith("and not with torch 2.99.0")
+    assert version.endswith("and not with torch 2.7.99")
 
 
 def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
@@ -37,7 +37,7 @@ def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
     assert len(found) == 3, found
     assert "lacks torchtitan.components.checkpoint.CheckpointManager._find_load_step. " in str(found)
     assert "_create_c10d_store" in str(found)
-    assert "2.99.0" in str(found)
+    assert "2.7.99" in str(found)
 
 
 def test_the_doctor_names_a_torch_that_cannot_be_imported(tmp_path):
