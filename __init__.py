@@ -3,16 +3,20 @@
 The public names are imported on first use, so that the agent and the commands never import torch.
 """
 
+import os as _os
 import sys as _sys
 from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
 
-from ._moved import MOVED as _MOVED
 from ._moved import AliasImporter as _AliasImporter
 
 __version__ = "0.3.0"
 
 _sys.meta_path.insert(0, _AliasImporter())
+
+_FRAMEWORKS = ("huggingface", "inprocess", "lightning", "megatron", "torchtitan")
+if _os.path.isdir(_in_clone := _os.path.join(_os.path.dirname(__file__), "_public")):  # see the README there
+    __path__ = [*__path__, _in_clone]
 
 __all__ = [
     "BadFormat",
@@ -94,6 +98,11 @@ _MODULES = {
 }
 
 if TYPE_CHECKING:
+    from . import huggingface as huggingface
+    from . import lightning as lightning
+    from . import torchtitan as torchtitan
+    from . import megatron as megatron
+    from . import inprocess as inprocess
     from perdure.checkpoint_io.api.foreign import NotTrusted
     from perdure.checkpoint_io.api.store_commit import NotPublished
     from perdure.checkpoint_io.format.sidecar import BadFormat
@@ -135,6 +144,6 @@ def __dir__() -> list[str]:
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return getattr(_import_module(f"perdure.{_MODULES[name]}"), name)
-    if name in _MOVED:
+    if name in _FRAMEWORKS:
         return _import_module(f"perdure.{name}")
     raise AttributeError(f"module 'perdure' has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""Keeps the import paths of earlier releases working, and provides short names for modules.
+"""Keeps the import paths of earlier releases working.
 
 An alias is the same module object as its target, so `except`, `isinstance` and patches work through either name. An
 alias of a package also covers that package's submodules.
@@ -52,10 +52,6 @@ MOVED = {
     "controller.story.checkpoints": "controller.views.details",
     "controller.story.story": "controller.history.reader",
     "controller.story.text": "controller.views.details",
-    "huggingface": "integrations.huggingface",
-    "inprocess": "integrations.nvrx.inprocess",
-    "lightning": "integrations.lightning",
-    "megatron": "integrations.megatron",
     "protocol.chaos": "protocol.control.chaos",
     "protocol.endpoint": "protocol.run_files.endpoint",
     "protocol.keys": "protocol.run_files.keys",
@@ -64,7 +60,6 @@ MOVED = {
     "protocol.section_limits": "protocol.config.section_limits",
     "protocol.settings_rules": "protocol.config.rules",
     "protocol.verdict": "protocol.run_files.verdict",
-    "torchtitan": "integrations.torchtitan",
     "worker_runtime.entry": "worker_runtime.rank.entry",
     "worker_runtime.interrupt": "worker_runtime.rank.interrupt",
     "worker_runtime.results.replay": "worker_runtime.results.step_snapshot",
@@ -75,6 +70,9 @@ MOVED = {
 }
 """The current module for each alias. Both names are relative to `perdure`."""
 
+SUBMODULES = {"inprocess": "integrations.nvrx.inprocess", "megatron": "integrations.megatron"}
+"""Real packages whose submodules are aliases."""
+
 
 class AliasImporter:
     """The `sys.meta_path` finder and loader for the aliases in `MOVED`."""
@@ -82,8 +80,8 @@ class AliasImporter:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name.startswith("perdure."):
             inner = name.removeprefix("perdure.")
-            for alias, current in sorted(MOVED.items(), reverse=True):  # a submodule before its package
-                if inner == alias or inner.startswith(f"{alias}."):
+            for alias, current in sorted((MOVED | SUBMODULES).items(), reverse=True):  # a submodule before its package
+                if (inner == alias and alias in MOVED) or inner.startswith(f"{alias}."):
                     current_name = f"perdure.{current}{inner.removeprefix(alias)}"
                     return ModuleSpec(name, self, loader_state=current_name)  # pyright: ignore[reportArgumentType]
         return None

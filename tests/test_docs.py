@@ -29,6 +29,8 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS
 
+from .surface import FRAMEWORKS
+
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
@@ -131,14 +133,16 @@ def describe_option(action: argparse.Action) -> tuple[str, str]:
 
 FIRST = ("Round", "PerdureError")
 """The classes that lead their sections of the API reference."""
+DEPRECATED = ("NotTrusted",)
+"""The docstrings of their replacements mention them."""
 
 
 def api() -> Iterator[str]:
     exported = {
         f"{module.__name__}.{name}": getattr(module, name)
-        for module in (perdure, checkpoint_io)
+        for module in (perdure, checkpoint_io, *(getattr(perdure, name) for name in FRAMEWORKS))
         for name in sorted(module.__all__, key=lambda name: (name != "resilient", name not in FIRST, name.lower()))
-        if name != "__version__"
+        if name not in ("__version__", *DEPRECATED)
     }
     errors = {
         name: each for name, each in exported.items() if inspect.isclass(each) and issubclass(each, BaseException)
@@ -146,9 +150,10 @@ def api() -> Iterator[str]:
     others = {name: each for name, each in exported.items() if name not in errors}
     standalone = {name: each for name, each in others.items() if name.startswith("perdure.checkpoint_io.")}
     sections = {
-        "Training": {name: each for name, each in others.items() if name not in standalone},
+        "Training": {name: each for name, each in others.items() if name.count(".") == 1},
         "Checkpoints in a job": {"Checkpointer": Checkpointer, "Saving": Saving},
         "Checkpoints without a job": standalone,
+        "Frameworks": {name: each for name, each in others.items() if name.split(".")[1] in FRAMEWORKS},
         "Exceptions": errors,
     }
     described = {}
@@ -168,6 +173,12 @@ USER_METHODS = {Checkpointer: ("restore", "due", "save", "prepare"), Saving: ("s
 
 def describe_definition(target: object, name: str, level: str, *, is_error: bool = False) -> Iterator[str]:
     """Describe a function or class from its source, because the repr of a signature varies by Python version."""
+    if inspect.ismodule(target):
+        yield from (f"{level} {name}", "", inspect.getdoc(target), "")
+        for member, kind in inspect.getmembers(target, inspect.isclass):
+            if kind.__module__ == target.__name__:
+                yield from describe_definition(kind, f"{name}.{member}", level + "#")
+        return
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(getattr(target, "fget", target)))).body
     yield from (f"{level} {name}", "")
     if isinstance(node, ast.FunctionDef):

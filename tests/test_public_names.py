@@ -4,12 +4,16 @@ import pickle
 import subprocess
 import sys
 from importlib import import_module
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 import perdure
 from perdure._moved import MOVED
+
+from .surface import FRAMEWORKS
 
 
 def test_every_exported_exception_is_a_perdure_error_except_the_interrupt():
@@ -42,6 +46,24 @@ def test_the_package_runs_as_a_module(tmp_path):
 
     assert run("--version").stdout == f"perdure {perdure.__version__}\n"
     assert run("run", "--no-such-option").returncode == 78
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_a_framework_module_is_a_file_that_does_not_hide_the_framework(name):
+    assert Path(find_spec(f"perdure.{name}").origin).is_file()
+    assert PathFinder.find_spec(name, [str(Path(__file__).parents[1])]) is None
+
+
+def test_submodules_of_the_framework_modules_are_loaded_once():
+    assert import_module("perdure.inprocess.abort") is import_module("perdure.integrations.nvrx.inprocess.abort")
+    with pytest.raises(perdure.inprocess.NotSupported):
+        _ = perdure.inprocess.nested_restarter
+
+
+def test_the_megatron_module_runs_a_script(tmp_path):
+    (tmp_path / "train.py").write_text("import sys; print(__name__, *sys.argv)")
+    command = [sys.executable, "-m", "perdure.megatron", "train.py", "--lr=1"]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=300) == "__main__ train.py --lr=1\n"
 
 
 @pytest.mark.parametrize("alias", MOVED)

@@ -1,0 +1,1 @@
+from perdure.integrations.nvrx.inprocess.wrap import *

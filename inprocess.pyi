@@ -1,0 +1,2 @@
+# Shows `perdure.inprocess` to type checkers in a clone; see _public/README.md.
+from perdure.integrations.nvrx.inprocess import *
