@@ -334,7 +334,9 @@ def test_every_module_is_packaged() -> None:
     """A directory that pyproject.toml omits works in an editable install but is missing from the wheel."""
     setuptools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     needed = {".".join(("perdure", *path.relative_to(ROOT).parent.parts)) for path in files_of(*PACKAGE_FOLDERS)}
-    assert sorted(needed | {"perdure"}) == sorted(setuptools["packages"])
+    public = {f"perdure.{path.parent.name}": name_of(path.parent) for path in files_of("_public")}
+    assert setuptools["package-dir"] == {"perdure": ".", **public}
+    assert sorted({*needed, *public, "perdure"}) == sorted(setuptools["packages"])
     bare = [
         name for name in needed if not (ROOT / name.replace(".", "/").removeprefix("perdure/") / "__init__.py").exists()
     ]
