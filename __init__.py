@@ -98,11 +98,6 @@ _MODULES = {
 }
 
 if TYPE_CHECKING:
-    from . import huggingface as huggingface
-    from . import lightning as lightning
-    from . import torchtitan as torchtitan
-    from . import megatron as megatron
-    from . import inprocess as inprocess
     from perdure.checkpoint_io.api.foreign import NotTrusted
     from perdure.checkpoint_io.api.store_commit import NotPublished
     from perdure.checkpoint_io.format.sidecar import BadFormat
@@ -135,6 +130,12 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.results.steps import ResultRejected
     from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart
     from perdure.worker_runtime.trainers.step_checker import StepChecker
+
+    from . import huggingface as huggingface
+    from . import inprocess as inprocess
+    from . import lightning as lightning
+    from . import megatron as megatron
+    from . import torchtitan as torchtitan
 
 
 def __dir__() -> list[str]:
