@@ -28,6 +28,12 @@ GIVEN_UP = "given up: another rank did not save it"
 """The failure reason of a shard that was cancelled because its checkpoint could no longer complete. Not logged."""
 
 
+SKIPPED = "skipped: "
+"""Starts the failure reason of a shard that was not staged."""
+BUSY = ("both buffers are in use", "its only buffer is in use")
+"""Follows SKIPPED if `on_busy=skip` has left a checkpoint out, which is no sign of broken storage."""
+
+
 def due_tiers(step: int, local_every: int | None, durable_every: int | str | None) -> list[Tier]:
     """Return the checkpoint tiers due at `step` by a numeric non_persistent_save_interval or save_interval."""
     intervals = ((Tier.LOCAL, local_every), (Tier.DURABLE, durable_every))
@@ -139,6 +145,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     why: str = ""
     function: int = 0
     alone: bool = False
+    drop_in: bool = False
+    """The whole checkpoint was written by a drop-in function, to a path of the script's choice."""
     unconfirmed: bool = False
     set_aside: bool = False
 

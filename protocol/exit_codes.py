@@ -42,6 +42,9 @@ class ExitCode(IntEnum):
     position; or the trainer started from scratch without calling `restore`."""
     STRAGGLER = 98
     """A straggler was detected, and `on_straggler` is `stop`."""
+    NOT_STORED = 99
+    """The job would have exited with 0, but the checkpoint of its last step is missing or its latest checkpoint has
+    failed. `require_stored=false` gives 0 instead."""
     HANGUP = 129
     """SIGHUP: the terminal was closed. Under nohup the signal is ignored and the job continues."""
     INTERRUPTED = 130

@@ -484,6 +484,9 @@ class Settings(msgspec.Struct, frozen=True):
     save_timeout: Annotated[
         float, Knob("Fail a checkpoint that takes longer than this to write and commit.", needs=ANY_TIER, max_days=20)
     ] = 600.0
+    require_stored: Annotated[
+        bool, Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.")
+    ] = True
 
     non_persistent_local_ckpt_dir: Annotated[
         str | None,

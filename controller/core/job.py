@@ -18,6 +18,7 @@ from math import inf
 from .agents import directives, intake, links
 from .phases import (
     aborting,
+    calling_off,
     ending,
     evictions,
     failover,
@@ -44,7 +45,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import copies, folders, ledger, passing, rescue
+from .saves import copies, folders, ledger, passing, repeating, rescue
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -183,6 +184,8 @@ class Job:
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
                 or (_GROW in job.timers and growing.decide(job))
                 or (job.settings.replication and copies.order_missing_replicas(job))
+                or (job.round.checkpoints.repeating and repeating.decide(job))
+                or (job.stop.planned and calling_off.decide(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )
             for timer, rule in RULES[job.phase]:

@@ -58,7 +58,7 @@ class FrameworkRound:
         self.phases = TrainingPhases(round)
         self.saves = settings.save is not None or settings.non_persistent_local_ckpt_dir is not None
         self.framework_saved = False
-        self.step = self._saved_step = 0
+        self.step = self._first_step = 0
         self._framework, self._call, self._initial = framework, call, initial
         self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
@@ -114,7 +114,7 @@ class FrameworkRound:
         model: the model, if the script has created it.
         """
         self._updates.abandon()
-        self.step = self._saved_step = finished_steps()
+        self.step = self._first_step = finished_steps()
         if model is not None and not self.step:
             self._initial.check(model)
         self.patches.replace(self.phases, "before_long_work", lambda: self._report_early(finished_steps()))
@@ -143,13 +143,13 @@ class FrameworkRound:
         self._updates.end(step)
         self.phases.end_step()
         round.ping(step)
-        stops = round.should_stop(step)
+        stops = round.must_save(step)
         if self.saves:
             if stops or self.framework_saved or (self._has_interval and round.checkpointer.due(step)):
                 self._save(source)
         elif stops and not self.framework_saved:
             source.save_natively()
-        if stops:
+        if round.should_stop(step):  # a planned restart is called off if its checkpoint fails
             raise SystemExit(0)
         self.framework_saved = False
         self.phases.begin_step()
@@ -160,7 +160,9 @@ class FrameworkRound:
         self._updates.end(step)
         self.phases.end_step()
         self.round.ping(step)
-        if self.saves and step != self._saved_step:
+        resume = self.round.resume
+        is_only_local = resume is not None and not resume.durable and self.round.settings.save is not None
+        if self.saves and (step != self._first_step or is_only_local):
             self._save(source, last=True)
         self.phases.end_training()
 
@@ -168,7 +170,6 @@ class FrameworkRound:
         with self.phases.saving():  # collecting the state runs the framework's and the user's hooks
             state = source.state()
         self.round.checkpointer.save(self.step, state, last=last)
-        self._saved_step = self.step
 
 
 class SavedValue:

@@ -104,6 +104,13 @@ class PlannedEvent(LogEvent, tag="planned", frozen=True):
     """
 
 
+class CalledOffEvent(LogEvent, tag="called_off", frozen=True):
+    """A planned restart is called off, because its checkpoint cannot be stored or the new code does not compile.
+
+    Action: Training continues. Remove the cause, and repeat the command.
+    """
+
+
 class ReplacementEvent(LogEvent, tag="replacement", frozen=True):
     """Too few ranks are left, and the job waits for a replacement node for at most `replacement_timeout`.
 

@@ -75,12 +75,29 @@ class Passed(msgspec.Struct, frozen=True, tag="passed"):
     step: The last step for which `should_stop` returned False in `round`, or -1.
     repeats: How many more times `should_stop` was called with that step.
     own_handler: The trainer has installed its own handler for the stop signal.
+    called_off: The number of `TrainOn` messages that the rank has received in `round`.
+    unwritable, uncompilable: Why a checkpoint, or a new process, would fail. Only a tentative stop checks these.
     """
 
     round: int
     step: int
     repeats: int = 0
     own_handler: bool = False
+    called_off: int = 0
+    unwritable: str = ""
+    uncompilable: str = ""
+
+
+class AwaitsSave(msgspec.Struct, frozen=True, tag="awaits_save"):
+    """The rank waits, with its training state, for the outcome of the checkpoint of `step`.
+
+    again: The rank waits in a repeated `save` for a `SaveVerdict`. Otherwise it waits in `should_stop`, until its
+        tentative stop is confirmed or called off.
+    """
+
+    round: int
+    step: int
+    again: bool = False
 
 
 class Parked(msgspec.Struct, frozen=True, tag="parked"):
@@ -228,10 +245,13 @@ class HoldSteps(msgspec.Struct, frozen=True, tag="hold"):
     """The job is stopping: do not pass another step of `round`, and report the last one passed.
 
     planned: Another round follows. Otherwise a trainer with its own signal handler gets the stop signal.
+    tentative, needed_bytes: See `Directive`.
     """
 
     round: int
     planned: bool = False
+    tentative: bool = False
+    needed_bytes: int = 0
 
 
 class StopAt(msgspec.Struct, frozen=True, tag="stop_at"):
@@ -240,6 +260,23 @@ class StopAt(msgspec.Struct, frozen=True, tag="stop_at"):
     round: int
     step: int
     repeats: int = 0
+    tentative: bool = False
+    """See `Directive.tentative`."""
+
+
+class TrainOn(msgspec.Struct, frozen=True, tag="train_on"):
+    """The tentative stop is called off: forget `HoldSteps` and `StopAt`. See `Directive.called_off`."""
+
+    round: int
+    called_off: int
+
+
+class SaveVerdict(msgspec.Struct, frozen=True, tag="save_verdict"):
+    """The reply to a repeated `save` of `step`: whether all ranks write that checkpoint again."""
+
+    round: int
+    step: int
+    again: bool
 
 
 class Locate(msgspec.Struct, frozen=True, tag="locate"):
@@ -279,6 +316,7 @@ FromRank = (
     | Returned
     | Passed
     | Parked
+    | AwaitsSave
     | CheckedStep
     | ModelHash
     | HashedParameters
@@ -303,6 +341,8 @@ ToRank = (
     | Interrupt
     | HoldSteps
     | StopAt
+    | TrainOn
+    | SaveVerdict
     | Locate
     | RequestParameterHashes
     | CancelSaves

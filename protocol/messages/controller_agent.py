@@ -117,7 +117,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     change: A counter of state changes; the state with the higher value is newer.
     exit_code: At stage RETURNED, the code of the `sys.exit` that left the function, or the negated signal that ended an
         unmodified script during a stop; None otherwise.
-    repeats, own_handler: See `Passed`; valid when `passed` is set.
+    repeats, own_handler, called_off, unwritable, uncompilable: See `Passed`; valid when `passed` is set.
+    awaits_stop, awaits_repeat: The step of the last `AwaitsSave` of each kind in `round`, or -1.
     parked: See `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
     can_rescue: The trainer marks its updates in `round`; see `CanRescue`.
     rescue: What the rank can save after the fault that ended `round`, until it reaches the restart barrier.
@@ -147,6 +148,11 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     parked: int = 0
     can_rescue: bool = False
     rescue: RescueOffer | None = None
+    called_off: int = 0
+    unwritable: str = ""
+    uncompilable: str = ""
+    awaits_stop: int = -1
+    awaits_repeat: int = -1
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -406,6 +412,14 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
     from_script: dict[str, Value] = {}
     """The settings that the training script has changed. They replace those in `Welcome`."""
+    tentative: bool = False
+    """The hold may be called off, so a rank that has saved the stop step waits before it leaves the function."""
+    needed_bytes: int = 0
+    """The expected size of the checkpoint of a tentative stop; 0 if unknown."""
+    called_off: int = 0
+    """How many holds of `round` have been called off."""
+    save_verdict: tuple[int, bool] | None = None
+    """The step and the answer of the latest `SaveVerdict` of `round`."""
     rescue: RescueOrder | None = None
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
 
@@ -443,6 +457,10 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
     reason: str
     is_new_attempt: bool = False
+
+
+class InProgress(msgspec.Struct, frozen=True, tag="in_progress"):
+    """An operator's request is accepted. Its outcome follows as `Acknowledge` or `Refused`."""
 
 
 class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
@@ -548,5 +566,15 @@ FromAgent = (
 """ChaosPlan and OperatorRequest come from commands such as `perdure chaos` and `perdure drain`, which have the job's
 keys and send no Hello."""
 FromController = (
-    Welcome | Directive | Harm | RequestParameterHashes | Refused | Unknown | Acknowledge | BeRelay | UseRelay | Forward
+    Welcome
+    | Directive
+    | Harm
+    | RequestParameterHashes
+    | Refused
+    | InProgress
+    | Unknown
+    | Acknowledge
+    | BeRelay
+    | UseRelay
+    | Forward
 )

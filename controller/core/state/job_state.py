@@ -32,6 +32,7 @@ from .roster import AgentRecord, LeftOut, Roster, SlotRecord, Standing
 from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
+from .storage import SaveOutcomes, TentativeRestart
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
@@ -98,6 +99,10 @@ class StopState:
     repeats: int = 0
     """How many repeated calls of `should_stop` return without blocking."""
     park_stage: int = 0
+    tentative: TentativeRestart | None = None
+    """Set while the planned restart can be called off; see `phases/calling_off.py`."""
+    operators: list[str] = field(default_factory=list[str])
+    """The names of the operator requests that wait for the outcome of the planned restart."""
 
     @property
     def holds(self) -> bool:
@@ -158,6 +163,8 @@ class JobState:
     claim: Claim | None = None
     """The death that determines the job's exit code."""
     saves: Saves = field(default_factory=Saves)
+    outcomes: dict[int, SaveOutcomes] = field(default_factory=dict[int, SaveOutcomes])
+    """How the newest checkpoints of each resilient function have ended."""
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
     chaos: Chaos = field(default_factory=Chaos)
