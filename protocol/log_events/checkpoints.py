@@ -135,6 +135,10 @@ class StruckEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
     """The tiers that hold the checkpoint."""
 
 
+class DropInSavedEvent(LogEvent, tag="drop_in_saved", frozen=True):
+    """A drop-in `save` or `async_save` has succeeded after a failure, which was logged with the step -1."""
+
+
 class UnpublishedEvent(LogEvent, tag="unpublished", frozen=True, kw_only=True):
     """An agent could not commit a checkpoint.
 
