@@ -18,6 +18,7 @@ from ..protocol.messages.controller_agent import (
     FromAgent,
     Heartbeat,
     Hello,
+    InProgress,
     Refused,
     Relayed,
     RelayOpen,
@@ -233,9 +234,11 @@ class MessageReceiver:
         self._requesters[message.name] = routing_id, session
         return [Planned(message) if isinstance(message, ChaosPlan) else OperatorAsked(message)]
 
-    def answer_request(self, name: str, refusal: str) -> None:
+    def answer_request(self, name: str, refusal: str, *, is_final: bool = True) -> None:
         """Reply to the operator request or fault injection plan `name`. An empty `refusal` accepts it."""
-        if requester := self._requesters.pop(name, None):
+        if not is_final and name in self._requesters:
+            self._sender.answer(*self._requesters[name], InProgress())
+        elif requester := self._requesters.pop(name, None):
             self._sender.answer(*requester, Refused(refusal) if refusal else Acknowledge())
 
     def _log_line(self, agent: AgentName, line: LogLine) -> None:

@@ -402,7 +402,7 @@ class Controller:
             case Refuse():
                 self._sender.refuse(command.agent, command.reason)
             case Answer():
-                self._receiver.answer_request(command.name, command.refusal)
+                self._receiver.answer_request(command.name, command.refusal, is_final=command.is_final)
             case Strike():
                 self._inject_fault(command)
             case Finished():

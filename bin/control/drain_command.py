@@ -8,7 +8,7 @@ from . import live_job
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("target", metavar="NODE|RANK", help="The node name or rank number to remove from the job.")
-    live_job.add_arguments(parser)
+    live_job.add_restart_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:

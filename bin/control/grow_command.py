@@ -7,7 +7,7 @@ from . import live_job
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    live_job.add_arguments(parser)
+    live_job.add_restart_arguments(parser)
 
 
 def main(args: argparse.Namespace) -> int:

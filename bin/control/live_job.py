@@ -10,6 +10,7 @@ import os
 import secrets
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from ...protocol.control.operator_request import Action, OperatorRequest
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import this_process
 from ...protocol.messages.codec import decode_from_controller, encode_body, pack, unpack
-from ...protocol.messages.controller_agent import FromController, Refused
+from ...protocol.messages.controller_agent import FromController, InProgress, Refused
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
 from ...protocol.transport.dealer import AgentSocket
@@ -69,6 +70,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     joining.add_keys_argument(parser)
 
 
+def add_restart_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of a command that plans a restart."""
+    add_arguments(parser)
+    parser.add_argument(
+        "--no-wait",
+        dest="waits",
+        action="store_false",
+        help="Return once the request is accepted, without waiting to see whether the restart is called off.",
+    )
+
+
 def locate(args: argparse.Namespace) -> Path | RemoteJob | None:
     """Return the job's run directory or its address. If no job was specified, print an error and return None."""
     joining.export_keys(args, os.environ)
@@ -94,8 +106,9 @@ def request(args: argparse.Namespace, action: Action, done: str, *, target: str 
     where = locate(args)
     if where is None:
         return int(ExitCode.USAGE)
+    message = OperatorRequest(secrets.token_hex(8), action, _user(), target, code, getattr(args, "waits", False))
     try:
-        trio.run(ask, where, OperatorRequest(secrets.token_hex(8), action, _user(), target, code))
+        trio.run(ask, where, message)
     except UNREACHABLE as error:
         print(f"perdure {args.command}: {error}", file=sys.stderr)
         return int(ExitCode.FAILED)
@@ -119,10 +132,18 @@ def _user() -> str:
 async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> None:
     """Send `message` to the job's current controller until it is accepted. Raises one of UNREACHABLE."""
     announced = False
-    with trio.move_on_after(REACH_S):
+
+    def on_progress() -> None:
+        nonlocal announced
+        reach.deadline = trio.current_time() + REACH_S  # the controller limits the restart by `save_timeout`
+        if not announced and sys.stderr.isatty():
+            print("waiting for the checkpoint; Ctrl-C ends only this wait", file=sys.stderr)
+        announced = True
+
+    with trio.move_on_after(REACH_S) as reach:
         while True:
             found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
-            if found is not None and await _offer(*found, message):
+            if found is not None and await _offer(*found, message, on_progress):
                 return
             if not announced:
                 print(f"waiting for the controller of {where}, at most {REACH_S:g} s", file=sys.stderr)
@@ -174,24 +195,31 @@ def _check_run_dir(run_dir: Path) -> None:
         )
 
 
-async def _offer(endpoint: Endpoint, keys: JobKeys, message: ChaosPlan | OperatorRequest) -> bool:
+async def _offer(
+    endpoint: Endpoint, keys: JobKeys, message: ChaosPlan | OperatorRequest, on_progress: Callable[[], None]
+) -> bool:
     """Return True if the controller accepts `message`, or False if it does not reply. Raises NotAccepted."""
     session = secrets.randbits(63)
     frame = pack(endpoint.job, endpoint.incarnation, session, 0, 0, encode_body(message))
     wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)
     async with wire.running():
         await wire.connect(endpoint.address)
-        for _ in range(ATTEMPTS):
+        unanswered = 0
+        while unanswered < ATTEMPTS:
+            unanswered += 1
+            wire.send(frame)
             with trio.move_on_after(RESEND_S):
-                await _send(wire, frame)
+                while not await _is_done(wire, frame):
+                    unanswered = 0
+                    on_progress()
                 return True
     return False
 
 
-async def _send(wire: AgentSocket, frame: bytes) -> None:
-    """Send `frame` to the controller and wait for the reply. Raises NotAccepted if the controller refuses."""
-    wire.send(frame)
-    while True:
+async def _is_done(wire: AgentSocket, frame: bytes) -> bool:
+    """Wait for a reply to `frame`, and return whether it is final. Raises NotAccepted if the controller refuses."""
+    replies: list[FromController] = []
+    while not replies:
         for event in await wire.events():
             match event:
                 case Connected():
@@ -199,12 +227,9 @@ async def _send(wire: AgentSocket, frame: bytes) -> None:
                 case HandshakeFailed(reason):
                     raise NotAccepted(f"the controller does not accept this connection: {reason}")
                 case Received(_, answer):
-                    _raise_if_refused(decode_from_controller(unpack(answer).body))
-                    return
+                    replies.append(decode_from_controller(unpack(answer).body))
                 case _:
                     pass
-
-
-def _raise_if_refused(answer: FromController) -> None:
-    if isinstance(answer, Refused):
-        raise NotAccepted(answer.reason)
+    if isinstance(reply := replies[-1], Refused):
+        raise NotAccepted(reply.reason)
+    return not isinstance(reply, InProgress)

@@ -26,6 +26,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
+from .. import drop_in_reports
 from ..folder.publish import publish
 from ..format.names import DCP_METADATA, MANIFEST, committed_name
 from ..format.sidecar import Manifest
@@ -73,6 +74,8 @@ class _Group:
         world_size = self.world_size = of.world_size
         self.of = of
         self.calls = 0
+        self.unreported: set[SaveId] = set()
+        """The pending saves whose outcome the job's controller is to receive."""
         self.folders: dict[SaveId, Path] = {}
         connect = None if store is None else store.clone
         self.committer = Committer(rank, world_size, connect, self._publish, LIMIT_S, self.folders.__getitem__)
@@ -94,6 +97,14 @@ class _Group:
             raise ForgedValue("the counter perdure/lives in the rendezvous store was changed; see docs/security.md")
         _ProcessState.epochs.add((self.of.ranks, epoch))
         return epoch
+
+    def report(self, save: SaveId, published: "Future[Manifest | None]") -> None:
+        if save in self.unreported:
+            self.unreported.discard(save)
+            error = published.exception()
+            text = "" if error is None else f"{self.folders[save]} was not saved: {error}"
+            is_alone = self.store is None and os.environ.get("RANK", "").isdecimal()
+            drop_in_reports.report(save, int(os.environ["RANK"]) if is_alone else min(self.of.ranks, default=0), text)
 
     def _publish(self, order: Publish) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
@@ -212,6 +223,9 @@ def async_save(
         published = group.committer.expect(save)
         done = _Saved()
         done.set_running_or_notify_cancel()
+        drop_in_reports.track(done)
+        group.unreported.add(save)
+        published.add_done_callback(partial(group.report, save))
         published.add_done_callback(partial(_forward_result, done=done, final=final, aside=aside, rank=group.rank))
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
@@ -219,6 +233,7 @@ def async_save(
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
             group.saver.save(save.step, state_dict, into=str(aside), home=str(final.parent))
         except BaseException as error:
+            group.unreported.discard(save)  # the caller gets this error
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
             raise
     return done  # pyright: ignore[reportReturnType] - its result is what it says
@@ -429,6 +444,8 @@ def _group(of: Group) -> _Group:
     """Return a process group's saving state. All such states are dropped first if the default group has changed."""
     world = dist.group.WORLD if is_distributed() else None  # a new object in each round
     if _ProcessState.world is not world:
+        for group in _ProcessState.groups.values():
+            group.unreported.clear()  # the end of a round is no failure of the storage
         _drop_groups()
         _ProcessState.world = world
     if of not in _ProcessState.groups:

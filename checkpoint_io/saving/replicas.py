@@ -84,6 +84,8 @@ class ReplicaFinder:
         self._requests: SimpleQueue[Hashed | threading.Event | None] = SimpleQueue()
         self._unanswered: set[SaveId] = set()
         self._started = False
+        self.repeated: SaveId | None = None
+        """A save that is written a second time. It gets new keys, because the first plan may no longer hold."""
         self._store: Any = None
         self._last: SaveId | None = None
         """The last save for which this rank read a plan."""
@@ -159,52 +161,52 @@ class ReplicaFinder:
         data = msgspec.msgpack.encode((hashed.checksums, hashed.sizes))
         name = digest_of(data).hex()
         if hashed.checksums:
-            if not store.check([_key(save, "list", name)]):
-                store.set(_key(save, "list", name), data)
-            store.append(_key(save, "members"), f"{self._context.rank}:{name} ")
-        if store.add(_key(save, "count"), 1) == self._context.world_size:
+            if not store.check([self._key(save, "list", name)]):
+                store.set(self._key(save, "list", name), data)
+            store.append(self._key(save, "members"), f"{self._context.rank}:{name} ")
+        if store.add(self._key(save, "count"), 1) == self._context.world_size:
             self._plan(save)
         if not hashed.checksums:
             return ()
 
         def is_planned() -> bool:
-            return store.check([_key(save, "planned")])
+            return store.check([self._key(save, "planned")])
 
         if not self._poll(is_planned, hashed.wait_s, save):
             self._plan(save)  # also for a cancelled save, because the planner deletes the keys later
             if not self._poll(is_planned, hashed.wait_s, save):
                 return ()
-        plan = _key(save, "plan", name)
+        plan = self._key(save, "plan", name)
         writers = msgspec.msgpack.decode(store.get(plan), type=tuple[int, ...]) if store.check([plan]) else ()
-        store.add(_key(save, "read"), 1)
+        store.add(self._key(save, "read"), 1)
         self._last = save
         return writers
 
     def _plan(self, save: SaveId) -> None:
         """Assign each identical tensor to one of the ranks registered so far, unless another rank is doing that."""
         store = self._store
-        if self._threads.over.is_set() or store.add(_key(save, "planners"), 1) != 1:
+        if self._threads.over.is_set() or store.add(self._key(save, "planners"), 1) != 1:
             return
         members: dict[str, list[int]] = {}
         with suppress(ForgedValue):  # without a plan, every rank writes everything
-            entries = store.get(_key(save, "members")) if store.check([_key(save, "members")]) else b""
+            entries = store.get(self._key(save, "members")) if store.check([self._key(save, "members")]) else b""
             for entry in entries.decode().split():
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
-            lists = {name: _LISTS.decode(store.get(_key(save, "list", name))) for name in sorted(members)}
+            lists = {name: _LISTS.decode(store.get(self._key(save, "list", name))) for name in sorted(members)}
             for name, writers in assign(lists, members).items():
-                store.set(_key(save, "plan", name), msgspec.msgpack.encode(writers))
-        store.set(_key(save, "planned"), str(sum(map(len, members.values()))))
-        self._planned.append(_keys_of(save, members))
+                store.set(self._key(save, "plan", name), msgspec.msgpack.encode(writers))
+        store.set(self._key(save, "planned"), str(sum(map(len, members.values()))))
+        self._planned.append(self._keys_of(save, members))
         if len(self._planned) > KEPT_PLANS:
             for key in self._planned.popleft():
                 store.delete_key(key)
 
     def _await_readers(self) -> None:
         store, save = self._store, self._last
-        if store is not None and save is not None and store.check([_key(save, "planned")]):
-            members = int(store.get(_key(save, "planned")))
-            self._poll(lambda: store.add(_key(save, "read"), 0) >= members, READERS_S, save)
+        if store is not None and save is not None and store.check([self._key(save, "planned")]):
+            members = int(store.get(self._key(save, "planned")))
+            self._poll(lambda: store.add(self._key(save, "read"), 0) >= members, READERS_S, save)
 
     def _poll(self, is_done: Callable[[], bool], limit_s: float, save: SaveId) -> bool:
         """Poll until `is_done()`. Returns False after `limit_s`, or if the save is cancelled or the round ends."""
@@ -221,12 +223,11 @@ class ReplicaFinder:
             pause = min(pause * 1.25, longest)
         return False
 
+    def _key(self, save: SaveId, *parts: str) -> str:
+        name = f"{save.step}-{save.epoch:x}-{save.round}{'-again' if save == self.repeated else ''}"
+        return "/".join(("perdure/replicas", name, *parts))
 
-def _key(save: SaveId, *parts: str) -> str:
-    return "/".join(("perdure/replicas", f"{save.step}-{save.epoch:x}-{save.round}", *parts))
-
-
-def _keys_of(save: SaveId, lists: Iterable[str]) -> list[str]:
-    """A checkpoint's store keys. `planned` comes first, so that no rank starts to read a plan that is being deleted."""
-    keys = [_key(save, each) for each in ("planned", "members", "count", "planners", "read")]
-    return keys + [_key(save, kind, name) for name in lists for kind in ("list", "plan")]
+    def _keys_of(self, save: SaveId, lists: Iterable[str]) -> list[str]:
+        """A checkpoint's store keys. `planned` comes first, so that no rank reads a plan that is being deleted."""
+        keys = [self._key(save, each) for each in ("planned", "members", "count", "planners", "read")]
+        return keys + [self._key(save, kind, name) for name in lists for kind in ("list", "plan")]

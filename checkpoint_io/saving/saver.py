@@ -8,19 +8,21 @@ Rules:
    writer process are kept across rounds.
 4. A checkpoint that another rank skipped can never be complete, so this rank cancels it too, and all ranks have a free
    buffer for the next one. The cancelled checkpoint is reported to the controller as failed, but is not logged.
+5. A step is saved once per round. The exception is `last=True`, which writes the step again if the controller reports
+   that the first attempt is not stored.
 """
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import index
 from time import monotonic
 from typing import Any, SupportsIndex
 
 import msgspec
 
-from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.reports.rescue import RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
@@ -47,6 +49,8 @@ Note = Callable[[str, str], None]
 LOG_WAIT_AFTER_S = 10.0
 """How long `finish` waits before it logs which checkpoints are pending."""
 STUCK = "checkpoints: abandoning a background thread that is stuck in the client of the round's store"
+TENTATIVE_TRIES = 3
+"""How often a write is tried while the ranks wait for it although they could train on."""
 _NAMES_LOGGED = 5
 _STEPS = 1 << 63
 """A step is stored as a signed 64-bit integer."""
@@ -102,6 +106,8 @@ class Saver:
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: dict[int, Tier | None] = {}
         """The steps passed to `save` in this round, each with its slowest tier, or None if it was skipped."""
+        self._repeated: SaveId | None = None
+        """The latest checkpoint for which `last=True` followed an earlier call."""
         self._wrappers: Wrappers = {}
         """The sharded entries that this round's restores replaced by their data."""
         self._logged_foreign: set[str] = set()
@@ -185,7 +191,8 @@ class Saver:
                 `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
                 The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
             last: The training ends with this step. The checkpoint then waits up to `save_timeout` for a busy staging
-                buffer, and goes to the durable tier. Only the round's first call for a step counts.
+                buffer, and goes to the durable tier. If the step was saved before, the call waits for that attempt,
+                and writes the step again unless it is durable.
             into: Overrides the durable tier's directory. Used by the drop-in functions.
             home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
 
@@ -231,8 +238,10 @@ class Saver:
         context, step = asked.context, asked.save.step
         context.called(step)
         if step in self._steps:
-            self._log_repeated(asked)
-            return None
+            if not self._must_repeat(asked):
+                self._log_repeated(asked)
+                return None
+            asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
         flat = ShardedState(state, self._wrappers).flatten(context.rank)
         context.compare(step, state)
         limit_s = self._settings.save_timeout
@@ -249,7 +258,8 @@ class Saver:
             self._skip(asked, str(error))
             return None
         if image is None:
-            self._skip(asked, "its only buffer is in use" if prepared.staging.shortage else "both buffers are in use")
+            busy = BUSY[bool(prepared.staging.shortage)]
+            self._skip(asked, f"after {limit_s:g} s, {busy}" if waits else busy)
             return None
         with context.atomic():
             prepared.staging.hold(image)
@@ -272,6 +282,19 @@ class Saver:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
 
+    def _must_repeat(self, asked: _SaveRequest) -> bool:
+        """Wait for the outcome of a step's first checkpoint, and return whether `last=True` requires a second one."""
+        if not asked.last or self._repeated == asked.save:
+            return False
+        self._repeated, context, limit_s = asked.save, asked.context, self._settings.save_timeout
+        first = self._savings.get(asked.save)
+        with context.pause(3 * limit_s):
+            if (first is not None and not first[0].wait(2 * limit_s)) or not context.must_repeat(asked.save, limit_s):
+                return False
+        if self._replicas is not None:
+            self._replicas.repeated = asked.save
+        return not self._writer.is_writing(asked.save)
+
     def _log_repeated(self, asked: _SaveRequest) -> None:
         step, slowest = asked.save.step, self._steps[asked.save.step]
         if slowest is not None and (slowest is Tier.DURABLE or Tier.DURABLE not in asked.folders):
@@ -280,7 +303,7 @@ class Saver:
             return
         outcome = "skipped" if slowest is None else "saved to the local tier only"
         text = f"step {step} is not saved again in this round, although its first checkpoint was {outcome}"
-        self._log("error" if asked.last else "warning", f"{text}; call save once, with last=True for the last step")
+        self._log("error" if asked.last else "warning", f"{text}; pass last=True on all ranks for the last step")
 
     def _after_order(self, asked: _SaveRequest, saving: Saving) -> Saving:
         context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
@@ -323,7 +346,7 @@ class Saver:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
         busy = ", ".join(str(save.step) for save in self._unfinished())
         text = f"{why} (being written: step {busy})" if busy else why
-        self._report_not_saved(asked, f"skipped: {text}")
+        self._report_not_saved(asked, SKIPPED + text)
 
     def _report_not_saved(self, asked: _SaveRequest, why: str) -> None:
         self._steps[asked.save.step] = None
@@ -358,6 +381,7 @@ class Saver:
             seal=seal,
             node=self._settings.node,
             function=asked.context.function,
+            max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
         )
 
     def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:

@@ -333,6 +333,11 @@ class Writer:
                 self._outbox.append(ImageReleased(order.save, order.image))
                 self._wake_thread()
 
+    def is_writing(self, save: SaveId) -> bool:
+        """Whether a writer process may still work on `save`, for example because it is stuck in the kernel."""
+        with self._open():
+            return any(save in child.flights for child in self._children)
+
     def abandon(self, epoch: int, round: int) -> None:
         """Abandon all checkpoints of other rounds. Only their buffer releases and completed shards are reported."""
         with self._open():

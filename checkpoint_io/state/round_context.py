@@ -28,6 +28,9 @@ class RoundContext:
     called: receives the step of every call of `save`, even one that is skipped.
     must_save: whether the job stops after a step, which must then be saved. May wait for the ranks to agree.
     is_last: like `must_save`, but answers from current knowledge without waiting.
+    is_tentative: whether the ranks are stopping for a planned restart that a failed checkpoint calls off.
+    must_repeat: whether all ranks write a checkpoint again, because their first attempt is not stored. Waits at most
+        the given seconds for the controller.
     faults: the job's fault rate so far.
     waited: receives the seconds for which `Saving.wait` has blocked.
     compare: receives the step and the state of every call of `save`, and the step and None for every call of `due`.
@@ -52,3 +55,5 @@ class RoundContext:
     faults: FaultRate = NO_FAULTS
     waited: Callable[[float], object] = lambda seconds: None
     compare: Callable[[int, Mapping[str, Any] | None], None] = lambda step, state: None
+    is_tentative: Callable[[], bool] = lambda: False
+    must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False

@@ -82,6 +82,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     seal: whether any value needs the reader's trust.
     node: the name of this node.
     function: see `Sidecar`.
+    max_tries: how often the durable write is tried; 0 means until the deadline.
     """
 
     save: SaveId
@@ -98,6 +99,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     seal: bool = False
     node: str = ""
     function: int = 0
+    max_tries: int = 0
 
     @property
     def tiers(self) -> tuple[Tier, ...]:

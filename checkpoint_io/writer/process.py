@@ -332,7 +332,8 @@ class ShardWriter:
     def _do_durable(self, task: SaveTask) -> None:
         pause, tries = FIRST_PAUSE_S, 1
         while (error := self._write(task, Tier.DURABLE)) is not None:
-            reason = self._wait_to_retry(task, pause) if error.code in TRANSIENT else "not retried"
+            retries = error.code in TRANSIENT and tries != task.order.max_tries
+            reason = self._wait_to_retry(task, pause) if retries else "not retried"
             if reason:
                 self._fail(task, Tier.DURABLE, f"{error} ({tries} tries; {reason})" if tries > 1 else str(error))
                 break

@@ -62,3 +62,8 @@ def job_metrics(model: JobModel) -> Iterator[Metric]:
     steps, times = {tier: each.step for tier, each in newest}, {tier: each.at for tier, each in newest}
     yield metric("checkpoint_step", "The step of the newest usable checkpoint.", steps, "tier")
     yield metric("checkpoint_timestamp_seconds", "The Unix time of the newest usable checkpoint.", times, "tier")
+    failed = {tier: model.failed_saves.get(tier) for tier in ("local", "durable")}
+    totals = {tier: each.count if each else 0 for tier, each in failed.items()}
+    failing = {tier: float(each is not None and each.is_failing) for tier, each in failed.items()}
+    yield metric("checkpoint_failures_total", "The number of checkpoints that failed or were skipped.", totals, "tier")
+    yield metric("checkpoint_failing", "1 from a failed checkpoint until a later one is stored.", failing, "tier")

@@ -9,6 +9,7 @@ import msgspec
 
 from ...protocol.host.text import counted, shortened
 from ..log.lines import one_line
+from ..model.health import shown_reason
 from ..model.incidents import ATTEMPT_LOST
 from ..model.types import HealthState, Incident, JobModel
 from ..views.words import describe_goodput, duration
@@ -43,7 +44,7 @@ class NewsFinder:
         self._problem: HealthState | None = None
         """The problem that was reported last, until the job is healthy again."""
         self._degraded_since = inf
-        self._has_ended = False
+        self._has_ended = self._reported_saves = False
 
     def news(self, model: JobModel) -> list[JobEvent]:
         found = [*self._start(model), *self._failovers(model), *self._incidents(model, model.end is not None, inf)]
@@ -58,7 +59,7 @@ class NewsFinder:
             self._awaits_lost_attempt = False
             lost = (each for each in model.incidents if each.kind == ATTEMPT_LOST and each.attempt == model.attempt - 1)
             yield from map(_incident_event, lost)
-        if self._awaits_start and model.health.state in (*_FINE, HealthState.DEGRADED):
+        if self._awaits_start and model.health.state in (*_FINE, HealthState.DEGRADED) and model.world_size:
             self._awaits_start = False
             yield JobEvent("started", model.now, f"attempt {model.attempt} has {counted(model.world_size, 'rank')}")
 
@@ -77,15 +78,17 @@ class NewsFinder:
                 yield _incident_event(each)
 
     def _health(self, model: JobModel) -> Iterator[JobEvent]:
-        state, why = model.health.state, "; ".join(shortened(each, MAX_TEXT) for each in model.health.reasons[:3])
+        state, why = model.health.state, "; ".join(shown_reason(each, MAX_TEXT) for each in model.health.reasons[:3])
         self._degraded_since = min(self._degraded_since, model.now) if state is HealthState.DEGRADED else inf
         is_brief = state is HealthState.DEGRADED and model.now - self._degraded_since < DEGRADED_S
+        saves_fail = any(each.is_failing for each in model.failed_saves.values())
+        is_news = state is not self._problem or (saves_fail and not self._reported_saves)
         if model.end is not None:
             if not self._has_ended:
                 self._has_ended = True
                 yield JobEvent(state.value, model.until, f"{why}; goodput {describe_goodput(model.goodput)}")
-        elif state in _PROBLEMS and state is not self._problem and not is_brief:
-            self._problem = state
+        elif state in _PROBLEMS and is_news and not is_brief:
+            self._problem, self._reported_saves = state, saves_fail
             yield JobEvent(state.value, model.now, why)
         elif state in _FINE and self._problem is not None:
             was, self._problem = self._problem, None

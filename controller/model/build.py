@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
 from ..history.attempt import AttemptHistory
+from .failed_saves import failed_saves
 from .health import health_of
 from .incidents import describe_incidents
 from .timeline import Timeline
@@ -24,6 +25,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     ping = timeline.points[-1][-1] if timeline.points else None
     steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
     header, pings = current.header, current.pings(round) if round else []
+    failed = failed_saves(attempts)
     return JobModel(
         job=header.job,
         attempt=header.attempt,
@@ -33,7 +35,8 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         until=current.alive_at,
         now=now,
         end=current.end,
-        health=health_of(current, now),
+        health=health_of(current, now, failed.values()),
+        failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
         step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
         progress_at=(live and live.counted_at) or (ping and ping.at),

@@ -1,15 +1,15 @@
 """Decides whether a job is healthy, and gives the reasons."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.text import counted, lasting
+from ...protocol.host.text import counted, lasting, shortened
 from ..core.state import wording
 from ..history.attempt import AttemptHistory
 from ..history.progress import stall_limit_s
 from ..history.records import AttemptEnded, LiveStatus
 from ..history.waits import NAMED
-from .types import Health, HealthState
+from .types import FailedSaves, Health, HealthState
 
 SILENCE_LIMIT_S = 20.0
 """A live status of this age means that the controller no longer runs. It allows for caches of shared file systems."""
@@ -21,12 +21,25 @@ STOPPED_QUIET_S = 4.0
 """Stopped ranks stall a job only after this long without progress, because they may be stopped intermittently."""
 
 _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
-_CHECKPOINT_FAILURES = {"save_failed": "", "unpublished": "durable"}
-_CHECKPOINT_SUCCESSES = {"checkpoint": "durable", "local_save": "local"}
+_FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY})
+_SAVE_FAILED = "the latest checkpoint failed: "
 
 
-def health_of(attempt: AttemptHistory, now: float) -> Health:
+def health_of(attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves] = ()) -> Health:
     """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`."""
+    health = _apart_from_saves(attempt, now)
+    failing = tuple(_SAVE_FAILED + each.reason for each in failed if each.is_failing)
+    if failing and health.state in _FINE:
+        return Health(HealthState.DEGRADED, (*failing, *health.reasons))
+    return Health(health.state, (*health.reasons[:1], *failing, *health.reasons[1:]))
+
+
+def shown_reason(reason: str, width: int) -> str:
+    """Shorten a reason for display. A checkpoint's error stays whole, because its cause follows a long path."""
+    return reason if reason.startswith(_SAVE_FAILED) else shortened(reason, width)
+
+
+def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:
     if attempt.end is not None:
         return _after_the_end(attempt.end)
     live = attempt.live
@@ -73,7 +86,7 @@ def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
 
 
 def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
-    problems, notes = list(_problems(attempt, live)), list[str]()
+    problems, notes = list(_problems(live)), list[str]()
     state = HealthState.HEALTHY
     if live.phase == "released":
         notes.append("the training function has returned, and the script continues")
@@ -102,15 +115,8 @@ def _ping_interval_s(attempt: AttemptHistory, live: LiveStatus) -> float:
     return 0.0 if entered is None else live.progress.first_at - entered
 
 
-def _problems(attempt: AttemptHistory, live: LiveStatus) -> Iterator[str]:
+def _problems(live: LiveStatus) -> Iterator[str]:
     if live.disconnected_agents:
         yield f"{counted(live.disconnected_agents, 'agent')} disconnected"
     if live.stragglers:
         yield f"slow {wording.ranks(live.stragglers)}"
-    failing: dict[str, tuple[int, str]] = {}
-    for line in attempt.rounds[-1].lines if attempt.rounds else ():
-        if line.event in _CHECKPOINT_FAILURES:
-            failing[line.fields.get("tier", _CHECKPOINT_FAILURES[line.event])] = line.fields["step"], line.text
-        elif (tier := _CHECKPOINT_SUCCESSES.get(line.event)) in failing and line.fields["step"] >= failing[tier][0]:
-            del failing[tier]
-    yield from (f"the latest checkpoint failed: {text}" for _, text in failing.values())

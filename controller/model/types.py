@@ -144,6 +144,19 @@ class SavedStep(msgspec.Struct, frozen=True, gc=False):
     seconds: float | None = None
 
 
+class FailedSaves(msgspec.Struct, frozen=True):
+    """The checkpoints that have failed or were skipped on one tier.
+
+    at, reason: of the latest failure.
+    is_failing: whether the tier has stored no checkpoint after it.
+    """
+
+    count: int
+    at: float
+    reason: str
+    is_failing: bool
+
+
 class HeatColumn(msgspec.Struct, frozen=True):
     """For each `width` consecutive ranks, the slowest one's work time per step, without its waits for other ranks."""
 
@@ -229,3 +242,5 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     goodput: Goodput
     heat_map: tuple[HeatColumn, ...]
     gaps: tuple[RecordsLost, ...]
+    failed_saves: dict[str, FailedSaves] = {}
+    """By tier, for the tiers that have had a failure."""

@@ -8,6 +8,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ...protocol.host.text import counted, shortened
+from ..model.health import shown_reason
 from ..model.types import PART_LABELS, SEVERITY, HealthState, JobModel, Part, SavedStep
 from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table
 from .words import duration
@@ -37,7 +38,7 @@ def status_screen(model: JobModel) -> RenderableType:
 
 
 def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
-    yield from (("why", shortened(reason, REASON_WIDTH)) for reason in model.health.reasons[:REASONS])
+    yield from (("why", shown_reason(reason, REASON_WIDTH)) for reason in model.health.reasons[:REASONS])
     yield "step", _step(model)
     yield "ranks", f"{model.world_size}, and {counted(model.spares, 'hot spare')}"
     if len(model.slowest) > 1:
@@ -109,6 +110,7 @@ def status_record(model: JobModel) -> dict[str, Any]:
             tier: {"step": each.step, "age_s": None if each.at is None else now - each.at}
             for tier, each in model.newest_checkpoints.items()
         },
+        "failed_saves": model.failed_saves,
         "budget": {each.setting: {"used": each.used, "limit": each.limit} for each in model.budgets},
         "goodput": {"ratio": goodput.ratio, "wall_s": goodput.wall_s, "seconds": goodput.seconds},
         "incident_count": len(model.incidents),

@@ -31,6 +31,9 @@ def _head(model: JobModel) -> Iterator[RenderableType]:
     if model.round is not None:
         step = "no step reported" if model.step is None else f"step {model.step}"
         rows.append(("reached", f"{step}, in round {model.round} with {counted(model.world_size, 'rank')}"))
+    for tier, failed in model.failed_saves.items():
+        later = "none has been stored since" if failed.is_failing else "a later one was stored"
+        rows.append(("not saved", f"{counted(failed.count, f'{tier} checkpoint')}, and {later}: {failed.reason}"))
     if model.failovers:
         last = date_and_time(model.failovers[-1])
         rows.append(("controller", f"{counted(len(model.failovers), 'failover')}, the last at {last}"))

@@ -72,6 +72,14 @@ groups:
           summary: Job {{ $labels.perdure_job }} has used up its hot spares.
           runbook: docs/runbook.md#perdurenohotspares
 
+      - alert: PerdureCheckpointsFailing
+        expr: max by (perdure_job, tier) (perdure_checkpoint_failing) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Job {{ $labels.perdure_job }} cannot save {{ $labels.tier }} checkpoints.
+          runbook: docs/runbook.md#perdurecheckpointsfailing
+
       - alert: PerdureCheckpointOld
         expr: time() - max by (perdure_job) (perdure_checkpoint_timestamp_seconds{tier="durable"}) > 2 * 3600
         for: 15m

@@ -23,6 +23,7 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     who: The requesting user, for the log.
     target: For DRAIN, a node name or a rank number.
     code: For STOP, the job's exit code.
+    waits: The requester waits for the outcome of the planned restart.
     """
 
     name: str
@@ -30,3 +31,4 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     who: str
     target: str = ""
     code: int = 0
+    waits: bool = False

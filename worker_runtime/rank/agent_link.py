@@ -43,8 +43,10 @@ from ...protocol.messages.agent_rank import (
     Interrupt,
     Locate,
     Located,
+    SaveVerdict,
     StopAt,
     ToRank,
+    TrainOn,
 )
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import RESERVE
@@ -113,7 +115,7 @@ class AgentLink(Generic[RunT]):
         """Called with a fault to inject into one step of the round."""
         self.on_stamp: Callable[[], None] = lambda: None
         """Called at each stamp interval."""
-        self.on_stop: Callable[[HoldSteps | StopAt], None] = lambda order: None
+        self.on_stop: Callable[[HoldSteps | StopAt | TrainOn | SaveVerdict], None] = lambda order: None
         """Called with the messages of an orderly stop."""
         self.on_rescue: Callable[[RescueOrder], None] = lambda order: None
         """Called with the controller's decision on what to save after a fault."""
@@ -272,7 +274,7 @@ class AgentLink(Generic[RunT]):
 
     def _pass_on(self, order: ToRank) -> None:
         """Handle a message that the main thread does not read from `orders`."""
-        if isinstance(order, HoldSteps | StopAt):
+        if isinstance(order, HoldSteps | StopAt | TrainOn | SaveVerdict):
             self.on_stop(order)
         elif isinstance(order, Locate):
             self._start_locate(order.question)

@@ -20,6 +20,10 @@ step.
 
 Some loops call `should_stop` several times in every step and do not save after the later calls. So a rank parks only in
 a call beyond the number that every earlier step had, or in a repeated call during declared long work.
+
+A planned restart is *tentative*. At the stop step, a rank then waits in `should_stop` until the controller
+confirms the stop or calls it off (`controller/core/phases/calling_off.py`). The stop step changes back to None only
+while the rank waits there.
 """
 
 from collections.abc import Callable
@@ -44,6 +48,10 @@ class AgreedStop:
         "_reached_before",
         "_usual",
         "allowed",
+        "called_off",
+        "confirm",
+        "must_repeat",
+        "tentative",
         "held",
         "left",
         "limit",
@@ -69,6 +77,14 @@ class AgreedStop:
         """Repeated calls up to this number do not park."""
         self.park: Callable[[int, bool], None] | None = None
         """Waits in a repeated call. Receives the number of the call, and whether ordinary steps have fewer calls."""
+        self.tentative = False
+        """Whether the stop can still be called off."""
+        self.called_off = 0
+        """How many stops have been called off."""
+        self.confirm: Callable[[int], bool] | None = None
+        """Waits after a step for the outcome of a tentative stop. Returns whether the stop takes place."""
+        self.must_repeat: Callable[[int, float], bool] | None = None
+        """See `RoundContext.must_repeat`."""
         self._asked: int | None = None
         """The step of the latest call."""
         self._calls = 0
@@ -92,6 +108,13 @@ class AgreedStop:
         self._reached_before = self._reached
         self._reached = self._calls = self._calls + 1
         if self.held or step >= self.limit:
+            return False
+        self.passed = step
+        return not self.held
+
+    def passes_after_all(self, step: int) -> bool:
+        """Pass `step` if the stop that held it has been called off, and no other stop is pending."""
+        if self.held:
             return False
         self.passed = step
         return not self.held
@@ -132,10 +155,18 @@ class AgreedStop:
         """How many `should_stop` or `due` calls with the last passed step followed the first one."""
         return max(self._calls - 1, 0) if self._asked == self.passed else 0
 
-    def settle(self, step: int, allowed: int = 0) -> None:
+    def settle(self, step: int, allowed: int = 0, *, tentative: bool = False) -> None:
         """Apply the controller's choice of the last step. A later one may lower it or allow more repeated calls."""
+        self.tentative = tentative
         self.step = step if self.step is None else min(step, self.step)
         self.allowed = max(allowed, self.allowed)
+        self.wake()
+
+    def call_off(self, count: int) -> None:
+        """Forget the stop, which is the `count`-th of the round to be called off."""
+        self.step = self._answer = None
+        self.allowed, self.left, self.held = 0, False, False
+        self.called_off = count  # last, because the trainer's thread continues when it sees this
         self.wake()
 
     def wake(self) -> None:

@@ -19,6 +19,7 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import RescueOrder
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
+from . import restart_checks
 from .agreed_stop import AgreedStop
 from .interrupt import AllLeave
 
@@ -50,6 +51,7 @@ class CheckpointRound(Protocol):
     def over(self) -> bool: ...
     def section(self, name: str) -> AbstractContextManager[None]: ...
     def should_stop(self, step: int) -> bool: ...
+    def must_save(self, step: int) -> bool: ...
     def atomic(self) -> AbstractContextManager[None]: ...
     def pause(self, *, max: float) -> AbstractContextManager[None]: ...
 
@@ -150,6 +152,25 @@ class Checkpoints:
         """Whether the job has a checkpoint directory."""
         return self._settings is not None
 
+    @property
+    def saved_step(self) -> int:
+        """The step of the latest `save` call in the current round, or -1."""
+        return self._saved_step
+
+    def check_restart(self, needed_bytes: int) -> tuple[str, str]:
+        """Run the checks before a planned restart, in any thread; see `restart_checks.check_restart`."""
+        settings, limit_s = self._settings, restart_checks.LIMIT_S
+        if settings is None:
+            return restart_checks.check_restart(None, 0, limit_s)
+        directory = settings.save or settings.local
+        return restart_checks.check_restart(directory, needed_bytes, min(limit_s, settings.save_timeout / 2))
+
+    def _must_repeat(self, save: SaveId, limit_s: float) -> bool:
+        repeats = self._stop.must_repeat is not None and self._stop.must_repeat(save.step, limit_s)
+        if repeats:
+            self._cancelled.discard(save)
+        return repeats
+
     def has_saved(self, step: int) -> bool:
         return step == self._saved_step >= 0
 
@@ -229,6 +250,8 @@ class Checkpoints:
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,
+                is_tentative=lambda: self._stop.tentative and self._stop.step is not None,
+                must_repeat=self._must_repeat,
                 faults=enter.faults if enter is not None else NO_FAULTS,
             )
         )
@@ -240,15 +263,18 @@ class _LastStep:
     def __init__(self, round: CheckpointRound, stop: AgreedStop) -> None:
         self._round, self._stop = round, stop
         self._saved_after = STEP_MAX
+        self._called_off = 0
 
     def must_save(self, step: int) -> bool:
         """Return whether `step` is the last step. Raises AllLeave at the following step, to end a training function
         that never calls `should_stop`."""
-        stops = self._round.should_stop(step)
-        self._stop.uncount()
-        if not stops:
+        if not self._round.must_save(step):
             return False
+        if self._called_off != self._stop.called_off:
+            self._called_off, self._saved_after = self._stop.called_off, STEP_MAX
         if step > self._saved_after:
+            if not self._round.should_stop(step):
+                return False
             raise AllLeave(f"all ranks leave after step {self._saved_after}")
         self._saved_after = step
         return True

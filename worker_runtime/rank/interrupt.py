@@ -289,8 +289,8 @@ class FunctionCall:
         return self.shielded_until > 0.0 and monotonic() < self.shielded_until
 
     def await_stop(self) -> None:
-        """Wait until the ranks have agreed on the last step, or an interrupt is requested."""
-        while self.stop.step is None and self.wanted is None:
+        """Wait until the ranks have agreed on the last step, the stop is called off, or an interrupt is requested."""
+        while self.stop.held and self.stop.step is None and self.wanted is None:
             self.stop.sleep()
         self.stop.wake()  # another thread may wait, too
         in_main = threading.get_ident() == threading.main_thread().ident

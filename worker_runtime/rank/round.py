@@ -535,6 +535,9 @@ class Round:
         Call this in every step, with the same increasing numbers on all ranks. After a stop request, the call may block
         briefly while the ranks agree on the last step.
 
+        Save before this call. At a planned restart, the call then waits for that checkpoint. If it fails, the restart
+        is called off and the call returns False.
+
         Args:
             step: The number of the step that has just finished.
 
@@ -547,13 +550,43 @@ class Round:
 
         Example:
             ```python
-            if round.should_stop(step):
+            if round.checkpointer.due(step):
                 round.checkpointer.save(step, state)
+            if round.should_stop(step):
                 return
             ```
         """
         number = _number(step, "should_stop(step)")
-        return not self._stop.passes(number) and self._is_last(number)
+        return not self._stop.passes(number) and self._is_last(number) and self._is_confirmed(number)
+
+    def must_save(self, step: SupportsIndex) -> bool:
+        """Return whether the job intends to stop after `step`, so that the step has to be saved.
+
+        This is for loops with their own schedule of checkpoints; `checkpointer.due` includes it. Call `should_stop`
+        after the save, because a planned restart is called off if its checkpoint fails.
+
+        Args:
+            step: The number of the step that has just finished.
+
+        Returns:
+            True at the same step on all ranks.
+
+        Raises:
+            TypeError: If `step` is not an integer.
+            RuntimeError: If the round is over.
+
+        Example:
+            ```python
+            if round.must_save(step) or step % 1000 == 0:
+                round.checkpointer.save(step, state)
+            if round.should_stop(step):
+                return
+            ```
+        """
+        number = _number(step, "must_save(step)")
+        stops = not self._stop.passes(number) and self._is_last(number)
+        self._stop.uncount()
+        return stops
 
     def resumed_after(self, step: int) -> None:
         """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.
@@ -574,6 +607,10 @@ class Round:
         self._atomic.over = True
         self._stop.held = True  # so that `should_stop` calls `_is_last`, which raises
 
+    def _is_confirmed(self, step: int) -> bool:
+        stop = self._stop
+        return step >= stop.limit or not stop.tentative or stop.confirm is None or stop.confirm(step)
+
     def _is_last(self, step: int) -> bool:
         """Wait until the ranks have agreed on the last step, and return whether that is `step`."""
         stop = self._stop
@@ -581,11 +618,15 @@ class Round:
             raise round_over_error(self.index, "should_stop")
         if step >= stop.limit:
             return True
-        if stop.step is None:
+        while stop.step is None:
+            if stop.passes_after_all(step):
+                return False
             # This wait is not a hang. The controller ends it after termination_grace_time, and without a controller the
             # agent ends it after controller_timeout.
             with self.pause(max=WAIT_LIMIT_S):
                 self._call.await_stop()
+            if self._call.wanted is not None:
+                break
         return stop.ends_with(step)
 
 

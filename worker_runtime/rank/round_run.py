@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ...checkpoint_io import drop_in_reports
 from ...protocol.checkpoints import SaveReports
 from ...protocol.config.knobs import limits_of
 from ...protocol.faults import Fault, FaultKind
@@ -33,8 +34,10 @@ from ...protocol.messages.agent_rank import (
     Raised,
     Ready,
     Returned,
+    SaveVerdict,
     Signalled,
     StopAt,
+    TrainOn,
 )
 from ...protocol.names import NO_ROUND
 from ..collectives.abort import Hook, RoundAbort
@@ -145,7 +148,7 @@ class RankRuntime:
             self._stop_orders.signal_trainer()
         self.results.look(self.page.words[W_STEP])
 
-    def _stop(self, order: HoldSteps | StopAt) -> None:
+    def _stop(self, order: HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
         if self._stop_orders is not None:
             self._stop_orders.obey(order)
 
@@ -197,6 +200,8 @@ class RoundRun:
             round = self._round()
             set_current_round(round)
             call.stop.park = partial(self.stop_orders.park, round)
+            call.stop.confirm = partial(self.stop_orders.confirm, round)
+            call.stop.must_repeat = self.stop_orders.must_repeat
             self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
@@ -206,7 +211,7 @@ class RoundRun:
                 self.returned = True
             finally:
                 end_round(round)
-                call.stop.park = None
+                call.stop.park = call.stop.confirm = None
                 self._around.results.end_round()
         except BaseException as error:
             self._left_at = monotonic()
@@ -232,6 +237,7 @@ class RoundRun:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
+                drop_in_reports.await_pending(limit_s)
         return value
 
     def _prepare(self, port: Port | None) -> None:

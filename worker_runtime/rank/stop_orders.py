@@ -4,9 +4,14 @@ The rules of the agreement are in `agreed_stop.py`.
 """
 
 from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from threading import Thread
 from time import monotonic_ns
 
-from ...protocol.messages.agent_rank import HoldSteps, Parked, Passed, StopAt
+import msgspec
+
+from ...checkpoint_io import drop_in_reports
+from ...protocol.messages.agent_rank import AwaitsSave, HoldSteps, Parked, Passed, SaveVerdict, StopAt, TrainOn
 from ..shared.beat_page import BeatPage
 from .checkpoints import Checkpoints
 from .interrupt import FunctionCall
@@ -18,7 +23,7 @@ ORDINARY_SECTIONS = frozenset({"setup", "step", "checkpointing"})
 
 
 class StopOrders:
-    """Carries out an orderly stop. `park` runs in the caller of `should_stop`, the rest in the runtime thread."""
+    """Carries out an orderly stop. `obey` and `signal_trainer` run in the runtime thread."""
 
     def __init__(
         self,
@@ -26,7 +31,7 @@ class StopOrders:
         page: BeatPage,
         stop_signal: StopSignal,
         checkpoints: Checkpoints,
-        send: Callable[[Passed | Parked], None],
+        send: Callable[[Passed | Parked | AwaitsSave], None],
     ) -> None:
         self._call = call
         self._page = page
@@ -34,19 +39,65 @@ class StopOrders:
         self._checkpoints = checkpoints
         self._send = send
         self._job_ends = False
+        self._verdicts: SimpleQueue[SaveVerdict] = SimpleQueue()
 
-    def obey(self, order: HoldSteps | StopAt) -> None:
+    def obey(self, order: HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
         """Handle a stop message from the agent. Messages for another round are ignored."""
         call, stop = self._call, self._call.stop
         if order.round != call.index:
             return
-        if isinstance(order, StopAt):
-            stop.settle(order.step, order.repeats)
+        match order:
+            case HoldSteps():
+                self._hold(order)
+            case StopAt():
+                stop.settle(order.step, order.repeats, tentative=order.tentative)
+            case TrainOn():
+                stop.call_off(order.called_off)
+            case SaveVerdict():
+                self._verdicts.put(order)
+
+    def _hold(self, order: HoldSteps) -> None:
+        stop = self._call.stop
+        answer = Passed(
+            order.round, stop.hold(), stop.repeats, bool(self._signal.handled_by_trainer()), stop.called_off
+        )
+        if order.tentative:
+            Thread(target=self._answer_checked, args=(answer, order), name="perdure-hold", daemon=True).start()
             return
         # The answer goes first: the controller must know of the handler before the handler can end this process.
-        self._send(Passed(call.index, stop.hold(), stop.repeats, bool(self._signal.handled_by_trainer())))
+        self._send(answer)
         self._job_ends = not order.planned
         self.signal_trainer()
+
+    def _answer_checked(self, answer: Passed, order: HoldSteps) -> None:
+        unwritable, uncompilable = self._checkpoints.check_restart(order.needed_bytes)
+        self._send(msgspec.structs.replace(answer, unwritable=unwritable, uncompilable=uncompilable))
+
+    def confirm(self, round: Round, step: int) -> bool:
+        """Wait until the controller has confirmed a tentative stop or called it off. Return whether it takes place.
+
+        Raises:
+            RoundInterrupted: If the round ends meanwhile.
+        """
+        call, stop, saved = self._call, self._call.stop, self._checkpoints.saved_step
+        called_off, stop.passed = stop.called_off, step  # a further stop must agree on a later step
+        with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller
+            drop_in_reports.await_pending(round.settings.save_timeout)
+            self._send(AwaitsSave(call.index, saved if saved >= (stop.step or step) else 0))
+            while stop.tentative and stop.called_off == called_off and call.wanted is None:
+                stop.sleep()
+            call.await_stop()
+        return stop.called_off == called_off
+
+    def must_repeat(self, step: int, limit_s: float) -> bool:
+        """Ask the controller whether all ranks write `step` again. Return False without an answer within `limit_s`."""
+        self._send(AwaitsSave(self._call.index, step, again=True))
+        try:
+            while (verdict := self._verdicts.get(timeout=limit_s)).step != step:
+                pass
+        except Empty:
+            return False
+        return verdict.again
 
     def signal_trainer(self) -> None:
         """Send the stop signal once, as soon as the job is to end and the trainer has its own handler."""

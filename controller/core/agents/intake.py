@@ -56,6 +56,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.generation != record.state.generation
             or state.change < record.state.change
             or state.step > budget.furthest_step
+            or state.awaits_repeat >= 0
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
@@ -94,6 +95,8 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     _record_position(job, record)
     _record_activity(job, record)
     _record_stop_reply(job, record)
+    if state.awaits_repeat >= 0:
+        _record_repeated_save(job, record)
     _record_rescue(job, record)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
@@ -155,9 +158,25 @@ def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
     stop, state = job.stop, record.state
     if state.passed is None or record.rank is None or state.round != job.round.index:
         return
+    if state.called_off != job.round.checkpoints.called_off:
+        return
+    if stop.tentative is not None and state.awaits_stop >= 0:
+        stop.tentative.waiting.add(record.rank)
+        stop.tentative.step = state.awaits_stop
     stop.own_handlers = stop.own_handlers or state.own_handler
     if state.parked > stop.repeats:
         stop.parked.add(record.rank)
+
+
+def _record_repeated_save(job: JobState, record: SlotRecord) -> None:
+    """Record that a rank waits for the verdict on a step that it has saved before."""
+    checkpoints, step = job.round.checkpoints, record.state.awaits_repeat
+    if record.rank is None or record.state.round != job.round.index:
+        return
+    if step > checkpoints.repeated_step:
+        checkpoints.repeated_step, checkpoints.repeating = step, {record.rank}
+    elif step == checkpoints.repeated_step and checkpoints.repeating:
+        checkpoints.repeating.add(record.rank)
 
 
 def _record_rescue(job: JobState, record: SlotRecord) -> None:

@@ -1,10 +1,11 @@
 """The STOPPING phase: waits for agents to stop their ranks and for the last commits, then ends the job."""
 
 from ....protocol.checkpoints import Tier
+from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ..agents import sizing
 from ..policies import learned_limits
-from ..saves import copies, orders, passing, resumable
+from ..saves import copies, orders, outcomes, passing, resumable
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
@@ -20,6 +21,10 @@ def finish_when_stopped(job: JobState) -> bool:
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
         late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
         job.log(StopLateEvent(f"agents did not {late}", level="error"))
+    if job.code == ExitCode.COMPLETED:
+        code, reason = outcomes.checked_end(job, job.reason)
+        if code:
+            job.override_end(code, reason)
     passing.log_final_summary(job)
     copies.log_final_summary(job)
     job.timers.clear()

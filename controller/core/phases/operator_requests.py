@@ -20,10 +20,13 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
     """Execute each operator request once, and reply every time it arrives."""
     request = event.request
     if request.name not in job.operator_answers:
-        job.operator_answers[request.name] = _execute(job, request)
+        job.operator_answers[request.name] = refusal = _execute(job, request)
+        if request.waits and not refusal and job.stop.planned and job.phase in IN_THE_FUNCTION:
+            job.stop.operators.append(request.name)
         if len(job.operator_answers) > ANSWERS_KEPT:
             del job.operator_answers[next(iter(job.operator_answers))]
-    job.commands.append(Answer(request.name, job.operator_answers[request.name]))
+    is_final = request.name not in job.stop.operators
+    job.commands.append(Answer(request.name, job.operator_answers[request.name], is_final))
 
 
 def _execute(job: JobState, request: OperatorRequest) -> str:
@@ -38,6 +41,8 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
         case Action.DRAIN:
             return _drain(job, request.target, why)
         case Action.RELOAD:
+            if job.stop.planned and job.stop.step >= 0 and not job.stop.renews and job.phase in IN_THE_FUNCTION:
+                return f"the ranks are already stopping ({job.stop.planned}) and cannot check the new code; try again"
             return reconfiguring.plan_restart(job, why, renews=True)
         case Action.GROW:
             return _grow(job, why)

@@ -3,7 +3,7 @@
 Rules:
 1. Both operator requests and the job's own policies start a planned restart through `plan_restart`.
 2. All ranks stop after a common step (`policies/stopping.py`) and save it. The next round begins when that checkpoint
-   is usable, so no step is lost.
+   is usable, so no step is lost. If it fails, the restart is called off (`calling_off.py`).
 3. If no rank ever checks whether to stop, the round ends right after its next complete checkpoint instead.
 4. A training function that completes first is not run again.
 5. A fault in the meantime ends the round as usual, and the next round includes the planned changes.
@@ -17,12 +17,12 @@ from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
 from ..policies import replacement, stopping, stragglers
 from ..policies.placement import CannotPlace, world_size
-from ..saves import copies, orders
+from ..saves import copies, orders, outcomes, resumable
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import ALIVE, COMING, LeftOut, SlotRecord
-from . import planning
+from . import calling_off, planning
 
 
 def plan_restart(
@@ -40,6 +40,9 @@ def plan_restart(
         return "the script calls no resilient function, so its ranks cannot restart without losing work"
     if refusal := _refusal(job) or _size_refusal(job, out):
         return refusal
+    if tentative := calling_off.make_tentative(job):
+        tentative.drained += [record for record in out if dismisses and not record.dismissed]
+        tentative.slow += [record for record in out if not dismisses and LeftOut.SLOW not in record.left_out]
     if dismisses:
         _dismiss(job, out, why)
     else:
@@ -62,6 +65,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
         return refusal
     _dismiss(job, out, why)
     if has_ranks:
+        calling_off.make_final(job)
         _begin(job, why)
     return ""
 
@@ -69,6 +73,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
 def plan_growth(job: JobState, why: str) -> str:
     """Plan a restart with more ranks, also of an unmodified script. Return an empty string, or why it is refused."""
     if not (refusal := _refusal(job)):
+        calling_off.make_tentative(job)
         _begin(job, why)
     return refusal
 
@@ -149,15 +154,30 @@ def end_round(job: JobState) -> bool:
         record.rank = None  # a later death of the process is not a fault of this round
     text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step > 0 else "")
     job.log(LeftEvent(text, step=stop.step))
+    if loss := _describe_loss(job):
+        job.log(PlannedEvent(f"{stop.planned}: {loss}", level="error"))
+    calling_off.answer_operators(job, loss)
     stragglers.conclude(job)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)
     return True
 
 
+def _describe_loss(job: JobState) -> str:
+    """Explain why ranks that have left for a planned restart will repeat steps, or return an empty string."""
+    step, error = job.stop.step, outcomes.current(job).drop_in_error
+    if step <= 0 or outcomes.is_stored(job, step) or resumable.last_step(job) >= step:
+        return ""
+    if any(record.local.sound for record in job.saves.of_step(step)) or not (error or outcomes.uses_checkpointer(job)):
+        return ""
+    why = error or outcomes.error_of(job, step) or "the ranks did not save it"
+    return f"the job restarts from an older checkpoint, because the ranks have left and step {step} is missing: {why}"
+
+
 def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
     job.log(PlannedEvent(f"{job.stop.planned}: restart cancelled, because the training function is complete"))
+    calling_off.answer_operators(job)
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)
 
@@ -165,11 +185,14 @@ def cancel(job: JobState) -> None:
 def restart_after_checkpoint(job: JobState) -> bool:
     """If no rank checks whether to stop, restart after the next complete checkpoint. Only later steps are lost."""
     stop = job.stop
+    if stop.step == 0:
+        calling_off.answer_operators(job)  # the next checkpoint may be hours away
     if (
         not stop.planned
         or stop.request is not None
         or stop.step != 0
         or job.round.checkpoints.saved_step <= stop.saved_before
+        or (outcomes.error_of(job, job.round.checkpoints.saved_step) and stop.tentative is not None)
     ):
         return False
     is_copying = job.saves.copying or copies.may_follow(job)
@@ -190,4 +213,5 @@ def on_stop_timeout(job: JobState) -> bool:
         return True  # if all ranks have stopped, only the commit is late, and `end_round` stops waiting for it
     text = f"no rank stopped within {limit}: training continues, and restarts when the ranks stop or a fault occurs"
     job.log(PlannedEvent(text, level="warning"))
+    calling_off.answer_operators(job, text)
     return False

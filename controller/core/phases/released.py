@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import PublishLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import stopping
-from ..saves import copies, orders, passing
+from ..saves import copies, orders, outcomes, passing
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -29,9 +29,8 @@ def end_when_all_exited(job: JobState) -> bool:
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
     every, step = job.settings.exit_interval, job.round.checkpoints.saved_step
     is_cut_short = every is not None and step > 0 and step % every == 0
-    return job.end(
-        ExitCode.COMPLETED, f"completed after step {step} (exit_interval={every})" if is_cut_short else "completed"
-    )
+    reason = f"completed after step {step} (exit_interval={every})" if is_cut_short else "completed"
+    return job.end(*outcomes.checked_end(job, reason))
 
 
 def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
@@ -65,6 +64,7 @@ def start_next_function(job: JobState) -> bool:
     if job.stop.request is not None:
         return stopping.end(job)
     job.timers.pop(Timer.REGATHER, None)
+    outcomes.conclude_function(job)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
     return True

@@ -8,6 +8,7 @@ from ....protocol.log_events.job import CompleteEvent, StopLateEvent, Terminated
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
 from ..policies import hangs, output_timeout, round_summary, stopping, stragglers
+from ..saves import outcomes
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -119,6 +120,7 @@ def complete_when_all_returned(job: JobState) -> bool:
         job.log(
             WaitingEvent(f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}")
         )
+    outcomes.note_returned(job)
     job.completed += 1
     job.chaos.lasting.clear()  # the next function has other steps
     job.budget.function_completed(round.index + 1)

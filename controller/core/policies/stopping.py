@@ -23,7 +23,7 @@ from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import StopLateEvent, StoppingEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
-from ..saves import copies, orders, passing
+from ..saves import copies, orders, outcomes, passing
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -95,7 +95,9 @@ def end(job: JobState) -> bool:
     if job.late_code in POLICY_CODES:
         code, reason = job.late_code, f"{reason}; a process exited with code {job.late_code} afterwards"
     links.limit_wait(job, job.settings.termination_grace_time)
-    ended = job.end(code, reason, level=ASKED)
+    if code == ExitCode.COMPLETED and not orders.is_committing(job):  # otherwise `ending.py` checks after the commit
+        code, reason = outcomes.checked_end(job, reason)
+    ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and orders.is_committing(job):
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
     return ended
@@ -128,7 +130,7 @@ def agree(job: JobState) -> bool:
     stop = job.stop
     if job.phase in ENDING:
         return False
-    if stop.step < 0 and job.phase in IN_THE_FUNCTION and not job.roster.has_any(_owes_an_answer, job.round):
+    if stop.step < 0 and job.phase in IN_THE_FUNCTION and have_all_answered(job):
         _set_stop_step(job)
     parking.decide(job, lead_s(job))
     if stop.request is None:
@@ -177,6 +179,11 @@ def _set_stop_step(job: JobState) -> None:
     job.touch_all()
 
 
+def have_all_answered(job: JobState) -> bool:
+    """Whether every rank has answered an orderly stop with the last step that it passed."""
+    return not job.roster.has_any(_owes_an_answer, job.round)
+
+
 def unanswered(job: JobState) -> list[int]:
     """Return the ranks that have not answered an orderly stop with the last step that they passed."""
     return [rank for rank, record in job.round.seats.items() if _owes_an_answer(record, job.round)]
@@ -201,4 +208,6 @@ def _log_late_ranks(job: JobState) -> None:
 
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:
     """Whether the slot has a rank that has not answered an orderly stop with the last step that it passed."""
-    return record.rank is not None and (record.state.round != round.index or record.state.passed is None)
+    state = record.state
+    is_current = state.round == round.index and state.called_off == round.checkpoints.called_off
+    return record.rank is not None and (not is_current or state.passed is None)

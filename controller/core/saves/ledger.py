@@ -32,7 +32,7 @@ from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, PendingCommit, TierState
-from . import cancelled, copies, forgetting, lead_time, orders, retention
+from . import cancelled, copies, forgetting, lead_time, orders, outcomes, repeating, retention
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
@@ -55,7 +55,7 @@ def stocked(job: JobState, event: Stocked) -> None:
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, stock: bool) -> None:
     """Apply an agent's reports about checkpoints. `stock` means that they come from its daemon's initial scan."""
     known_count = len(job.saves.records)
-    for report in reports:
+    for report in outcomes.take_drop_ins(job, reports):
         match report.event:
             case SaveEvent.WRITTEN:
                 _written(job, report, agent, stock=stock)
@@ -140,6 +140,10 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
     job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
+    if not report.alone or report.tier is outcomes.storing_tier(job):
+        rescue = job.round.rescue.order
+        if rescue is None or rescue.step != record.step or outcomes.storing_tier(job) in rescue.tiers:
+            outcomes.note_begun(job, record.save)
     if report.alone:
         record.alone = report.tier
     if record.reported_at is None:
@@ -198,6 +202,8 @@ def _complete(
         job.touch_all()  # for `DepotOrders.confirmed`
     if job.saves.last_local is None or record.age > job.saves.last_local.age:
         job.saves.last_local = record
+    if tier is outcomes.storing_tier(job):
+        outcomes.note_stored(job, record.save)
     if record.ours:
         job.saves.tallies[tier].note(record.function, record.step, saved=True)
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
@@ -217,6 +223,8 @@ def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
     tier = record.on[report.tier]
     if not copy and not stock:
         _note_rank_report(job, record, report)
+    if not copy and report.tier is outcomes.storing_tier(job) and report.why != GIVEN_UP:
+        outcomes.note_shard_failed(job, report)
     if report.why not in tier.failures and report.why != GIVEN_UP:
         _log_failure(job, report, len(tier.failures), copy=copy)
         tier.failures[report.why] = report.rank if not copy else -1
@@ -330,6 +338,7 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
     text = f"deleting the duplicate checkpoint of {record.save}: {kept.save} is already committed and usable"
     job.log(SuperfluousEvent(text, step=record.step))
     job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=kept.function == record.function)
+    outcomes.note_stored(job, record.save)
     retention.drop(job, record, Tier.DURABLE)
 
 
@@ -358,6 +367,8 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         other.lose_name_to(record)
     was_published = record.published
     record.durable.move_to(TierState.COMMITTED)
+    outcomes.note_stored(job, record.save)
+    repeating.drop_first_attempt(job, record)
     record.durable.digests = {}  # 10 MB with 100,000 ranks, and the job may keep thousands of saves
     record.durable.nbytes = record.durable.nbytes or report.nbytes
     orders.end_commit(job, record.save)
@@ -451,6 +462,7 @@ def _commit_failed(job: JobState, report: SaveReport, agent: AgentRecord, *, sto
     if again:
         text = f"{text}; retrying on agent {publication.agent}"
     else:
+        outcomes.note_failed(job, report.save, text)
         text = f"{text}; giving up: the shards are kept, but the job will not resume from them"
     job.log(UnpublishedEvent(text, level="warning" if again else "error", host=agent.host, step=report.save.step))
     if not again:

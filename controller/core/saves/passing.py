@@ -22,7 +22,7 @@ from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION, Timer
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord
-from . import ledger
+from . import ledger, outcomes
 
 BUFFERS = 2
 """The number of checkpoints that a rank can have in progress. It reports any further one as skipped."""
@@ -157,6 +157,8 @@ def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str
     # Warn only once: the reason stays the same, and the final summary gives the count.
     level = "warning" if job.saves.passed == 1 else "debug"
     job.log(SavePassedEvent(text, level=level, step=record.step, ranks=ranks))
+    if record.alone in (None, outcomes.storing_tier(job)):
+        outcomes.note_failed(job, record.save, f"{wording.ranks(ranks)} {why}; every rank must call save()")
     ledger.give_up(job, record, ranks)
 
 

@@ -42,10 +42,12 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
     name: the name of the request or plan.
     refusal: why it was refused; empty if it was accepted.
+    is_final: False if another answer follows, with the outcome of a planned restart.
     """
 
     name: str
     refusal: str = ""
+    is_final: bool = True
 
 
 class Strike(msgspec.Struct, frozen=True, tag="strike"):

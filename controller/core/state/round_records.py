@@ -161,6 +161,13 @@ class RoundCheckpoints:
     """The highest step in any heartbeat."""
     pinged: dict[int, int] = field(default_factory=dict[int, int])
     """For each checkpoint's step, the highest step that any rank had passed to `ping` when it called `save`."""
+    called_off: int = 0
+    """How many planned restarts have been called off; see `phases/calling_off.py`."""
+    repeating: set[int] = field(default_factory=set[int])
+    """The ranks that wait in a repeated `save` of `repeated_step`; see `saves/repeating.py`."""
+    repeated_step: int = -1
+    verdict: tuple[int, bool] | None = None
+    """See `Directive.save_verdict`."""
 
 
 @dataclass(slots=True)

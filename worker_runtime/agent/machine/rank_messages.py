@@ -4,7 +4,7 @@ import msgspec
 
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.log_events.faults import SlowEvent, StandsEvent, SwallowedEvent
-from ....protocol.messages.agent_rank import Entered, Leaving, Parked, Passed, Raised, Ready, Returned
+from ....protocol.messages.agent_rank import AwaitsSave, Entered, Leaving, Parked, Passed, Raised, Ready, Returned
 from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
@@ -14,7 +14,18 @@ from .actions import Action
 from .slot import LocalSlot, slow_phases
 
 LiveMessage = (
-    Ready | Entered | Raised | Returned | Passed | Parked | CheckedStep | Leaving | LogLine | CanRescue | RescueOffer
+    Ready
+    | Entered
+    | Raised
+    | Returned
+    | Passed
+    | Parked
+    | AwaitsSave
+    | CheckedStep
+    | Leaving
+    | LogLine
+    | CanRescue
+    | RescueOffer
 )
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
@@ -40,17 +51,21 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
             return [Report((local.state,))]
         case Passed():
             return _passed(local, message)
-        case Parked() | CheckedStep() | CanRescue() | RescueOffer():
+        case Parked() | AwaitsSave() | CheckedStep() | CanRescue() | RescueOffer():
             _record(local, message, step)
             return [Report((local.state,))]
         case LogLine():
             return [msgspec.structs.replace(message, slot=local.slot)]
 
 
-def _record(local: LocalSlot, message: Parked | CheckedStep | CanRescue | RescueOffer, step: int) -> None:
+def _record(local: LocalSlot, message: Parked | AwaitsSave | CheckedStep | CanRescue | RescueOffer, step: int) -> None:
     match message:
         case Parked():
             local.change(parked=message.repeat)
+        case AwaitsSave(again=True):
+            local.change(awaits_repeat=message.step)
+        case AwaitsSave():
+            local.change(awaits_stop=message.step)
         case CheckedStep():
             local.change(checked=message)
         case CanRescue():
@@ -111,15 +126,26 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         position=None,
         activity=Activity.NONE,
         parked=0,
+        awaits_repeat=-1,
         can_rescue=False,
     )
     return [Report((local.state,))]
 
 
 def _passed(local: LocalSlot, message: Passed) -> list[Action]:
-    if message.round != local.state.round or local.state.passed is not None:
+    state = local.state
+    if message.round != state.round or (state.passed is not None and message.called_off <= state.called_off):
         return []
-    local.change(passed=message.step, repeats=message.repeats, own_handler=message.own_handler)
+    local.change(
+        passed=message.step,
+        repeats=message.repeats,
+        own_handler=message.own_handler,
+        called_off=message.called_off,
+        unwritable=message.unwritable,
+        uncompilable=message.uncompilable,
+        parked=0,
+        awaits_stop=-1,
+    )
     return [Report((local.state,))]
 
 

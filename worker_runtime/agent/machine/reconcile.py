@@ -7,7 +7,16 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ....protocol.messages.agent_rank import CancelSaves, Enter, Finish, HoldSteps, Interrupt, StopAt
+from ....protocol.messages.agent_rank import (
+    CancelSaves,
+    Enter,
+    Finish,
+    HoldSteps,
+    Interrupt,
+    SaveVerdict,
+    StopAt,
+    TrainOn,
+)
 from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
 from ....protocol.reports.rescue import RescueOrder
 from ....protocol.settings import Settings
@@ -45,6 +54,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
             actions += _enter_round(local, directive, terms)
             actions += _stop_round(local, directive)
             actions += _cancel_checkpoints(local, directive)
+            actions += _answer_repeated_save(local, directive)
         case Phase.ABORT:
             actions += _leave_round(local, directive.round, directive.cause)
             actions += _skip_round(local, directive.round)
@@ -129,11 +139,16 @@ def _stop_round(local: LocalSlot, directive: Directive) -> list[Action]:
     if not _runs(local, directive):
         return []
     actions: list[Action] = []
-    if directive.hold and local.held != (hold := HoldSteps(directive.round, not directive.ends)):
+    if directive.called_off and local.train_on != (train_on := TrainOn(directive.round, directive.called_off)):
+        local.train_on, local.held, local.stop_at = train_on, None, None
+        actions.append(SendToRank(local.slot, local.generation, train_on))
+    if directive.hold and local.held != (
+        hold := HoldSteps(directive.round, not directive.ends, directive.tentative, directive.needed_bytes)
+    ):
         local.held = hold
         actions.append(SendToRank(local.slot, local.generation, hold))
     if directive.stop_step >= 0 and local.stop_at != (
-        stop := StopAt(directive.round, directive.stop_step, directive.stop_repeats)
+        stop := StopAt(directive.round, directive.stop_step, directive.stop_repeats, directive.tentative)
     ):
         local.stop_at = stop
         actions.append(SendToRank(local.slot, local.generation, stop))
@@ -146,6 +161,13 @@ def _cancel_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
     added = tuple(save for save in directive.cancelled if save not in local.cancelled)
     local.cancelled = directive.cancelled
     return [SendToRank(local.slot, local.generation, CancelSaves(added))] if added else []
+
+
+def _answer_repeated_save(local: LocalSlot, directive: Directive) -> list[Action]:
+    if directive.save_verdict is None or not _runs(local, directive):
+        return []
+    sent, local.verdict = local.verdict, SaveVerdict(directive.round, *directive.save_verdict)
+    return [] if sent == local.verdict else [SendToRank(local.slot, local.generation, local.verdict)]
 
 
 def _runs(local: LocalSlot, directive: Directive) -> bool:

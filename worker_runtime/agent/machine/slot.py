@@ -8,7 +8,7 @@ import msgspec
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.messages.agent_rank import HoldSteps, Recovering, StopAt
+from ....protocol.messages.agent_rank import HoldSteps, Recovering, SaveVerdict, StopAt, TrainOn
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
@@ -59,6 +59,10 @@ class LocalSlot:
     """The last `HoldSteps` sent to the process."""
     stop_at: StopAt | None = None
     """The last `StopAt` sent to the process."""
+    train_on: TrainOn | None = None
+    """The last `TrainOn` sent to the process."""
+    verdict: SaveVerdict | None = None
+    """The last `SaveVerdict` sent to the process."""
     stopped: int = NO_ROUND
     """The last round in which an unmodified script was sent SIGTERM for an orderly stop."""
     located: int = NO_ROUND

@@ -1,0 +1,143 @@
+"""Calls off a planned restart that would lose steps, while the ranks still have their training state.
+
+Rules:
+1. A planned restart is *tentative* at first. An eviction, a stop request, a fault, or a rank that leaves the training
+   function makes it final.
+2. With its last step, each rank reports whether it can write checkpoints and whether the changed code compiles. An
+   objection calls the restart off before a stop step is agreed, so no trainer has noticed anything.
+3. A rank that has saved the stop step waits in `should_stop`. The restart is confirmed once that checkpoint is stored.
+   A loop that saves only after `should_stop` cannot turn back, so it may stop only if checkpoints are not failing.
+4. After a stop step is agreed, the restart is called off only while all ranks wait. Otherwise some ranks would save or
+   return while others train on.
+5. An operator's command receives the outcome.
+"""
+
+from ....protocol.checkpoints import SaveId, Tier
+from ....protocol.log_events.job import CalledOffEvent
+from ..agents import sizing
+from ..policies import stopping
+from ..saves import outcomes
+from ..state import wording
+from ..state.commands import Answer
+from ..state.job_state import JobState, StopState
+from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
+from ..state.roster import LeftOut
+from ..state.storage import TentativeRestart
+
+GROW_AGAIN_S = 300.0
+"""How long a job that grows by itself waits after a restart was called off."""
+
+_CHECKED_ERRORS = ("EACCES", "EPERM", "EROFS", "ENOTDIR", "EEXIST")
+"""The errors that are known to be over if the ranks can write a small file. An exceeded quota is not among them."""
+
+
+def make_tentative(job: JobState) -> TentativeRestart | None:
+    """Let the restart that is about to be planned be called off, if possible. Return the record of its changes."""
+    if not job.stop.planned and job.phase is JobPhase.RUNNING and not job.round.is_plain:
+        good = (r for r in job.saves.records.values() if r.durable_is_good and r.function == job.completed)
+        newest = max(good, key=lambda record: record.age, default=None)
+        job.stop.tentative = TentativeRestart(job.max_size, newest.durable.nbytes if newest else 0)
+    return job.stop.tentative
+
+
+def decide(job: JobState) -> bool:
+    """Confirm or call off the planned restart. Runs in every phase of the job."""
+    stop, tentative = job.stop, job.stop.tentative
+    if stop.request is not None or job.phase not in IN_THE_FUNCTION:
+        is_ending = stop.request is not None or job.phase is JobPhase.STOPPING
+        answer_operators(job, "the job is ending instead" if is_ending else "")
+    if tentative is None:
+        return False
+    if stop.request is not None or job.phase is not JobPhase.RUNNING:
+        make_final(job)
+    elif stop.step < 0:
+        if stopping.have_all_answered(job) and (why := _objection(job)):
+            return _call_off(job, tentative, why)
+    elif tentative.waiting:
+        return _follow_checkpoint(job, tentative)
+    return False
+
+
+def make_final(job: JobState) -> None:
+    """Let the ranks leave the training function, whatever becomes of their checkpoint."""
+    job.stop.tentative = None
+    job.touch_all()
+
+
+def answer_operators(job: JobState, error: str = "") -> None:
+    """Send the outcome of the planned restart to the commands that wait for it."""
+    for name in job.stop.operators:
+        job.operator_answers[name] = error
+        job.commands.append(Answer(name, error))
+    job.stop.operators.clear()
+
+
+def _can_resume_from(job: JobState, step: int) -> bool:
+    """Whether the round's checkpoint of `step` is stored, or is complete on the only tier that it was meant for."""
+    record = job.saves.records.get(SaveId(step, job.epoch, job.round.index))
+    return outcomes.is_stored(job, step) or (record is not None and record.alone is Tier.LOCAL and record.local.sound)
+
+
+def _objection(job: JobState) -> str:
+    starts_processes = job.stop.renews or job.budget.recovery.restarts_processes(job.settings)
+    for rank, record in job.round.seats.items():
+        if record.state.unwritable:
+            return f"rank {rank} on {record.node} cannot save a checkpoint: {record.state.unwritable}"
+        if record.state.uncompilable and starts_processes:
+            return f"the new code does not compile on {record.node}: {record.state.uncompilable}"
+    return ""
+
+
+def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
+    step, all_wait = tentative.step, len(tentative.waiting) == job.round.size
+    if _can_resume_from(job, step) if step else not _error_of(job, step):
+        make_final(job)
+        stopping.start_deadline(job)
+    elif all_wait and (why := _error_of(job, step)):
+        return _call_off(job, tentative, f"the checkpoint of step {step} has failed: {why}" if step else why)
+    elif not tentative.deadlines:  # the step itself may have used much of the time
+        tentative.deadlines = 1
+        stopping.start_deadline(job)
+    elif job.is_due(Timer.GRACE):
+        limit = f"{stopping.lead_s(job):g} s (save_timeout)"
+        if all_wait:
+            return _call_off(job, tentative, f"the checkpoint of step {step} was not stored within {limit}")
+        tentative.deadlines += 1
+        if tentative.deadlines > 2:  # a rank may spend one `save_timeout` in `save`, waiting for a buffer
+            late = wording.ranks(rank for rank in job.round.seats if rank not in tentative.waiting)
+            answer_operators(job, f"the job restarts, although {late} did not stop within {limit}")
+            make_final(job)
+        stopping.start_deadline(job)
+    return False
+
+
+def _error_of(job: JobState, step: int) -> str:
+    """Return why the checkpoint of `step` has failed or, for step 0, why the next one probably will."""
+    if not step:
+        known = outcomes.current(job)
+        return known.drop_in_error if any(name in known.why for name in _CHECKED_ERRORS) else known.failure
+    record = job.saves.records.get(SaveId(step, job.epoch, job.round.index))
+    is_local = record is not None and record.alone is Tier.LOCAL and record.local.failed
+    return outcomes.error_of(job, step) or (next(iter(record.local.failures), "") if record and is_local else "")
+
+
+def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
+    text = f"called off, and training continues: {why}"
+    job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
+    answer_operators(job, text)
+    for record in tentative.drained:
+        if not record.agent.evicted:
+            job.roster.dismiss(record, "")
+    for record in tentative.slow:
+        record.left_out -= {LeftOut.SLOW}
+        if record.rank is not None and job.swapped.pop(record.rank, None):
+            job.round.stragglers.staying.add(record.rank)
+    job.max_size, job.stop = tentative.max_size, StopState()
+    job.round.checkpoints.called_off += 1
+    for timer in (Timer.GRACE, Timer.PARKED):
+        job.timers.pop(timer, None)
+    sizing.expect_growth(job)
+    if Timer.GROW in job.timers:
+        job.arm(Timer.GROW, GROW_AGAIN_S)
+    job.touch_all()
+    return True

@@ -1,0 +1,147 @@
+"""Tracks whether the job's work is stored, so that exit code 0 can be trusted.
+
+Rules:
+1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
+2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
+   interrupted, or that `on_busy=skip` has left out, has not failed.
+3. The checkpoint of a function's last step must be stored if the trainer has begun it, whatever has prevented that. So
+   must the checkpoint of a stop, unless the trainer saves by other means.
+4. Otherwise the job ends with NOT_STORED. That code replaces only 0.
+"""
+
+from ....protocol.checkpoints import BUSY, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
+from ..state.job_state import JobState
+from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
+from . import resumable
+
+_BUSY = tuple(SKIPPED + why for why in BUSY)
+
+
+def storing_tier(job: JobState) -> Tier:
+    """Return the tier on which a checkpoint counts as stored."""
+    return Tier.LOCAL if job.settings.save is None else Tier.DURABLE
+
+
+def _of(job: JobState, save: SaveId) -> SaveOutcomes:
+    """Return the outcomes that `save` belongs to. Those of an earlier job's checkpoint are not kept."""
+    function = job.function_of(save)
+    if function < 0:
+        return SaveOutcomes()
+    return job.outcomes.get(function) or job.outcomes.setdefault(function, SaveOutcomes())
+
+
+def current(job: JobState) -> SaveOutcomes:
+    """Return the outcomes of the resilient function that the latest round has run."""
+    return _of(job, SaveId(0, job.epoch, job.round.index))
+
+
+def note_begun(job: JobState, save: SaveId) -> None:
+    outcomes = _of(job, save)
+    outcomes.begun = max(outcomes.begun, (save.round, save.step))
+
+
+def note_stored(job: JobState, save: SaveId) -> None:
+    outcomes = _of(job, save)
+    outcomes.stored = max(outcomes.stored, (save.round, save.step))
+
+
+def note_failed(job: JobState, save: SaveId, why: str) -> None:
+    outcomes = _of(job, save)
+    if (save.round, save.step) > outcomes.failed:
+        outcomes.failed, outcomes.why = (save.round, save.step), why
+
+
+def note_shard_failed(job: JobState, report: SaveReport) -> None:
+    save, outcomes = report.save, _of(job, report.save)
+    if report.why.startswith(_BUSY):
+        outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
+    else:
+        note_failed(job, save, f"rank {report.rank} could not write its shard: {report.why}")
+
+
+def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveReport]:
+    """Record the outcomes of saves by the drop-in functions, and return the other reports."""
+    for report in (report for report in reports if report.drop_in):
+        errors = current(job).drop_in_errors
+        if report.event is not SaveEvent.FAILED:
+            if errors.pop(report.rank, "") and not errors:
+                job.log(DropInSavedEvent("the script's checkpoints are being saved again"))
+        elif not job.round.faults.findings and errors.get(report.rank) != report.why:
+            errors[report.rank] = report.why
+            if next(iter(errors)) == report.rank:
+                job.log(SaveFailedEvent(report.why, level="warning", step=-1, tier=Tier.DURABLE.value))
+    return [report for report in reports if not report.drop_in]
+
+
+def note_repeated(job: JobState, save: SaveId) -> None:
+    """Forget how the first attempt at `save` has ended, because the ranks write it again."""
+    outcomes, key = _of(job, save), (save.round, save.step)
+    outcomes.skipped = NO_SAVE
+    if outcomes.failed == key:
+        outcomes.failed = NO_SAVE
+
+
+def error_of(job: JobState, step: int) -> str:
+    """Return why the current round's checkpoint of `step` cannot be stored any more, or an empty string."""
+    return _error(current(job), (job.round.index, step))
+
+
+def _error(outcomes: SaveOutcomes, key: RoundAndStep) -> str:
+    if outcomes.stored >= key:
+        return ""
+    if outcomes.failed == key:
+        return outcomes.why
+    return "it was skipped, because the staging buffers were in use (pass last=True)" if outcomes.skipped == key else ""
+
+
+def is_stored(job: JobState, step: int) -> bool:
+    """Whether the current round has stored `step` or a later step."""
+    return current(job).stored >= (job.round.index, step)
+
+
+def uses_checkpointer(job: JobState) -> bool:
+    """Whether the trainer is known to rely on the checkpoints that the controller tracks."""
+    round = job.round
+    return current(job).begun != NO_SAVE or round.resumes_from is not None or bool(round.checkpoints.shard_steps)
+
+
+def note_returned(job: JobState) -> None:
+    """Record the step at which the ranks have returned from the training function."""
+    current(job).last_step = max(record.state.step for record in job.round.seats.values())
+
+
+def conclude_function(job: JobState) -> None:
+    """Determine which checkpoint the latest round owes, now that its ranks report on no further ones."""
+    outcomes, round, every = current(job), job.round, job.settings.exit_interval
+    resumed = round.resumes_from.resume.step if round.resumes_from is not None else -1
+    reached = job.budget.reached if outcomes.last_step is None else outcomes.last_step
+    begun_round, begun_step = outcomes.begun
+    if begun_step >= reached and (begun_round == round.index or begun_step == resumed):
+        outcomes.required = max(outcomes.required, outcomes.begun)
+    stop_step = job.stop.step if any(record.state.left for record in round.seats.values()) or round.to_return else -1
+    if job.stop.request is None:
+        stop_step = reached if every is not None and reached % every == 0 else -1
+    if round.to_return and round.rescue.step >= 0:
+        stop_step = round.rescue.step
+    if stop_step > max(resumed, 0, resumable.last_step(job)) and uses_checkpointer(job):
+        outcomes.required = max(outcomes.required, (round.index, stop_step))
+
+
+def unstored(job: JobState) -> str:
+    """Return why the job's work is not stored, or an empty string."""
+    for outcomes in job.outcomes.values():
+        if outcomes.required > outcomes.stored:
+            why = _error(outcomes, outcomes.required)
+            return f"the checkpoint of the last step, {outcomes.required[1]}, is missing{f': {why}' if why else ''}"
+    saving = [each for each in job.outcomes.values() if max(each.stored, each.failed) > NO_SAVE or each.drop_in_error]
+    return saving[-1].failure if saving else ""
+
+
+def checked_end(job: JobState, reason: str) -> tuple[int, str]:
+    """Return the exit code and reason of a job that would end with code 0 for `reason`."""
+    conclude_function(job)
+    if job.settings.require_stored and (why := unstored(job)):
+        return ExitCode.NOT_STORED, f"the work is not stored{'' if reason == 'completed' else f' ({reason})'}: {why}"
+    return ExitCode.COMPLETED, reason

@@ -1,0 +1,66 @@
+"""Answers ranks that call `save(step, state, last=True)` for a step that they have already saved in this round.
+
+The first attempt may have gone to the local tier only, or any one rank may have skipped it or failed. Only the
+controller knows, so each rank finishes its own part of the first attempt and then waits for a verdict.
+
+Both attempts have the same name. The second therefore begins only when all ranks wait, so that no report on the first
+is still to come, and when the files of the first are deleted. The ranks limit their wait to `save_timeout`.
+"""
+
+from ....protocol.checkpoints import SaveId, Tier
+from ..state.job_state import JobState
+from ..state.phase import JobPhase
+from ..state.saves import CheckpointRecord, OnTier, TierState
+from . import outcomes, retention
+
+
+def decide(job: JobState) -> bool:
+    """Send the verdict to the waiting ranks, once it is known."""
+    checkpoints = job.round.checkpoints
+    save = SaveId(checkpoints.repeated_step, job.epoch, job.round.index)
+    outcomes.note_begun(job, save)
+    if job.phase is not JobPhase.RUNNING or outcomes.is_stored(job, save.step):
+        _answer(job, again=False)
+    elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):
+        outcomes.note_repeated(job, save)
+        checkpoints.cancelled = tuple(each for each in checkpoints.cancelled if each != save)
+        _answer(job, again=True)
+    return False
+
+
+def drop_first_attempt(job: JobState, record: CheckpointRecord) -> None:
+    """After a second attempt is committed, delete the local shards of the first, so that no restore mixes the two."""
+    if record.alone is Tier.DURABLE and record.local.in_use and not record.local.dropped:
+        retention.drop(job, record, Tier.LOCAL)
+
+
+def _answer(job: JobState, *, again: bool) -> None:
+    checkpoints = job.round.checkpoints
+    checkpoints.verdict = checkpoints.repeated_step, again
+    checkpoints.repeating.clear()
+    job.touch_all()
+
+
+def _clear_first_attempt(job: JobState, save: SaveId) -> bool:
+    """Delete what the first attempt has left on the storing tier. Return whether the second attempt can begin."""
+    saves, tier = job.saves, outcomes.storing_tier(job)
+    record = saves.records.get(save)
+    if record is not None:
+        on = record.on[tier]
+        if on.state in (TierState.QUEUED, TierState.COMMITTING):
+            return False
+        if on.in_use and not on.dropped:
+            retention.drop(job, record, tier)
+    deletions = saves.local_prunes.values() if tier is Tier.LOCAL else [saves.durable_prunes]
+    if any(save in each for each in deletions):
+        return False
+    saves.dropped.pop((save, tier), None)
+    if record is not None:
+        _reopen(record, tier)
+    return True
+
+
+def _reopen(record: CheckpointRecord, tier: Tier) -> None:
+    record.on[tier] = OnTier()
+    record.local, record.durable = record.on[Tier.LOCAL], record.on[Tier.DURABLE]
+    record.alone, record.reported_at, record.pending_ranks = tier, None, []

@@ -1,0 +1,56 @@
+"""The data that shows whether a job's work is stored; see `saves/outcomes.py` and `phases/calling_off.py`."""
+
+from dataclasses import dataclass, field
+
+from .roster import SlotRecord
+
+RoundAndStep = tuple[int, int]
+"""Orders the checkpoints of one job by age."""
+NO_SAVE = (-1, -1)
+
+
+@dataclass(slots=True)
+class SaveOutcomes:
+    """The newest checkpoint of one resilient function that was begun, that was stored, and that has failed."""
+
+    begun: RoundAndStep = NO_SAVE
+    stored: RoundAndStep = NO_SAVE
+    failed: RoundAndStep = NO_SAVE
+    why: str = ""
+    """The first error of the checkpoint `failed`."""
+    skipped: RoundAndStep = NO_SAVE
+    """The newest checkpoint that `on_busy=skip` has left out."""
+    drop_in_errors: dict[int, str] = field(default_factory=dict[int, str])
+    """Why a process group's latest save by a drop-in function has failed, by the group's first rank."""
+    last_step: int | None = None
+    """The last ping of the round that has completed the function, or -1 without a ping; None until then."""
+    required: RoundAndStep = NO_SAVE
+    """Once the function has completed, the checkpoint of its last step, if there has to be one."""
+
+    @property
+    def drop_in_error(self) -> str:
+        return next(iter(self.drop_in_errors.values()), "")
+
+    @property
+    def failure(self) -> str:
+        """Why the latest checkpoint has failed; empty if it has not."""
+        if self.failed > self.stored:
+            return f"the latest checkpoint, of step {self.failed[1]}, has failed: {self.why}"
+        return self.drop_in_error
+
+
+@dataclass(slots=True)
+class TentativeRestart:
+    """A planned restart that can still be called off, with the changes to undo in that case."""
+
+    max_size: int
+    """`JobState.max_size` before the restart was planned."""
+    needed_bytes: int
+    drained: list[SlotRecord] = field(default_factory=list[SlotRecord])
+    slow: list[SlotRecord] = field(default_factory=list[SlotRecord])
+    waiting: set[int] = field(default_factory=set[int])
+    """The ranks that wait in `should_stop` with their training state."""
+    step: int = -1
+    """The step that they have saved, or 0 if they call `should_stop` before `save`."""
+    deadlines: int = 0
+    """How often the deadline has been started since the first rank began to wait."""

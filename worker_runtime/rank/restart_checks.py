@@ -1,0 +1,85 @@
+"""What a rank checks before a planned restart: that a checkpoint can be written, and that the changed code compiles.
+
+Both run before the trainer learns of the stop, so they also protect a loop that cannot continue after its last save.
+"""
+
+import os
+import sys
+import tempfile
+import threading
+import time
+import types
+from pathlib import Path
+from typing import cast
+
+from ...protocol.host.text import shortened, size
+
+LIMIT_S = 60.0
+"""The longest that the checks may take."""
+CLOCK_SKEW_S = 300.0
+"""How far a file server's clock may be behind this node's."""
+_TEXT_LIMIT = 2000
+_IMPORTED_AT = time.time()
+
+
+def check_restart(directory: str | None, needed_bytes: int, limit_s: float) -> tuple[str, str]:
+    """Return why `directory` cannot take a checkpoint, and why the code does not compile. Either may be empty."""
+    found = [f"{directory} has not answered for {limit_s:g} s" if directory else "", ""]
+
+    def check() -> None:
+        found[0] = unwritable(directory, needed_bytes) if directory else ""
+        found[1] = uncompilable(_IMPORTED_AT - CLOCK_SKEW_S)
+
+    # A thread, because a file system may be frozen.
+    thread = threading.Thread(target=check, name="perdure-restart-checks", daemon=True)
+    thread.start()
+    thread.join(limit_s)
+    return shortened(found[0], _TEXT_LIMIT), shortened(found[1], _TEXT_LIMIT)
+
+
+def unwritable(directory: str, needed_bytes: int) -> str:
+    """Return why `directory` cannot take a checkpoint of `needed_bytes`, or an empty string."""
+    try:
+        os.makedirs(directory, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory, prefix=".trash-", buffering=0) as file:
+            file.write(bytes(4096))
+            os.fsync(file.fileno())
+        space = os.statvfs(directory)
+    except OSError as error:
+        return f"{directory}: {error.strerror}"
+    free_bytes = (space.f_bavail if os.geteuid() else space.f_bfree) * space.f_frsize
+    if 0 < free_bytes < needed_bytes:  # some file systems always report 0
+        return f"{directory} has {size(free_bytes)} free, and the last checkpoint took {size(needed_bytes)}"
+    return ""
+
+
+def uncompilable(since: float) -> str:
+    """Compile the script, and the imported modules that have changed after the Unix time `since`. Return any error."""
+    for name, path in _source_files():
+        try:
+            if name == "__main__" or (not _is_installed(path) and path.stat().st_ctime >= since):
+                compile(path.read_bytes(), str(path), "exec", dont_inherit=True)
+        except SyntaxError as error:
+            return f"{path}, line {error.lineno}: {type(error).__name__}: {error.msg}"
+        except (ValueError, RecursionError) as error:
+            return f"{path}: {error}"
+        except OSError as error:
+            if name == "__main__" and not isinstance(error, NotADirectoryError):  # the script may be in an archive
+                return f"{path}: {error.strerror}"  # whereas the new code may no longer need a module
+    return ""
+
+
+def _is_installed(path: Path) -> bool:
+    """Whether `path` belongs to a library. Those are thousands of files, often on a shared file system."""
+    return not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+
+
+def _source_files() -> list[tuple[str, Path]]:
+    found: list[tuple[str, Path]] = []
+    for name, module in cast("dict[str, object]", sys.modules.copy()).items():
+        # Not `getattr`, which makes a lazy module import its contents.
+        is_module = issubclass(type(module), types.ModuleType)
+        file = object.__getattribute__(module, "__dict__").get("__file__") if is_module else None
+        if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file):
+            found.append((name, Path(file)))
+    return found
