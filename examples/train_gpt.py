@@ -119,13 +119,12 @@ def train(round: perdure.Round, options: argparse.Namespace) -> Result:
             with round.update(step, state):
                 optimizer.step()
         round.ping(step)
-        stopping = round.should_stop(step)
-        if stopping or step == options.steps or round.checkpointer.due(step):
+        if step == options.steps or round.checkpointer.due(step):
             round.checkpointer.save(step, state, last=step == options.steps)
             if rank == 0:
                 print(f"step={step} loss={loss.item():.4f} round={round.index}", flush=True)
         start = step
-        if stopping:
+        if round.should_stop(step):
             break
 
     model.eval()

@@ -208,7 +208,7 @@ def test_a_checkpoint_lost_at_the_end_of_the_job_is_logged(memory: Path, launch:
     job.wait_for(lambda: [line for line in job.log() if over in line["text"]], f"{over} to be published, or lost")
     freeze(writer_of(job, 1))
     began = time.monotonic()
-    assert job.finish() == 0
+    assert job.finish() == 99
     assert time.monotonic() - began < 30
     last = 3 * INTERVAL
     assert any(f"step {last} was not durable 2 s after the end" in line["text"] for line in job.log()), job.output()

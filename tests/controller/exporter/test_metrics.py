@@ -101,6 +101,7 @@ BROKEN = {
     "PerdureNodeFailsRepeatedly": ("perdure_repeatedly_failing_nodes{", "1x170 2x30"),
     "PerdureRestartBudgetLow": ('perdure_budget_used{setting="num_in_job_restarts",', "8x200"),
     "PerdureNoHotSpares": ("perdure_hot_spares{", "8x100 0x100"),
+    "PerdureCheckpointsFailing": ('perdure_checkpoint_failing{tier="durable",', "0x170 1x30"),
     "PerdureCheckpointOld": ('perdure_checkpoint_timestamp_seconds{tier="durable",', "0x200"),
     "PerdureLowGoodput": ('perdure_wall_time_seconds{part="productive",', "0+40x200"),
 }

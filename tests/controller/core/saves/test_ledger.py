@@ -482,7 +482,7 @@ def test_the_wait_for_the_last_commit_ends_after_save_timeout() -> None:
     began = core.now
     core.wait()
     assert core.now - began == pytest.approx(7.0, abs=0.1)
-    assert core.ending[0] == 0
+    assert core.ending[0] == 99
     assert "steps 100" in core.logged("publish_late")[0]
 
 

@@ -113,7 +113,7 @@ def test_pending_checkpoints_are_logged_counted_and_deleted_at_the_end() -> None
     assert core.pruned("n0", DURABLE) == [100]
     assert core.finished is not None
     assert core.finished.saves == "1 of 2 checkpoints committed (not the newest, step 100)"
-    assert core.finished.level == "warning"
+    assert core.finished.level == "error"
 
 
 def test_a_step_interrupted_by_a_fault_and_saved_again_is_not_missing() -> None:
@@ -187,7 +187,7 @@ def test_a_checkpoint_skipped_by_all_ranks_counts_as_missing() -> None:
     complete(core)
     leave(core)
     assert core.finished is not None
-    assert (core.finished.saves, core.finished.level) == ("0 of 1 checkpoints committed", "warning")
+    assert (core.finished.saves, core.finished.level) == ("0 of 1 checkpoints committed", "error")
 
 
 def test_an_abridged_heartbeat_applies_to_each_rank() -> None:

@@ -1,0 +1,113 @@
+"""Exit code 0 means that the work is stored, and `last=True` writes a step again if it is not."""
+
+import pytest
+from msgspec.structs import replace
+
+from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.messages.controller_agent import Stage
+
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+
+BUSY = "skipped: both buffers are in use"
+
+
+def running(**settings):
+    return SavingHarness((1, 1), replace(BOTH, **settings)).open()
+
+
+def fail(core, step, why="ENOSPC", tier=DURABLE):
+    core.written(step, tier, [1])
+    core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, tier, 0, why=why))
+
+
+def code_after(core, step, left=False):
+    for slot in core.seats:
+        core.report(slot, step=step)
+    core.returns(*core.seats, left=left)
+    for slot, state in core.states.items():
+        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+        core.gone(slot, 0)
+    return core.finished.code
+
+
+@pytest.mark.parametrize(("why", "last_step", "code"), [("ENOSPC", 25, 99), (BUSY, 20, 99), (BUSY, 25, 0)])
+def test_a_failure_counts_and_a_skip_only_at_the_last_step(why, last_step, code):
+    core = running()
+    core.published(10)
+    fail(core, 20, why)
+    assert code_after(core, last_step) == code
+
+
+@pytest.mark.parametrize(("saves_again", "code"), [(False, 99), (True, 0)])
+def test_a_failure_outlives_its_round_until_a_checkpoint_is_stored(saves_again, code):
+    core = running()
+    fail(core, 20)
+    core.restart()
+    if saves_again:
+        core.published(15)
+    assert code_after(core, 25) == code
+    assert ("ENOSPC" in core.finished.reason) == bool(code)
+
+
+def test_a_checkpoint_that_a_fault_interrupted_has_not_failed():
+    core = running()
+    core.written(20, DURABLE, [0])
+    core.restart()
+    assert code_after(core, 25) == 0
+
+
+@pytest.mark.parametrize(("settings", "code"), [({}, 0), ({"save": None}, 99)])
+def test_the_local_tier_counts_only_if_it_is_the_only_one(settings, code):
+    core = running(**settings)
+    fail(core, 20, tier=LOCAL)
+    assert code_after(core, 25) == code
+
+
+def test_the_setting_gives_0_back():
+    core = running(require_stored=False)
+    fail(core, 20)
+    assert code_after(core, 20) == 0
+
+
+def test_a_later_function_does_not_hide_a_missing_last_checkpoint():
+    core = running()
+    fail(core, 20)
+    core.next_function()
+    core.published(5)
+    assert code_after(core, 5) == 99
+
+
+@pytest.mark.parametrize(("asked", "saves", "code"), [(0, True, 0), (0, False, 99), (75, False, 75), (143, False, 143)])
+def test_a_stop_without_its_checkpoint_replaces_only_code_0(asked, saves, code):
+    core = running()
+    core.published(10)
+    core.stop(asked)
+    for slot in core.seats:
+        core.passed(slot, 14)
+    if saves:
+        core.published(15)
+    assert code_after(core, 15, left=True) == code
+
+
+def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted():
+    core = running()
+    core.written(20, LOCAL)
+    fail(core, 20)
+    for slot in core.seats:
+        core.report(slot, awaits_repeat=20)
+    assert core.order("n1").save_verdict is None
+    core.report_saves("n0", core.save_report(core.save(20), SaveEvent.PRUNED, DURABLE))
+    assert core.order("n1").save_verdict == (20, True)
+    assert core.pruned("n0", LOCAL) == []
+    core.published(20)
+    assert core.pruned("n0", LOCAL) == [20]
+    assert code_after(core, 20) == 0
+
+
+def test_a_step_that_is_being_committed_is_not_written_again():
+    core = running()
+    save = core.written(20, DURABLE)
+    for slot in core.seats:
+        core.report(slot, awaits_repeat=20)
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    assert core.order("n1").save_verdict == (20, False)

@@ -1,0 +1,48 @@
+"""A failing tier stays visible across restarts and attempts, with its whole reason, until it stores a checkpoint."""
+
+import msgspec
+from rich.console import Console
+
+from perdure.controller.exporter.news import DEGRADED_S, NewsFinder
+from perdure.controller.history.records import LoggedLine
+from perdure.controller.model.build import build_model
+from perdure.controller.model.types import HealthState
+from perdure.controller.views.status import status_screen
+from perdure.controller.views.summary import summary
+
+from ..exporter.test_metrics import samples
+from ..past import START, Past, running
+
+REASON = f"rank 0 could not write its shard: {'/long' * 200}: EACCES"
+
+
+def failing(directory):
+    past = running(directory)
+    for step, text in ((10, REASON), (10, REASON), (20, "skipped: both buffers are in use")):
+        past.store([LoggedLine(past.wall, "save_failed", text, round=0, fields={"step": step, "tier": "durable"})])
+    past.recover()
+    return past
+
+
+def test_the_views_show_the_whole_reason_after_a_restart(tmp_path):
+    past = failing(tmp_path)
+    for view in (status_screen, summary):
+        console = Console(width=80)
+        with console.capture() as captured:
+            console.print(view(past.model()))
+        assert REASON.replace(" ", "") in "".join(captured.get().split())
+    assert samples(past.model())["perdure_checkpoint_failing", "durable"] == 1
+    past.saved(5, round=1)
+    found = samples(past.model())
+    assert [found[f"perdure_checkpoint_{name}", "durable"] for name in ("failing", "failures_total")] == [0, 2]
+
+
+def test_the_next_attempt_is_degraded_and_sends_the_reason(tmp_path):
+    later = Past(tmp_path / "2", attempt=2)
+    later.opened(START + 60)
+    model = build_model([failing(tmp_path / "1").read(), later.read()], later.wall)
+    assert model.health.state is HealthState.DEGRADED
+    finder = NewsFinder(later.wall, is_first=False)
+    finder.news(model)
+    (event,) = finder.news(msgspec.structs.replace(model, now=model.now + DEGRADED_S))
+    assert REASON in event.text

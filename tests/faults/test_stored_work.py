@@ -1,0 +1,98 @@
+"""Real jobs whose checkpoints fail: a reload is called off, `last=True` writes again, and the exit code is honest."""
+
+import subprocess
+from pathlib import Path
+
+from .harness import PERDURE
+
+KIT = """
+import os, time, torch, perdure
+from pathlib import Path
+from perdure.checkpoint_io.format.names import saving_name
+from perdure.protocol.checkpoints import SaveId
+
+def obstruct(round, step):
+    '''Make this rank's shard fail, in a directory that is otherwise writable.'''
+    name = saving_name(SaveId(step, round.checkpointer.context.epoch, round.index))
+    Path(round.settings.save, name, f"__{round.rank}_0.distcp").mkdir(parents=True)
+"""
+
+RELOADED = """
+from trainer_kit import step_together
+
+@perdure.resilient
+def train(round):
+    state = {"weight": torch.zeros(2)}
+    done = round.checkpointer.restore(state) or 0
+    for step in range(done + 1, 10**6):
+        step_together(round, step)
+        state["weight"] += 1
+        round.ping(step)
+        emit("step", round, step=step, weight=state["weight"][0].item(), script=__file__)
+        if round.must_save(step):
+            if round.rank == 1 and not has_flag("repaired"):
+                obstruct(round, step)
+            round.checkpointer.save(step, state)
+        if round.should_stop(step) or round.index:
+            break
+        time.sleep(0.05)
+
+train()
+"""
+
+
+def perdure(job, *words):
+    done = subprocess.run([PERDURE, *words], env=job.env, capture_output=True, text=True, timeout=300, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_stored(launch, tmp_path):
+    job = launch(KIT + RELOADED, nproc=2, save=tmp_path / "saves")
+    script = Path(job.wait_for(lambda: job.events("step")[2:], "the second step")[0].more["script"])
+    source = script.read_text()
+    script.write_text(source + "def broken(:\n")
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "SyntaxError" in text) == (1, True), text
+    script.write_text(source)
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "called off" in text, "rank 1 could not write" in text) == (1, True, True), text
+    job.set_flag("repaired")
+    assert perdure(job, "reload", "--run-dir", job.run_dir)[0] == 0
+    assert job.wait_end() == 0
+    steps = job.events("step", rank=0)
+    assert [(each.more["step"], each.more["weight"]) for each in steps] == [(n + 1, n + 1) for n in range(len(steps))]
+    assert steps[-1].round == 1
+
+
+SAVED_TWICE = """
+@perdure.resilient
+def train(round):
+    for step in (10, 20, 40):  # the first attempt stays local, fails on one rank, or succeeds
+        state = {"weight": torch.full((100_000,), float(step))}
+        round.ping(step)
+        if (step, round.rank) == (20, 1):
+            obstruct(round, step)
+        round.checkpointer.save(step, state)
+        saving = round.checkpointer.save(step, state, last=True)
+        emit("again", round, wrote=saving is not None and saving.wait(60))
+
+train()
+"""
+
+
+def test_last_makes_a_step_durable_whatever_happened_to_it(launch, tmp_path):
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 10}
+    job = launch(KIT + SAVED_TWICE, nproc=2, save=tmp_path / "saves", save_interval=20, most_recent_k=3, **local)
+    assert job.wait_end() == 0
+    assert [each.more["wrote"] for each in job.events("again", rank=0)] == [True, True, False]
+    assert sorted(each.name for each in tmp_path.glob("saves/iter_*")) == [f"iter_00000{n}0" for n in (1, 2, 4)]
+    assert perdure(job, "checkpoints", "verify", "--save", tmp_path / "saves")[0] == 0
+
+
+def test_a_failed_drop_in_save_that_the_script_ignores_is_no_success(launch, tmp_path):
+    (tmp_path / "file").touch()
+    source = "import torch; from perdure.checkpoint_io import async_save\n"
+    source += f"run(lambda *_: None)\nasync_save({{'w': torch.ones(2)}}, checkpoint_id='{tmp_path}/file/step')"
+    job = launch(source, nproc=1)
+    assert job.finish() == 99
+    assert "Not a directory" in job.log("ending")[0]["text"]

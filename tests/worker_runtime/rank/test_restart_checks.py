@@ -1,0 +1,24 @@
+"""A rank's checks before a planned restart."""
+
+import sys
+import types
+
+from perdure.worker_runtime.rank.restart_checks import uncompilable, unwritable
+
+
+def test_a_directory_must_be_writable_and_have_room(tmp_path):
+    assert (unwritable(str(tmp_path), 1), list(tmp_path.iterdir())) == ("", [])
+    assert "free" in unwritable(str(tmp_path), 1 << 62)
+    (tmp_path / "file").touch()
+    assert "Not a directory" in unwritable(str(tmp_path / "file" / "saves"), 0)
+
+
+def test_a_changed_module_must_compile_but_may_be_removed(tmp_path, monkeypatch):
+    module, path = types.ModuleType("layers"), tmp_path / "layers.py"
+    module.__file__ = str(path)
+    monkeypatch.setitem(sys.modules, "layers", module)
+    path.write_text("width = 1\ndef forward(:\n")
+    changed_at = path.stat().st_ctime
+    assert "layers.py, line 2: SyntaxError" in uncompilable(changed_at)
+    path.unlink()
+    assert uncompilable(changed_at) == ""
