@@ -1,5 +1,6 @@
 """A trainer that saves and restores checkpoints (`train_and_save`), and helpers for its tests."""
 
+import fcntl
 import os
 import time
 from pathlib import Path
@@ -62,18 +63,31 @@ def train_and_save(
             round.ping(step)
             if fault is not None:
                 fault(round, step)
+            is_last = step == steps or (step % INTERVAL == 0 and _is_released_at(round, step))
             if round.checkpointer.due(step) if due else step % INTERVAL == 0:
                 if not due:
                     await_committed(round, step - INTERVAL, patience_s)
-                saving = round.checkpointer.save(step, state)
+                saving = round.checkpointer.save(step, state, last=is_last)
                 if saving is not None:
                     emit("saved", round, step=step)
-            if has_flag("release") and step % INTERVAL == 0:
+            if is_last:
                 break
             time.sleep(step_s)
         emit("returned", round)
 
     train()
+
+
+def _is_released_at(round: perdure.Round, step: int) -> bool:
+    """Whether `release` is set and no rank has gone beyond `step`, so that all ranks end with the same checkpoint."""
+    with open(Path(os.environ["FAULTS_FOLDER"], f"passed-{round.index}"), "ab") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if step <= os.fstat(file.fileno()).st_size:  # the file's size is the furthest step
+            return False
+        if has_flag("release"):
+            return True
+        file.truncate(step)
+        return False
 
 
 def stand(round: perdure.Round, step: int) -> bool:

@@ -172,7 +172,7 @@ def test_the_job_ends_despite_a_stopped_checkpoint_daemon(memory: Path, launch: 
     before = max(published(folder))
     job.wait_for(lambda: job.events("saved")[-1].more["step"] > before, "one more save")
     began = time.monotonic()
-    assert job.finish() == 0
+    assert job.finish() == 99
     assert time.monotonic() - began < 20
     last = job.events("saved")[-1].more["step"]
     assert job.log("publish_late")[0]["text"].endswith(f" {last}"), job.log("publish_late")
