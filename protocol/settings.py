@@ -466,9 +466,18 @@ class Settings(msgspec.Struct, frozen=True):
     ckpt_step: Annotated[
         int | None,
         Knob(
-            "Resume from the checkpoint of step N, and fail if there is none.",
+            "Roll back to the checkpoint of step N, and fail if there is none. A requeued or resubmitted job continues "
+            "from what was saved after the rollback.",
             off="resume from the newest",
             needs={f"{SAVE} or {LOCAL}": "the job resumes only from its checkpoint directories"},
+        ),
+    ] = None
+    rollback_id: Annotated[
+        int | None,
+        Knob(
+            "Roll back to the same ckpt_step again, once each time that this number changes.",
+            off="roll back once",
+            needs={"ckpt_step": "the setting only repeats a rollback"},
         ),
     ] = None
     async_save: Annotated[
@@ -506,6 +515,15 @@ class Settings(msgspec.Struct, frozen=True):
             off="no local checkpoints",
             needs={LOCAL: "local checkpoints are disabled without a directory"},
             less_than={"save_interval": "local checkpoints must be more frequent than durable ones"},
+        ),
+    ] = None
+    trainer_save_dir: Annotated[
+        str | None,
+        Knob(
+            "Name the shared directory in which the trainer saves durable checkpoints by itself. Without save, this "
+            "directory identifies the training that local checkpoints belong to. Set automatically for Megatron.",
+            kind=KnobKind.FOLDER,
+            off="jobs without save that share a local directory are one training",
         ),
     ] = None
     non_persistent_local_ckpt_algo: Annotated[

@@ -55,6 +55,8 @@ def script_settings(blocks: Blocks, model_parallel_size: int) -> dict[str, Any]:
         settings["replication"] = checkpoint.replication_factor - 1 if checkpoint.replication else 0
         if checkpoint.load:  # Megatron then falls back to its durable checkpoint, which the controller does not know
             settings["on_partial_checkpoint"] = "start_over"
+    if checkpoint.save and not is_url(checkpoint.save):  # the launcher may add a local tier
+        settings["trainer_save_dir"] = os.path.abspath(checkpoint.save).replace("$", "$$")
     if model_parallel_size > 1:
         settings["world_size_multiple_of"] = model_parallel_size
     _add_implied(blocks, settings)

@@ -191,6 +191,23 @@ class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
     """
 
 
+class RollbackEvent(LogEvent, tag="rollback", frozen=True, kw_only=True):
+    """The job rolls back to `ckpt_step`, or does not because an earlier job has done so.
+
+    Action: To roll back to the same step again, change `rollback_id`.
+    """
+
+    step: int
+    """The value of `ckpt_step`."""
+
+
+class TrainingEvent(LogEvent, tag="training", frozen=True):
+    """The checkpoint directory was moved, copied or emptied, or the job ignores another training's local checkpoints.
+
+    Action: If this job should continue the other training, give it that training's `save` directory.
+    """
+
+
 class NameTakenEvent(LogEvent, tag="name_taken", frozen=True, kw_only=True):
     """A checkpoint takes the name of another resilient function's last checkpoint, which is kept under another name."""
 

@@ -30,6 +30,7 @@ from ..checkpoints import (
 from ..host.process_id import ProcessId
 from ..host.text import clean
 from ..run_files.keys import JobKeys
+from ..training import TrainingScan
 from .log_line import LogLine
 
 FRAME_LIMIT = 4 << 20
@@ -74,6 +75,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
     lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
         `resume_candidates`, which include `ckpt_step`.
+    home: The shared directory that holds the training's record; None for a job with only local checkpoints.
     """
 
     node: str
@@ -88,6 +90,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     lists_all: bool = False
     ckpt_step: int | None = None
     listen: str = ""
+    home: str | None = None
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
@@ -118,6 +121,7 @@ class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
     address: str
     reports: tuple[SaveReport, ...]
     last: bool = True
+    training: TrainingScan | None = None
 
 
 class Tried(msgspec.Struct, frozen=True, tag="tried"):

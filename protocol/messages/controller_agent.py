@@ -41,6 +41,7 @@ from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.step_times import StepTimes
 from ..settings import Settings
+from ..training import TrainingScan
 from .log_line import LogLine
 
 PROTOCOL_VERSION = 9
@@ -266,12 +267,14 @@ class Stock(msgspec.Struct, frozen=True, tag="stock"):
     address: The address at which other daemons and restoring ranks can read this node's shards; may be empty.
     durable: The daemon also scanned the durable tier.
     last: This is the final part.
+    training: The training records that the daemon has found. Every part has them.
     """
 
     address: str
     reports: tuple[SaveReport, ...]
     durable: bool = True
     last: bool = True
+    training: TrainingScan | None = None
 
 
 class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
