@@ -75,7 +75,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
     lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
         `resume_candidates`, which include `ckpt_step`.
-    home: The shared directory that holds the training's record; None for a job with only local checkpoints.
+    trainer_save_dir: That setting, if the job has no `save`.
     """
 
     node: str
@@ -90,7 +90,12 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     lists_all: bool = False
     ckpt_step: int | None = None
     listen: str = ""
-    home: str | None = None
+    trainer_save_dir: str | None = None
+
+    @property
+    def home(self) -> str | None:
+        """The shared directory that holds the training's record; None for a job with only local checkpoints."""
+        return self.save or self.trainer_save_dir
 
 
 class Order(msgspec.Struct, frozen=True, tag="order"):
