@@ -13,6 +13,7 @@ from math import inf
 import msgspec
 
 from .host.text import spans
+from .training import TrainingRecord
 
 
 class Tier(str, Enum):
@@ -43,7 +44,8 @@ def due_tiers(step: int, local_every: int | None, durable_every: int | str | Non
 class SaveId(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
     """Identifies one attempt to save a checkpoint of a step.
 
-    epoch: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal.
+    epoch: Identifies the journal that `round` belongs to, because rounds restart at 0 with each new journal. It
+        includes the ID of the training; see `training.py`.
     """
 
     step: int
@@ -205,12 +207,14 @@ class JobIdentity(msgspec.Struct, frozen=True):
     name, run_dir: for error messages.
     series: the same for all attempts of a job whose agents join by address, which may each have a new run directory
         and so a new token. Empty for other jobs.
+    element: `ARRAY_TASK` for an element of a job array that must not continue the training of another element.
     """
 
     token: str
     name: str
     run_dir: str
     series: str = ""
+    element: str = ""
 
 
 class ShardPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -373,6 +377,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     sweep: Run last, after the agent's ranks have exited, and never confirmed.
     confirmed: A local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
     table: The shard locations that the daemon serves as a `Locator`.
+    training: The record that the daemon stores, from the first round on.
     """
 
     publish: tuple[Publish, ...] = ()
@@ -382,6 +387,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     sweep: tuple[Sweep, ...] = ()
     confirmed: bool = False
     table: ShardTable | None = None
+    training: TrainingRecord | None = None
 
 
 NO_ORDERS = DepotOrders()

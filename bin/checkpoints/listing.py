@@ -8,13 +8,17 @@ import json
 import os
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from ...checkpoint_io.folder.catalog import FoundKind, FoundSave, scan_durable, scan_local
+from ...checkpoint_io.folder.training_file import IN_HOME, read_training
+from ...checkpoint_io.format.sidecar import BadFormat
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import counted, size
+from ...protocol.training import NO_ID, training_id_of
 
 HEADERS = ("step", "tier", "size", "complete", "verified", "certified", "world", "replicas", "age", "folder")
 NUMBERS = frozenset({"step", "size", "world", "replicas", "age"})
@@ -50,6 +54,10 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether parameter replicas kept agreeing for a while after this step. Known only on the durable tier."""
     problems: tuple[str, ...] = ()
     """The problems that verification found."""
+    is_foreign: bool = False
+    """Whether this local checkpoint belongs to another training than that of the listed durable directory."""
+    is_abandoned: bool = False
+    """Whether a rollback has left the checkpoint's branch."""
 
     @property
     def good(self) -> bool:
@@ -76,7 +84,24 @@ def read_rows(save: Path | None, local: Path | None) -> list[Row]:
     """
     durable = [] if save is None else [durable_row(found) for found in scan_durable(save) if found.step >= 0]
     own = [] if local is None else local_rows(local)
+    if save is not None:
+        with suppress(BadFormat):  # a job reports that; the checkpoints can still be listed
+            mark_unused([*durable, *own], save)
     return sorted([*durable, *own], key=lambda row: (row.step, row.tier.value, row.save or SaveId(0, 0, 0)))
+
+
+def mark_unused(rows: Iterable[Row], save: Path) -> None:
+    """Mark the checkpoints that a job with the durable directory `save` would not resume from."""
+    file = read_training(save / IN_HOME)
+    record = file.training if file else None
+    for row in rows:
+        if row.save is None:
+            continue
+        is_own = record.owns(row.save.epoch) if record else training_id_of(row.save.epoch) == NO_ID
+        if row.tier is Tier.LOCAL and not is_own:
+            row.is_foreign = True
+        elif record is not None:
+            row.is_abandoned = record.abandons(row.step, row.save.epoch, row.found[0].function)
 
 
 def durable_row(found: FoundSave) -> Row:
@@ -200,6 +225,8 @@ def cells_of(row: Row) -> tuple[str, ...]:
 
 
 def completeness(row: Row) -> str:
+    if row.complete and (row.is_foreign or row.is_abandoned):
+        return f"yes, but {'of another training' if row.is_foreign else 'abandoned by a rollback'}"
     if row.complete:
         return f"yes, but {row.why}" if row.why else "yes"
     return f"{'BAD' if row.damaged else 'no'}: {row.why}"

@@ -8,6 +8,7 @@ Rules:
    next job performs.
 4. A checkpoint that is marked as bad is deleted only if its step is given explicitly.
 5. Files that perdure did not write are never deleted.
+6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
 """
 
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from ...checkpoint_io.folder.prune import prune
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...protocol.checkpoints import Tier, abandoned_by_rollback
 from ...protocol.host.files import delete_tree
+from ...protocol.training import NO_ID, training_id_of
 from .listing import Row
 
 UNDER_WAY_S = 3600.0
@@ -28,7 +30,7 @@ def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
     """Return the checkpoints to delete: each tier's complete ones but the `keep` newest, and stale unfinished ones."""
     to_delete: list[Row] = []
     for tier in Tier:
-        mine = [row for row in rows if row.tier is tier]
+        mine = [row for row in rows if row.tier is tier and not row.is_foreign]
         kept = newest(mine, keep)
         to_delete += [row for row in mine if resumable(row) and row.step not in kept]
         to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
@@ -42,13 +44,18 @@ def newest(rows: Sequence[Row], count: int) -> set[int]:
     """
     good = [row for row in rows if resumable(row)]
     steps: set[int] = set()
-    for function in {row.found[0].function for row in good}:
-        mine = [row for row in good if row.found[0].function == function]
+    for series in set(map(series_of, good)):
+        mine = [row for row in good if series_of(row) == series]
         left = abandoned_by_rollback(row.save for row in mine if row.save is not None)
-        mine.sort(key=lambda row: (row.save not in left, row.step))
+        mine.sort(key=lambda row: (not row.is_abandoned, row.save not in left, row.step))
         steps.update(list(dict.fromkeys(row.step for row in mine))[-count:])
         steps.update([row.step for row in mine if row.complete][-1:])
     return steps
+
+
+def series_of(row: Row) -> tuple[int, int]:
+    """Return the resilient function of a checkpoint and, on the local tier, the ID of its training."""
+    return row.found[0].function, training_id_of(row.save.epoch) if row.save and row.tier is Tier.LOCAL else NO_ID
 
 
 def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:
@@ -62,7 +69,9 @@ def chosen_for_step(rows: Sequence[Row], step: int) -> tuple[list[Row], str]:
         if not written_by_perdure(row):
             reasons.append(f"{row.name} was not written by perdure: delete it by hand")
             continue
-        if resumable(row) and row.step in newest([each for each in rows if each.tier is row.tier], 1):
+        if row.is_foreign:
+            reasons.append(f"{row.name} belongs to another training: pass that training's --save, or only --local")
+        elif resumable(row) and row.step in newest([each for each in rows if each.tier is row.tier], 1):
             reasons.append(
                 f"{row.name} is the newest complete checkpoint of the {row.tier.value} tier, which is never deleted"
             )

@@ -43,6 +43,7 @@ from ...protocol.checkpoints import (
 )
 from ...protocol.host.files import FULL, TRANSIENT, delete_tree, remove_file
 from ...protocol.messages.agent_depot import AnOrder, Begin, describe, failures
+from ...protocol.training import TrainingRecord, TrainingScan, training_id_of
 from ..fetch.process import FetchError, fetch_shard
 from ..fetch.process import sweep as sweep_fetches
 from ..folder.catalog import (
@@ -61,9 +62,11 @@ from ..folder.claim import DirectoryInUse
 from ..folder.fence import Fenced
 from ..folder.prune import prune, sweep
 from ..folder.publish import PublishFailed, publish, unguarded
+from ..folder.training_file import trainings_on_node
 from ..folder.unconfirmed import is_unconfirmed
 from ..format.names import local_name, local_save, named, saving_save
 from ..format.sidecar import BadFormat
+from .training import scan_home, scan_node
 
 REPLICAS_AT_ONCE = 2
 STUCK_LIMIT = 8
@@ -425,6 +428,7 @@ class Inventory(NamedTuple):
 
     reports: tuple[SaveReport, ...] = ()
     remark: str = ""
+    training: TrainingScan | None = None
 
 
 def local_inventory(begin: Begin) -> Inventory:
@@ -436,9 +440,14 @@ def local_inventory(begin: Begin) -> Inventory:
     sweep(home)
     sweep_fetches(home)
     reports = reports_of(scan_local(Path(begin.local), begin.node))
-    if is_unconfirmed(home):
-        reports = tuple(msgspec.structs.replace(report, unconfirmed=True) for report in reports)
-    return Inventory(reports)
+    # The marker is only created in an empty directory, so a training that joins others relies on its own file.
+    is_marked, confirmed = is_unconfirmed(home), {f.training.id: f.had_checkpoint for f in trainings_on_node(home)}
+
+    def marked(report: SaveReport) -> SaveReport:
+        is_confirmed = confirmed.get(training_id_of(report.save.epoch), True)
+        return msgspec.structs.replace(report, unconfirmed=is_marked or not is_confirmed)
+
+    return Inventory(tuple(map(marked, reports)), training=scan_node(begin, home))
 
 
 def durable_inventory(begin: Begin) -> Inventory:
@@ -446,8 +455,9 @@ def durable_inventory(begin: Begin) -> Inventory:
 
     Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
     """
+    training = scan_home(begin)
     if begin.save is None:
-        return Inventory()
+        return Inventory(training=training)
     sweep(Path(begin.save))
     founds = scan_durable(Path(begin.save))
     published = (each.save for each in founds if each.kind is FoundKind.PUBLISHED and each.usable)
@@ -464,17 +474,22 @@ def durable_inventory(begin: Begin) -> Inventory:
         left += reports
         if any(report.event is SaveEvent.WRITTEN for report in reports):
             taken[save.step] = save
-    listed = founds if begin.lists_all else _without_old_commits(founds, begin.ckpt_step)
-    return Inventory((*reports_of(listed), *left), _ignored_warning(begin.save, founds))
+    listed = founds if begin.lists_all else _without_old_commits(founds, begin.ckpt_step, training.stored)
+    return Inventory((*reports_of(listed), *left), _ignored_warning(begin.save, founds), training)
 
 
-def _without_old_commits(founds: list[FoundSave], ckpt_step: int | None) -> list[FoundSave]:
+def _without_old_commits(
+    founds: list[FoundSave], ckpt_step: int | None, training: TrainingRecord | None
+) -> list[FoundSave]:
     """Omit the usable committed checkpoints that no round can resume from, so that the inventory does not grow."""
     by_function: dict[int, set[SaveId]] = {}
     for each in founds:
         if each.kind is FoundKind.PUBLISHED and each.usable and each.save is not None:
             by_function.setdefault(each.function, set()).add(each.save)
     old = {save for saves in by_function.values() for save in saves - resume_candidates(saves, step=ckpt_step)}
+    if training is not None and training.rollbacks:
+        for function, saves in by_function.items():
+            old -= resume_candidates(save for save in saves if not training.abandons(save.step, save.epoch, function))
     return [each for each in founds if each.save not in old]
 
 

@@ -4,6 +4,7 @@
                  ├─ _send_all   sends results and inventories to the agent
                  ├─ DepotServer serves this node's shards, if there is a local tier
                  ├─ Ownership   refreshes this job's claims on the directories
+                 ├─ TrainingKeeper stores the training's record
                  ├─ Work        runs a thread for each order
                  └─ _scan_tiers scans the directories for each new controller session
 
@@ -23,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from ...protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.folder_trial import TRIAL_S, check_writable
@@ -40,12 +42,14 @@ from ...protocol.messages.agent_depot import (
     in_parts,
 )
 from ...protocol.messages.log_line import LogLine
+from ...protocol.training import TrainingScan
 from ...protocol.transport.wire import WireError
 from ..folder.unconfirmed import UnconfirmedMarker
 from .orders import Inventory, Work, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
 from .server import DepotServer
 from .stream import Frames, send_frame
+from .training import TrainingKeeper, combined
 
 NICENESS = 10
 BEGIN_S = 60.0
@@ -106,10 +110,12 @@ class Depot:
             await self._start_server(begin, nursery)
             ownership = Ownership(begin, lambda conflict: self._send(Tried((conflict,))), self._log)
             nursery.start_soon(ownership.keep)
-            work = Work(begin, nursery, self._done, self._log, ownership.check, ownership.check_term)
-            within_s = await self._listen(begin, work, ownership, nursery)
+            keeper = TrainingKeeper(begin, nursery, ownership.check, self._log)
+            work = Work(begin, nursery, self._done, self._log, keeper.before_change, ownership.check_term)
+            within_s = await self._listen(begin, work, ownership, keeper, nursery)
             with trio.move_on_after(within_s):
                 await work.finish()
+                await keeper.finish()
             async with trio.open_nursery() as leaving:
                 leaving.start_soon(self._settle_marker)
                 leaving.start_soon(ownership.release)
@@ -131,7 +137,9 @@ class Depot:
         nursery.start_soon(server.serve)
         self._server, self._address = server, server.wire.address
 
-    async def _listen(self, begin: Begin, work: Work, ownership: Ownership, nursery: trio.Nursery) -> float:
+    async def _listen(
+        self, begin: Begin, work: Work, ownership: Ownership, keeper: TrainingKeeper, nursery: trio.Nursery
+    ) -> float:
         """Apply the controller's orders until the job ends or the agent is gone. Return the seconds left to finish."""
         while (frame := await self._frames.next()) is not None:
             message = decode_to_depot(frame)
@@ -147,6 +155,7 @@ class Depot:
                 if message.orders.confirmed and not self._is_confirmed:
                     self._is_confirmed = True
                     nursery.start_soon(self._update_marker)
+                keeper.order(message.orders)
                 work.order(message.session, message.orders, message.term)
         return ORPHAN_S
 
@@ -178,7 +187,7 @@ class Depot:
                 with trio.move_on_after(FLUSH_S):
                     await self._update_marker()
             async with trio.open_nursery() as nursery:
-                local, durable = _Scan(begin.local, local_inventory), _Scan(begin.save, durable_inventory)
+                local, durable = _Scan(begin.local, local_inventory), _Scan(begin.home, durable_inventory)
                 nursery.start_soon(self._scan, local, begin)
                 if not begin.durable:
                     nursery.start_soon(ownership.fence_off_predecessors)  # in case the scanners are all cut off
@@ -189,10 +198,11 @@ class Depot:
                 with trio.move_on_after(SCAN_S):
                     await local.done.wait()
                 self._warn_once(durable.inventory.remark)
-                self._found((*durable.inventory.reports, *local.inventory.reports))
+                training = combined(begin, durable.inventory.training, local.inventory.training)
+                self._found((*durable.inventory.reports, *local.inventory.reports), training)
                 if not local.done.is_set():
                     await local.done.wait()
-                    self._found(local.inventory.reports)
+                    self._found(local.inventory.reports, combined(begin, training, local.inventory.training))
 
     async def _try_folders(self, begin: Begin) -> set[Tier]:
         """Report and return the tiers that this node cannot write, so that this is known before the first
@@ -240,9 +250,9 @@ class Depot:
 
     # ---- messages to the agent --------------------------------------------------------------------------------
 
-    def _found(self, reports: tuple[SaveReport, ...]) -> None:
+    def _found(self, reports: tuple[SaveReport, ...], training: TrainingScan | None) -> None:
         for message in found(self._address, reports):
-            self._send(message)
+            self._send(replace(message, training=training))
 
     def _warn_once(self, remark: str) -> None:
         """Log a scan's warning once, rather than for every controller session."""

@@ -45,7 +45,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import copies, folders, ledger, passing, repeating, rescue
+from .saves import copies, folders, passing, repeating, rescue, training
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -82,8 +82,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     LinkLost: links.lost,
     Silent: links.silent,
     Orphaned: links.orphaned,
-    SavesReported: ledger.saved,
-    Stocked: ledger.stocked,
+    SavesReported: training.on_saves,
+    Stocked: training.on_inventory,
     DirectoriesUnwritable: folders.unwritable,
     ProgressReported: output_timeout.on_heartbeat,
     Planned: chaos.on_plan,

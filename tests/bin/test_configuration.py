@@ -63,6 +63,7 @@ TEXTS = {
     "preload": "transformers,my.data",
     "ft_state_dir": "/state",
     "save": "/ckpt",
+    "trainer_save_dir": "/own",
     "rank_section_timeouts": "setup=600,step=9,checkpointing=420,eval=90",
     "non_persistent_local_ckpt_dir": "/local",
     "gpu_relative_perf_threshold": "0.8",
@@ -71,6 +72,7 @@ TEXTS = {
 DURABLE = 'save = "/ckpt"\n'
 LOCAL = 'non_persistent_local_ckpt_dir = "/local"\n'
 BESIDE = {
+    "rollback_id": DURABLE + "ckpt_step = 5\n",
     "metrics_host": "metrics_port = 0\n",
     **dict.fromkeys(("notify_on", "notify_interval"), 'notify_command = "./notify.sh"\n'),
     "heartbeat_interval": "heartbeat_timeout = 100\n",

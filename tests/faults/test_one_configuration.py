@@ -81,6 +81,8 @@ SET: dict[str, Any] = {
     "save_interval": 6,
     "most_recent_k": 2,
     "ckpt_step": None,
+    "rollback_id": None,
+    "trainer_save_dir": "own",
     "async_save": True,
     "on_busy": "wait",
     "save_timeout": 57.0,
@@ -106,6 +108,7 @@ depend on them.
 
 LEFT_AT_DEFAULT = {
     "ckpt_step",
+    "rollback_id",
     "restart_mode",
     "async_save",
     "exit_signal_handler",

@@ -158,7 +158,7 @@ class DepotLink:
             return
         self._finishing = True
         self._wakeup.set()
-        works = self._publishing or self._orders.prune or self._orders.sweep
+        works = self._publishing or self._orders.prune or self._orders.sweep or self._orders.training
         with trio.move_on_after(EXIT_WAIT_S + (FINISH_S if works else 0.0)):
             await self._over.wait()
             return
@@ -282,7 +282,7 @@ class DepotLink:
         match message:
             case FoundSaves():
                 durable = self._begin is not None and self._begin.durable
-                self._deliver(Stock(message.address, message.reports, durable, message.last))
+                self._deliver(Stock(message.address, message.reports, durable, message.last, message.training))
             case SaveReports():
                 self._forward_reports(message.reports)
             case Tried():
@@ -315,4 +315,5 @@ def depot_begin_message(
         lists_all=settings.most_recent_k is not None,
         ckpt_step=settings.ckpt_step,
         listen=listen_address(host, settings.network_interface),
+        trainer_save_dir=None if save else settings.trainer_save_dir,
     )

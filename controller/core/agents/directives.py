@@ -10,7 +10,6 @@ import msgspec
 
 from ....protocol.checkpoints import (
     NO_FAULTS,
-    NO_ORDERS,
     Certify,
     DepotOrders,
     Prune,
@@ -19,8 +18,10 @@ from ....protocol.checkpoints import (
     Sweep,
     Tier,
 )
+from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, Seat, Stage
 from ....protocol.names import NO_ROUND
+from ....protocol.training import TrainingRecord
 from ..saves.orders import first_rank
 from ..state.commands import Direct
 from ..state.job_state import JobState
@@ -43,7 +44,6 @@ PRUNES_AT_ONCE = 1000
 """The maximum number of deletions per tier in a directive. Setting `most_recent_k` may order far more at once."""
 
 _RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
-_CONFIRMED = DepotOrders(confirmed=True)
 
 
 def changed_directives(job: JobState) -> list[Direct]:
@@ -87,7 +87,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 def _shared(job: JobState) -> Directive:
     """Return the part of the desired state that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
-    depot = _CONFIRMED if job.saves.last_local is not None else NO_ORDERS
+    depot = DepotOrders(confirmed=job.saves.last_local is not None, training=_training_record(job))
     common = Directive(
         NO_ROUND,
         phase,
@@ -142,6 +142,14 @@ def _shared(job: JobState) -> Directive:
     )
 
 
+def _training_record(job: JobState) -> TrainingRecord | None:
+    """Return the record that the checkpoint daemons must store. A job that never starts a round changes none."""
+    record = job.training.record if job.round.seats else None
+    if record is not None and job.phase in ENDING and job.code != ExitCode.REQUEUE:
+        return msgspec.structs.replace(record, has_ended=True, revision=record.revision + 1)
+    return record
+
+
 def _with_seats(directive: Directive, round: RoundState, agent: AgentRecord, seats: tuple[Seat, ...]) -> Directive:
     node, plan = agent.node, round.resumes_from
     resume = None if plan is None else plan.for_node(node, tuple(seat.rank for seat in seats))
@@ -179,7 +187,7 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotO
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING else ()
     table = _tables(job).get(node)
-    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table)
+    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table, shared.training)
 
 
 def _tables(job: JobState) -> dict[str, ShardTable]:

@@ -6,9 +6,10 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import StockLateEvent
 from ....protocol.log_events.job import FormingLateEvent
+from ....protocol.training import home_of
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
-from ..saves import folders, orders
+from ..saves import folders, orders, training
 from ..saves.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
@@ -119,13 +120,13 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
 
 def _durable_tier_unknown(job: JobState) -> bool:
     """Whether the job has a durable checkpoint tier whose contents no agent has reported yet."""
-    return job.settings.save is not None and not job.roster.durable_scanned
+    return home_of(job.settings) is not None and (not job.roster.durable_scanned or training.is_home_unknown(job))
 
 
 def _end_without_scan(job: JobState) -> bool:
     """End the job, because starting from scratch next to checkpoints that could not be listed would be worse."""
     settings = job.settings
-    text = f"no agent could scan {settings.save} within {settings.forming_timeout:g} s (forming_timeout)"
+    text = f"no agent could scan {home_of(settings)} within {settings.forming_timeout:g} s (forming_timeout)"
     why = "the job would ignore any checkpoints there"
     reason = f"{text}, so {why}; check the file system, or unset save"
     return job.end(ExitCode.NOT_FORMED, reason, retry=True)
@@ -151,6 +152,9 @@ def _inventories_done(job: JobState) -> bool:
 
 def _begin(job: JobState) -> bool:
     log_newcomers(job)
+    training.identify(job)
+    if job.phase is not JobPhase.FORMING:  # the training belongs to another job
+        return True
     job.timers.pop(Timer.STOCK, None)
     job.timers.pop(Timer.FORMING, None)
     job.timers.pop(Timer.ENOUGH, None)

@@ -2,8 +2,8 @@
 
 The greatest step wins, on either tier. The local tier is preferred; if the checkpoint is also on the durable tier, a
 reader falls back to it for any unusable local shard. With `ckpt_step`, the first round must resume from that step, and
-later rounds may also use what this job has saved since. Checkpoints that a job abandoned by going back to an earlier
-step rank last, for later jobs too.
+later rounds may also use what this job has saved since. Only a new rollback can select a checkpoint that a rollback has
+abandoned (`rollback.py`). If a job saved lower steps without a recorded rollback, the higher ones rank last.
 
 Each resilient function counts its own steps, so it resumes only from its own checkpoints, of this job or an earlier
 one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
@@ -25,7 +25,7 @@ from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.saves import CheckpointRecord, age_of
-from . import locations, partial
+from . import locations, partial, rollback
 
 
 class NoCheckpoint(Exception):
@@ -45,11 +45,13 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     if job.completed and job.round.index + 1 == job.budget.first_round:
         _note_result(job)
     allowed = _allowed(job, first=first)
-    wanted, reachable = job.settings.ckpt_step, job.depots.reachable()
+    wanted, reachable = rollback.wanted_step(job), job.depots.reachable()
     on_local = {record.save for record in allowed if record.local_is_good(reachable)}
     good = [record for record in allowed if record.durable_is_good or record.save in on_local]
     if good:
         record = _best_first(job, good, allowed)[0]
+        if first and wanted is not None:
+            rollback.begin(job, record.save)
         if record.save not in on_local:
             return ResumePlan(_resume(record, record.digest))
         digests = (record.local.digests[rank] for rank in range(record.world_size))
@@ -72,9 +74,18 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
             f"every reachable checkpoint is damaged, or quarantined because resuming from it failed: {which}; "
             "none was deleted. Examine them with `perdure checkpoints`, or start over with another `save` directory",
         )
-    if refusal := partial.refusal(job, allowed):
+    if refusal := partial.refusal(job, allowed) or _lost_branch(job):
         raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal)
     return None
+
+
+def _lost_branch(job: JobState) -> str:
+    """Explain why a training that was rolled back must not start from step 0, or return an empty string."""
+    if not job.training.rollbacks or job.completed or job.settings.on_partial_checkpoint == "start_over":
+        return ""
+    text = f"the training was rolled back to step {job.training.rollbacks[-1].step}"
+    fix = "select an abandoned step with ckpt_step, or start over with another directory"
+    return f"{text}, and no checkpoint of the remaining branch is reachable; bring back the nodes that have one, {fix}"
 
 
 def _best_first(
@@ -83,6 +94,7 @@ def _best_first(
     """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
     were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
     left = abandoned_by_rollback(were_good, youngest=job.epoch)
+    left.update(record.save for record in allowed if job.training.abandons(record))
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
 
 
@@ -140,13 +152,14 @@ def has_other(job: JobState, save: SaveId) -> bool:
 
 def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
     """Return the checkpoints that the next round may resume from, without checking that they are usable."""
-    records, wanted, base_age = job.saves.records.values(), job.settings.ckpt_step, job.saves.base_age
+    records, wanted, base_age = job.saves.records.values(), rollback.wanted_step(job), job.saves.base_age
     return [
         record
         for record in records
         if record.function == job.completed
         and (base_age is None or record.age > base_age)
         and (wanted is None or record.step == wanted or (record.save.epoch == job.epoch and not first))
+        and ((first and wanted is not None) or not job.training.abandons(record))
     ]
 
 

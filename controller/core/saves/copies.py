@@ -21,6 +21,7 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.saves import CheckpointRecord
 from . import orders
+from .rollback import wanted_step
 
 MANY_AWAY = 64
 """Orders are deferred while more agents than this are disconnected, because each reconnect changes all partners."""
@@ -132,10 +133,10 @@ def _safety(record: CheckpointRecord, nodes: set[str], wanted: int) -> tuple[int
 
 
 def _not_yet_durable(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecord]:
-    """Return those of `records` that `ckpt_step` allows and that are newer than every durable checkpoint."""
+    """Return those of `records` that rollbacks allow and that are newer than every durable checkpoint."""
 
     def counts(record: CheckpointRecord) -> bool:
-        return record.ours or job.settings.ckpt_step in (None, record.step)
+        return record.ours or (wanted_step(job) in (None, record.step) and not job.training.abandons(record))
 
     published = max((r.age for r in job.saves.records.values() if r.durable_is_good and counts(r)), default=None)
     return [record for record in records if counts(record) and (published is None or record.age > published)]

@@ -61,6 +61,7 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
     recent = good[-RESUME_CANDIDATES:]
     lowest_step = min(record.step for record in recent)
     needed = resume_candidates((record.save for record in good), youngest=job.epoch, step=job.settings.ckpt_step)
+    needed |= resume_candidates((each.save for each in good if not job.training.abandons(each)), youngest=job.epoch)
     needed |= _needed_for_mismatch(job, good)
     return [
         record

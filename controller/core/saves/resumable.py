@@ -11,5 +11,6 @@ def last_step(job: JobState) -> int:
     """
     function = job.function_of(SaveId(0, job.epoch, job.round.index)) if job.round.seats else 0
     good = [r for r in job.saves.records.values() if r.durable_is_good and r.function == function]
+    good = [record for record in good if not job.training.abandons(record)]
     left = abandoned_by_rollback((record.save for record in good), youngest=job.epoch)
     return max((record.step for record in good if record.save not in left), default=-1)

@@ -14,7 +14,7 @@ A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to thes
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
-from ..state.saves import CheckpointRecord, OnTier, TierState
+from ..state.saves import Age, CheckpointRecord, OnTier, TierState
 from . import copies, forgetting, orders, partial
 
 LOCAL_KEPT = 2
@@ -98,7 +98,7 @@ def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
 
 def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -> list[CheckpointRecord]:
     present = [record for record in present if record.function == function]
-    good = sorted((record for record in present if record.durable_is_good), key=lambda record: record.age, reverse=True)
+    good = sorted((record for record in present if record.durable_is_good), key=lambda r: _worth(job, r), reverse=True)
     replaced, good = _split_rescues(job, good)
     present = [record for record in present if not (record.is_rescue and record.durable_is_good)]
     if not good:
@@ -115,10 +115,15 @@ def _surplus_of(job: JobState, present: list[CheckpointRecord], function: int) -
         if record.step in waiting and not record.published:
             return False
         if record.durable.complete and record.durable.state is not TierState.COMMIT_FAILED:
-            return full and record.age < kept[-1].age
+            return full and _worth(job, record) < _worth(job, kept[-1])
         return record.age < good[0].age and not _is_in_flight(job, record, record.durable)
 
     return replaced + [record for record in present if is_surplus(record)]
+
+
+def _worth(job: JobState, record: CheckpointRecord) -> tuple[bool, Age]:
+    """Return a key that is greater for the checkpoints to keep. No round can fall back to an abandoned one."""
+    return not job.training.abandons(record), record.age
 
 
 def _split_rescues(
@@ -133,7 +138,7 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the local tier."""
     present = [record for record in job.saves.records.values() if record.local.in_use and not record.local.dropped]
     reachable = job.depots.reachable()
-    newest = sorted(present, key=lambda record: record.age, reverse=True)
+    newest = sorted(present, key=lambda record: _worth(job, record), reverse=True)
     replaced, good = _split_rescues(job, [record for record in newest if record.local_is_good(reachable)])
     if len(good) < LOCAL_KEPT:
         return replaced

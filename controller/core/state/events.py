@@ -12,6 +12,7 @@ from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
 from ....protocol.settings import Settings
+from ....protocol.training import TrainingScan
 from .replicas import Dispute
 from .retries import Past
 from .stragglers import Scores, Straggler
@@ -106,6 +107,7 @@ class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
     address: where the daemon serves shards; empty if it does not.
     durable: whether the daemon also scanned the durable tier.
     last: whether this is the last part of the inventory.
+    training: the training records that the daemon has found. If None, all checkpoints count as this training's.
     """
 
     agent: AgentName
@@ -113,6 +115,7 @@ class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
     reports: tuple[SaveReport, ...]
     durable: bool = True
     last: bool = True
+    training: TrainingScan | None = None
 
 
 class DirectoriesUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
@@ -260,7 +263,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.SaveReports():
             return SavesReported(agent, message.reports)
         case messages.Stock():
-            return Stocked(agent, message.address, message.reports, message.durable, message.last)
+            return Stocked(agent, message.address, message.reports, message.durable, message.last, message.training)
         case messages.Unwritable():
             return DirectoriesUnwritable(agent, message.folders)
         case messages.InjectionFailed():

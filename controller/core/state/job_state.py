@@ -33,6 +33,7 @@ from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
 from .storage import SaveOutcomes, TentativeRestart
+from .training import TrainingState
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
@@ -124,7 +125,7 @@ class JobState:
     node: str = ""
     """The node that the current controller runs on."""
     epoch: int = 0
-    """Distinguishes this job's checkpoints from other jobs'. Based on the first controller's Unix start time."""
+    """Distinguishes this job's checkpoints from other jobs'. Final from the first round on; see `new_epoch`."""
     began: float = 0.0
     """When the attempt began, in seconds on the current controller's clock."""
     began_wall: float = 0.0
@@ -165,6 +166,7 @@ class JobState:
     saves: Saves = field(default_factory=Saves)
     outcomes: dict[int, SaveOutcomes] = field(default_factory=dict[int, SaveOutcomes])
     """How the newest checkpoints of each resilient function have ended."""
+    training: TrainingState = field(default_factory=TrainingState)
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
     chaos: Chaos = field(default_factory=Chaos)

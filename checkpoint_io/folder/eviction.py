@@ -1,0 +1,72 @@
+"""Deletes the local checkpoints that other trainings have left on a node, where `may_evict` allows that.
+
+The evidence comes from the other training's home. If the home is gone, it may have been moved or may not be mounted, so
+the checkpoints stay. So do those of trainings without a home, and those of earlier releases.
+"""
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ...protocol.checkpoints import SaveId
+from ...protocol.host.files import delete_tree, remove_file
+from ...protocol.training import TrainingRecord, may_evict
+from ..format.names import MANIFEST, committed_name, data_name, local_name, local_save, sidecar_name
+from ..format.sidecar import BadFormat
+from .catalog import FoundSave, bad_mark, inspect_committed, read_manifest, scan_local
+from .claim import live_owner
+from .publish import read_tracker
+from .training_file import IN_HOME, name_on_node, read_training, trainings_on_node
+
+INSPECTED_RANKS = 256
+"""Of a larger durable checkpoint, only the manifest and the file names are checked, because every node does that."""
+
+
+class EvictionResult(NamedTuple):
+    """The number of other trainings' local checkpoints that were deleted and kept, and the size of those kept."""
+
+    deleted: int = 0
+    kept: int = 0
+    kept_bytes: int = 0
+
+
+def evict(directory: Path, own: TrainingRecord, guard: Callable[[], None]) -> EvictionResult:
+    """Evict from a node's local directory. `guard` prevents a deletion by raising. Blocks, and raises OSError."""
+    foreign = {save for name in os.listdir(directory) if (save := local_save(name)) and not own.owns(save.epoch)}
+    shards = [each for each in scan_local(directory.parent, directory.name) if each.save in foreign] if foreign else []
+    left = set(foreign)
+    for other in (file.training for file in trainings_on_node(directory) if file.training.id != own.id):
+        theirs = [each for each in shards if each.save is not None and other.owns(each.save.epoch)]
+        with suppress(OSError, BadFormat):
+            for save in _evictable(Path(other.directory), theirs) if other.directory and theirs else ():
+                guard()
+                if not delete_tree(directory / local_name(save)):
+                    left.discard(save)
+        if not any(other.owns(save.epoch) for save in left):
+            guard()
+            remove_file(directory / name_on_node(other.id))
+    return EvictionResult(len(foreign - left), len(left), sum(each.nbytes for each in shards if each.save in left))
+
+
+def _evictable(home: Path, shards: list[FoundSave]) -> set[SaveId]:
+    file, step = read_training(home / IN_HOME), read_tracker(home)
+    if file is None or step is None or not _is_usable(folder := home / committed_name(step)) or live_owner(home):
+        return set()
+    manifest = read_manifest(folder) if (folder / MANIFEST).exists() else None
+    epoch, function = (manifest.epoch, manifest.function or 0) if manifest else (None, 0)
+    idle_s = time.time() - home.stat().st_mtime
+    saves = {each.save for each in shards if each.save is not None}
+    saves -= {each.save for each in shards if each.unsure or each.function != function}
+    return {save for save in saves if may_evict(save.step, save.epoch, file.training, step, epoch, idle_s=idle_s)}
+
+
+def _is_usable(folder: Path) -> bool:
+    names = set(os.listdir(folder))
+    if MANIFEST in names and (ranks := read_manifest(folder).world_size) > INSPECTED_RANKS:
+        has_files = all({sidecar_name(rank), data_name(rank, 0)} <= names for rank in range(ranks))
+        return has_files and bad_mark(folder) is None
+    found = inspect_committed(folder)
+    return found is not None and found.usable

@@ -1,0 +1,62 @@
+"""Makes the rollback that `ckpt_step` asks for happen once, although the setting stays in the batch script.
+
+A rollback takes effect when its attempt completes a checkpoint on any tier. Until then it is pending, so a job that
+only evaluates an old checkpoint abandons nothing. Afterwards no job resumes from the abandoned branch, and jobs with
+the same `ckpt_step` and `rollback_id` continue the new one. Another value of either setting asks for a new rollback.
+"""
+
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import SaveId
+from ....protocol.log_events.checkpoints import RollbackEvent
+from ....protocol.training import Rollback, TrainingRecord
+from ..state.job_state import JobState
+
+ROLLBACKS_KEPT = 32
+
+
+def wanted_step(job: JobState) -> int | None:
+    """Return the step that this attempt rolls back to, or None if it does not roll back."""
+    return None if job.training.is_rollback_done else job.settings.ckpt_step
+
+
+def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> TrainingRecord:
+    """Apply the rollbacks of earlier jobs, once all checkpoints are known. Return this attempt's record."""
+    if (pending := record.pending) is not None:  # the attempt may have been killed before it updated the record
+        saved = (each for each in job.saves.records.values() if each.save.epoch == pending.epoch)
+        if any(each.durable.complete or each.local.complete or each.spent for each in saved):
+            record = take_effect(record)
+    job.training.rollbacks = record.rollbacks
+    job.training.is_rollback_done = is_done = not is_copy and _is_rollback_done(job, record)
+    if is_done:
+        step, again = record.rollbacks[-1].step, (job.settings.rollback_id or 0) + 1
+        text = f"ckpt_step = {step}: an earlier job has rolled back to that step, and this job continues its work"
+        job.log(RollbackEvent(f"{text}; to roll back again, set rollback_id = {again}", step=step))
+    # Another rollback replaces the last one only when it takes effect.
+    is_step_used = record.is_step_used and not is_copy and job.settings.ckpt_step is not None
+    return replace(record, pending=None, is_step_used=is_step_used)
+
+
+def _is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
+    asked = job.settings.ckpt_step, job.settings.rollback_id
+    return record.is_step_used and any((last.step, last.rollback_id) == asked for last in record.rollbacks[-1:])
+
+
+def begin(job: JobState, base: SaveId) -> None:
+    """Record that the first round goes back to the checkpoint `base`."""
+    training = job.training
+    if training.record is None:
+        return
+    pending = Rollback(base.step, base.epoch, job.epoch, job.settings.rollback_id)
+    training.record = replace(training.record, pending=pending)
+    training.rollbacks = take_effect(training.record).rollbacks
+    text = f"rolling back to step {base.step} (ckpt_step); this job's first checkpoint abandons all later steps"
+    job.log(RollbackEvent(text, step=base.step))
+
+
+def take_effect(record: TrainingRecord) -> TrainingRecord:
+    """Return `record` with its pending rollback in effect. That undoes the rollbacks since its base was saved."""
+    if (pending := record.pending) is None:
+        return record
+    earlier = (each for each in record.rollbacks if each.epoch <= pending.base_epoch)
+    return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)

@@ -1,0 +1,170 @@
+"""Identifies the job's training, and keeps the local checkpoints of other trainings out of the ledger.
+
+What the ledger does not know, no round resumes from and no retention deletes. Local inventories are therefore held back
+until the job has formed. The record in the home (see `protocol/training.py`) then decides:
+
+    the home                                  ID         earlier local checkpoints   abandoned branches
+    has a record that names it                the same   are used                    stay abandoned
+    was moved: the named directory is gone    new        are used                    stay abandoned
+    is a copy: the named one still exists     new        are ignored                 stay abandoned
+    has no record, or lost its checkpoints    new        are ignored
+
+Earlier releases stored no identity. Their local checkpoints are used if the same attempt has committed in the home,
+or if the job has no home. `ckpt_step` can select the others, and those of jobs without a home.
+"""
+
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.checkpoints import TrainingEvent
+from ....protocol.training import LOCAL_ONLY, NO_ID, TrainingRecord, TrainingScan, home_of, new_epoch, training_id_of
+from ..state.events import SavesReported, Stocked
+from ..state.job_state import JobState
+from ..state.phase import JobPhase
+from . import ledger, rollback
+
+EPOCHS_KEPT = 32
+"""How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
+
+
+def on_inventory(job: JobState, event: Stocked) -> None:
+    """Pass an inventory to the ledger, without the local shards that are not known to be this training's."""
+    state, scan, agent = job.training, event.training, job.roster.agents.get(event.agent)
+    if scan is not None and agent is not None:
+        if job.phase is JobPhase.FORMING:
+            state.scans[scan.home] = scan
+            state.on_nodes.update(scan.on_node)
+            state.held.setdefault(agent, []).extend(each for each in event.reports if each.tier is Tier.LOCAL)
+            if scan.problem:
+                job.end(ExitCode.USAGE, scan.problem)
+        event = replace(event, reports=tuple(each for each in event.reports if _is_own(job, each)))
+    ledger.stocked(job, event)
+    _note_progress(job, event.reports)
+
+
+def on_saves(job: JobState, event: SavesReported) -> None:
+    ledger.saved(job, event)
+    _note_progress(job, event.reports)
+
+
+def _is_own(job: JobState, report: SaveReport) -> bool:
+    if report.tier is Tier.DURABLE:
+        return True
+    if (record := job.training.record) is None:
+        return bool(job.round.seats) and report.save.epoch == job.epoch
+    return record.owns(report.save.epoch)
+
+
+def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
+    """Update the record at the training's first commit, and at the first checkpoint after a rollback."""
+    record = before = job.training.record
+    if record is None or (record.has_committed and record.pending is None):
+        return
+    if any(each.event is SaveEvent.PUBLISHED and each.save.epoch == job.epoch for each in reports):
+        record = replace(rollback.take_effect(record), has_committed=True)
+    elif job.saves.last_local is not None and job.saves.last_local.ours:
+        record = rollback.take_effect(record)
+    if record is not before:
+        job.training.record = replace(record, revision=record.revision + 1)
+        job.touch_all()
+
+
+def is_home_unknown(job: JobState) -> bool:
+    """Whether daemons have reported on trainings, but none has scanned this job's home yet."""
+    home, scans = home_of(job.settings), job.training.scans
+    return home is not None and bool(scans) and home not in scans
+
+
+def identify(job: JobState) -> None:
+    """Decide on the training and the epoch of a job that has formed, and give the ledger its local checkpoints."""
+    state = job.training
+    if (scan := state.scans.get(home_of(job.settings))) is None:
+        return
+    local = {report.save for reports in state.held.values() for report in reports}
+    durable = set(job.saves.records)
+    record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
+    if refusal := _sibling_refusal(job, scan, record):
+        job.end(ExitCode.DIRECTORY_IN_USE, refusal)
+        return
+    record = replace(
+        record, element=scan.element, epochs=(*record.epochs, *_adopted(job, scan, record, local, durable))
+    )
+
+    recorded = (each.age[0] for each in (*state.on_nodes, scan.stored or record))
+    job.epoch = new_epoch(record.id, job.epoch, max((*recorded, *(save.epoch for save in local | durable))))
+    in_use = {save.epoch for save in local} | {max((save.epoch for save in durable), default=0)}
+    epochs = sorted({*sorted(record.epochs)[-EPOCHS_KEPT:], *in_use.intersection(record.epochs), job.epoch})
+    record = replace(record, directory=scan.directory, epochs=tuple(epochs), revision=0, has_ended=False)
+
+    for agent, reports in state.held.items():
+        if job.roster.agents.get(agent.name) is agent:
+            ledger.take(job, agent, tuple(each for each in reports if record.owns(each.save.epoch)), stock=True)
+    _log_ignored(job, {save for save in local if not record.owns(save.epoch)})
+    state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
+    state.held, state.on_nodes = {}, set()
+
+
+def _record_on_nodes(job: JobState) -> TrainingRecord:
+    records = (each for each in job.training.on_nodes if each.id == LOCAL_ONLY)
+    return max(records, key=lambda each: each.age, default=TrainingRecord(LOCAL_ONLY))
+
+
+def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> TrainingRecord:
+    stored, new = scan.stored, TrainingRecord(scan.new_id)
+    if stored is None:
+        return new
+    has_own = any(stored.owns(save.epoch) or training_id_of(save.epoch) == stored.id for save in durable)
+    if scan.is_emptied or (stored.has_committed and durable and not has_own):
+        job.log(TrainingEvent(f"the checkpoints in {scan.home} were deleted or replaced, so this is a new training"))
+        return new
+    if scan.is_copy:
+        job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
+        return replace(new, rollbacks=stored.rollbacks, pending=stored.pending)
+    if stored.directory == scan.directory:
+        return stored
+    job.log(TrainingEvent(f"{scan.home} was moved from {stored.directory}; continuing that training"))
+    return replace(stored, id=scan.new_id)  # two copies of a deleted directory both look moved
+
+
+def _sibling_refusal(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str:
+    """Explain that the training belongs to another element of this job's array, or return an empty string."""
+    ours, theirs = scan.element, record.element
+    if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
+        return ""
+    where = scan.home or job.settings.non_persistent_local_ckpt_dir
+    fix = "put $SLURM_ARRAY_TASK_ID into the path, or pass --job NAME if the elements continue one training"
+    return f"{where} holds the training of array element {theirs}, and this job is element {ours}: {fix}"
+
+
+def _adopted(
+    job: JobState, scan: TrainingScan, record: TrainingRecord, local: set[SaveId], durable: set[SaveId]
+) -> set[int]:
+    """Return the epochs without a home that become part of this training."""
+    taken = {epoch for other in job.training.on_nodes if other.id != LOCAL_ONLY for epoch in other.epochs}
+    evidence = local if scan.home is None else set[SaveId]() if scan.stored or scan.lacks_tracker else durable
+    epochs = {save.epoch for save in evidence if training_id_of(save.epoch) == NO_ID} - taken
+    own = durable | {save for save in local if record.owns(save.epoch) or save.epoch in epochs}
+    step = job.settings.ckpt_step
+    if not record.is_step_used and all(save.step != step for save in own):
+        epochs |= {save.epoch for save in local if save.step == step and _has_no_home(save)} - taken
+    return epochs
+
+
+def _has_no_home(save: SaveId) -> bool:
+    return training_id_of(save.epoch) in (NO_ID, LOCAL_ONLY)
+
+
+def _log_ignored(job: JobState, ignored: set[SaveId]) -> None:
+    if not ignored:
+        return
+    newest = max(ignored, key=lambda save: (save.epoch, save.step))
+    homes = sorted(each.directory for each in job.training.on_nodes if each.directory and each.owns(newest.epoch))
+    where = job.settings.non_persistent_local_ckpt_dir
+    text = f"ignoring the local checkpoints of other trainings in {where}; the newest is step {newest.step}"
+    if homes or not _has_no_home(newest):
+        job.log(TrainingEvent(f"{text}, of a job that saved to {homes[0] if homes else 'another directory'}"))
+        return
+    writer = "an earlier release" if training_id_of(newest.epoch) == NO_ID else "a job without durable checkpoints"
+    fix = f"if it belongs to this training, set ckpt_step = {newest.step} to resume from it"
+    job.log(TrainingEvent(f"{text}, of {writer}; {fix}", level="warning"))

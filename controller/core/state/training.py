@@ -1,0 +1,31 @@
+"""The controller's knowledge of the training that the job belongs to; see `saves/training.py`."""
+
+from dataclasses import dataclass, field
+
+from ....protocol.checkpoints import SaveReport
+from ....protocol.training import Rollback, TrainingRecord, TrainingScan
+from .roster import AgentRecord
+from .saves import CheckpointRecord
+
+
+@dataclass(slots=True)
+class TrainingState:
+    """The job's training, and the evidence from which it is identified before the first round."""
+
+    record: TrainingRecord | None = None
+    """None until the training is identified."""
+    rollbacks: tuple[Rollback, ...] = ()
+    """The rollbacks that apply to this attempt, including its own from the first round on."""
+    is_rollback_done: bool = False
+    """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
+    scans: dict[str | None, TrainingScan] = field(default_factory=dict[str | None, TrainingScan])
+    """The latest scan of each home. A script may change the home after the first scan."""
+    on_nodes: set[TrainingRecord] = field(default_factory=set[TrainingRecord])
+    """The records in the nodes' local directories, until the training is identified."""
+    held: dict[AgentRecord, list[SaveReport]] = field(default_factory=dict[AgentRecord, list[SaveReport]])
+    """The local shards that agents have found, until the training is identified."""
+
+    def abandons(self, checkpoint: CheckpointRecord) -> bool:
+        """Whether a rollback has left the branch of `checkpoint`."""
+        save = checkpoint.save
+        return any(each.abandons(save.step, save.epoch, checkpoint.function) for each in self.rollbacks)

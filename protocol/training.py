@@ -1,0 +1,144 @@
+"""The identity of a training, and its rollbacks.
+
+A *training* is a series of jobs that continue each other's work. Each attempt of a job has an *epoch*, which is part of
+the name and the metadata of every checkpoint that the attempt saves. The epoch consists of the attempt's start time and
+the training's ID, so shards, replicas and rescues carry the identity on every tier.
+
+The training's record is stored in its *home*, the directory of its durable checkpoints. Whatever is in the home belongs
+to the training, because the user has put it there. A local checkpoint belongs to it only if the record lists its epoch.
+The ID alone would not do: a backup of the home has the same ID, but none of the work that was done afterwards.
+
+Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and their record exists only on the nodes.
+"""
+
+import msgspec
+
+from .settings import Settings
+
+VERSION = 1
+ID_BITS = 30
+LOCAL_ONLY = 1
+"""The ID of the training of all jobs that have only local checkpoints. Other IDs are random and greater."""
+NO_ID = 0
+"""The ID in the epochs of earlier releases, which are plain Unix times."""
+IDLE_S = 7 * 86_400.0
+"""A training whose last job was killed or requeued counts as ended when its home has not changed for this long."""
+
+_HAS_ID = 1 << 62
+
+
+def new_epoch(training_id: int, wall_s: int, after: int) -> int:
+    """Return an attempt's epoch. It is greater than the epoch `after`, even if the clock was set back."""
+    return max(_HAS_ID >> ID_BITS | wall_s, (after >> ID_BITS) + 1) << ID_BITS | training_id
+
+
+def training_id_of(epoch: int) -> int:
+    return epoch % (1 << ID_BITS) if epoch >= _HAS_ID else NO_ID
+
+
+def home_of(settings: Settings) -> str | None:
+    """Return the directory that identifies the job's training, or None if the job has none or saves nothing."""
+    return settings.save or (settings.trainer_save_dir if settings.non_persistent_local_ckpt_dir else None)
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    """The attempt `epoch` went back to the checkpoint of `step` that the attempt `base_epoch` had saved."""
+
+    step: int
+    base_epoch: int
+    epoch: int
+    rollback_id: int | None = None
+
+    def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
+        """Whether a checkpoint is on the branch that this rollback has left. The base is one of function 0."""
+        return epoch < self.epoch and (step > self.step or (function == 0 and epoch > self.base_epoch))
+
+
+class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a training's later jobs, and other trainings on its nodes, need to know about it. Stored as JSON.
+
+    Attributes:
+        directory: The real path of the home when the record was written; empty without a home.
+        epochs: The recent attempts and those with known local checkpoints, ending with the one that wrote the record.
+        revision: Counts that attempt's changes to the record.
+        rollbacks: The rollbacks that have taken effect, oldest first.
+        pending: The attempt's rollback, until the attempt completes a checkpoint.
+        is_step_used: Every job since the last of `rollbacks` has had the same `ckpt_step` and `rollback_id`.
+        has_committed: The training has committed a durable checkpoint.
+        has_ended: The attempt has ended, and has not asked to be requeued.
+        element: The attempt's `JobIdentity.element`.
+    """
+
+    id: int
+    directory: str = ""
+    epochs: tuple[int, ...] = ()
+    revision: int = 0
+    rollbacks: tuple[Rollback, ...] = ()
+    pending: Rollback | None = None
+    is_step_used: bool = False
+    has_committed: bool = False
+    has_ended: bool = False
+    element: str = ""
+
+    @property
+    def age(self) -> tuple[int, int]:
+        """A sort key; greater is newer."""
+        return max(self.epochs, default=0), self.revision
+
+    def replaces(self, stored: "TrainingRecord | None") -> bool:
+        """Whether this record may overwrite `stored`. A daemon that was suspended may hold an outdated one."""
+        return stored is None or self.age >= stored.age
+
+    def owns(self, epoch: int) -> bool:
+        """Whether the local checkpoints of `epoch` belong to this training."""
+        return epoch in self.epochs or self.id == training_id_of(epoch) == LOCAL_ONLY
+
+    def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
+        """Whether a rollback that has taken effect has left the branch of a checkpoint."""
+        return any(each.abandons(step, epoch, function) for each in self.rollbacks)
+
+
+class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The training records that a checkpoint daemon has found.
+
+    Attributes:
+        new_id: A random ID, in case the controller starts a new training.
+        home, directory: The home as it is configured, and its real path. None and empty if it was not scanned.
+        stored: The record in the home.
+        is_copy: The record names another directory, which still holds that training.
+        is_emptied: The home had checkpoints, and now has none and no tracker file, as after `rm -r save/*`.
+        lacks_tracker: The home has no record and no tracker file, so no job has committed its checkpoints there.
+        on_node: The records in the node's local directory.
+        problem: Why the job's own record cannot be read, with the fix.
+        element: This job's `JobIdentity.element`.
+    """
+
+    new_id: int
+    home: str | None = None
+    directory: str = ""
+    stored: TrainingRecord | None = None
+    is_copy: bool = False
+    is_emptied: bool = False
+    lacks_tracker: bool = False
+    on_node: tuple[TrainingRecord, ...] = ()
+    problem: str = ""
+    element: str = ""
+
+
+def may_evict(
+    step: int, epoch: int, owner: TrainingRecord, durable_step: int, durable_epoch: int | None, *, idle_s: float = 0.0
+) -> bool:
+    """Return whether another training may delete a local checkpoint: its owner has ended, and would lose no step.
+
+    Args:
+        step, epoch: The local checkpoint.
+        owner: The current record in the home of the checkpoint's training.
+        durable_step, durable_epoch: A usable checkpoint of the same resilient function in that home. The epoch is None
+            if the trainer has saved it by itself.
+        idle_s: The time since the home last changed.
+    """
+    if not owner.owns(epoch) or not (owner.has_ended or idle_s >= IDLE_S):
+        return False
+    if durable_epoch is not None and (durable_epoch < epoch or owner.abandons(durable_step, durable_epoch)):
+        return False
+    return durable_step >= step
