@@ -72,7 +72,6 @@ TEXTS = {
 DURABLE = 'save = "/ckpt"\n'
 LOCAL = 'non_persistent_local_ckpt_dir = "/local"\n'
 BESIDE = {
-    "rollback_id": DURABLE + "ckpt_step = 5\n",
     "metrics_host": "metrics_port = 0\n",
     **dict.fromkeys(("notify_on", "notify_interval"), 'notify_command = "./notify.sh"\n'),
     "heartbeat_interval": "heartbeat_timeout = 100\n",

@@ -265,7 +265,7 @@ def test_a_checkpoint_saved_only_by_rank_0_is_logged_and_removed(launch: Callabl
     (ended,) = job.log("ended")
     assert ended["level"] == "warning"
     assert "; 0 of " in ended["text"]
-    assert list(save.iterdir()) == []
+    assert [path.name for path in save.iterdir()] == [".perdure-training.json"]
 
 
 def test_an_uncreatable_directory_ends_the_job_before_any_rank_runs(launch: Callable[..., Job], tmp_path: Path) -> None:
