@@ -475,9 +475,8 @@ class Settings(msgspec.Struct, frozen=True):
     rollback_id: Annotated[
         int | None,
         Knob(
-            "Roll back to the same ckpt_step again, once each time that this number changes.",
+            "Roll back to the same ckpt_step (perdure's or Megatron's) again, once each time that this number changes.",
             off="roll back once",
-            needs={"ckpt_step": "the setting only repeats a rollback"},
         ),
     ] = None
     async_save: Annotated[

@@ -113,8 +113,9 @@ def local_folder(folder: Path, node: str, step: int) -> Path:
 
 
 def names_of(folder: Path, node: str) -> list[str]:
-    """Everything in the node's directory, apart from the claims of a running job."""
-    return sorted(path.name for path in (folder / "local" / node).iterdir() if not path.name.startswith(CLAIM))
+    """Everything in the node's directory, apart from the claims of a running job and the training's record."""
+    names = os.listdir(folder / "local" / node)
+    return sorted(name for name in names if not name.startswith((CLAIM, ".perdure-training-")))
 
 
 def steps_of(folder: Path, node: str) -> list[int]:
@@ -136,7 +137,7 @@ def assert_tidy(folder: Path, nodes: Iterable[str]) -> None:
         root = folder / "local" / node
         assert len(names_of(folder, node)) <= 2, names_of(folder, node)
         files = [path.name for path in root.rglob("*") if path.is_file()]
-        strange = [name for name in files if not name.startswith("__") and not name.startswith("BAD")]
+        strange = [name for name in files if not name.startswith(("__", "BAD", ".perdure-training-"))]
         assert strange == [], strange
 
 

@@ -39,7 +39,8 @@ def test_ddp_loses_no_step_wherever_a_rank_fails(start):
     assert_same_bits(job)
     assert (lost_steps(job), reasons(job)) == ([0] * len(plans), [])
     assert [each["from_replicas"] for each in job.log("rescue")] == [[0], [1]] * 3 + [[0]] + [[]] * 4
-    assert len(os.listdir(job.folder.parent / "local" / "n0")) <= 2, "only the newest rescue is kept"
+    kept = [name for name in os.listdir(job.folder.parent / "local" / "n0") if not name.startswith(".perdure-training")]
+    assert len(kept) <= 2, "only the newest rescue is kept"
 
 
 def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
