@@ -23,6 +23,7 @@ COMMANDS = {
     "run": "start and supervise this node's ranks; for a single-node job, also start the controller",
     "controller": "start the controller of a multi-node job",
     "slurm": "print a Slurm batch script, and warn about cluster settings that would harm the job",
+    "requeue": "in a batch script, requeue the Slurm job on other nodes than those that were found bad",
     "keys": "make the keys for a job whose nodes join by address, without a shared run directory",
     "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
@@ -41,7 +42,7 @@ MODULES = {
     "status": "status_command",
     "report": "report_command",
     **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
-    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "keys")},
+    **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "requeue", "keys")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
 }
 

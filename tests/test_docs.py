@@ -217,10 +217,6 @@ def render_docstring(docstring: str) -> Iterator[str]:
     yield from "\n".join(lines).strip().splitlines()
 
 
-def script() -> Iterator[str]:
-    yield from ("```bash", *(ROOT / "examples" / "slurm" / "job.sbatch").read_text().splitlines(), "```")
-
-
 def events() -> Iterator[str]:
     for title, module in SUBJECTS.items():
         yield from (f"## {title}", "", "| Event | Meaning | What to do | JSON keys |", "|---|---|---|---|")
@@ -239,7 +235,6 @@ def events() -> Iterator[str]:
 
 GENERATED = {
     "log.md": (events,),
-    "slurm.md": (script,),
     "configuration.md": (settings, rules, refused),
     "commands.md": (commands,),
     "api.md": (api,),
