@@ -10,6 +10,8 @@ Rules:
 2. A key file that another user owns, or could have read or written, is rejected with a message.
 3. The file is created atomically, and the first writer wins. Further lines hold the keys of directories that
    checkpoints were copied from; those keys verify seals but never create them.
+4. A container may map the user to another uid, such as 0. A key file under any uid's name therefore verifies seals too,
+   if it passes rule 2.
 """
 
 import hashlib
@@ -43,7 +45,15 @@ def path_of(folder: Path) -> Path:
 
 def read_keys(folder: Path) -> tuple[bytes, ...]:
     """Return the keys that authenticate a checkpoint directory's pickles, its own first. Any failure raises NoKey."""
-    path = path_of(folder)
+    own, others = path_of(folder), list[bytes]()
+    with suppress(OSError):
+        for path in sorted(set(folder.glob(".perdure-key-[0-9]*")) - {own}):
+            with suppress(NoKey):
+                others += _read_file(path)
+    return (*(_read_file(own) if os.path.lexists(own) or not others else ()), *others)
+
+
+def _read_file(path: Path) -> tuple[bytes, ...]:
     try:
         # Do not block on a FIFO or follow a symbolic link.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)

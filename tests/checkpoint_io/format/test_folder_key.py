@@ -143,3 +143,12 @@ def test_keys_of_other_directories_are_accepted(folder: Path, tmp_path: Path) ->
     assert read_keys(folder) == (*own, b"k" * 32)
     assert path_of(folder).stat().st_mode & 0o777 == 0o600
     assert make_key(folder) == own[0]
+
+
+def test_a_key_that_the_user_made_under_another_uid_is_trusted_only_if_private(tmp_path: Path) -> None:
+    key = make_key(tmp_path)
+    remapped = path_of(tmp_path).rename(tmp_path / f".perdure-key-{os.geteuid() + 1}")
+    assert read_keys(tmp_path) == (key,)
+    remapped.chmod(0o644)
+    assert make_key(tmp_path) != key
+    assert key not in read_keys(tmp_path)
