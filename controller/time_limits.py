@@ -62,7 +62,9 @@ async def _stop_before_allocation_ends(settings: Settings, began: float, stop: R
 async def end_of_allocation(environ: Mapping[str, str]) -> float | None:
     """Return the end of the Slurm allocation as a Unix timestamp, or None if it is unlimited or unknown."""
     output = ""
-    command = ["squeue", "--noheader", f"--jobs={environ['SLURM_JOB_ID']}", "--format=%e"]
+    array, index = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
+    job = f"{array}_{index}" if array else environ["SLURM_JOB_ID"]  # one element's ID also means the whole array
+    command = ["squeue", "--noheader", f"--jobs={job}", "--format=%e"]
     with trio.move_on_after(SQUEUE_TIMEOUT_S):
         try:
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)

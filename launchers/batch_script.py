@@ -14,6 +14,7 @@ import msgspec
 
 from ..protocol.config.bridge import FIELDS
 from ..protocol.settings import KNOBS
+from .step_script import step_section
 
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "slurm" / "job.sbatch"
 
@@ -37,6 +38,10 @@ class JobRequest(msgspec.Struct, frozen=True):
     """Additional sbatch options, such as `--partition`, with their values. They override those in the example."""
     environ: Mapping[str, str] = {}
     """The environment that `knobs` were read from. The script reports variables that have changed since."""
+    srun_options: Sequence[str] = ()
+    """Additional srun options, such as `--container-image=IMAGE`. With any, perdure runs only inside the step."""
+    directories: Sequence[str] = ()
+    """With `srun_options`, the host's directories that the tasks must see, besides the run directory."""
 
 
 def batch_script(request: JobRequest, example: str) -> str:
@@ -55,7 +60,18 @@ def batch_script(request: JobRequest, example: str) -> str:
         own = rf"^#SBATCH {re.escape(name)}(?:=.*)?\n"
         head = _replace(own, line, head) if re.search(own, head, re.MULTILINE) else head + line
     middle = _replace(r"^(?=export PERDURE_RUN_DIR=)", _settings(request), middle)
+    if request.srun_options:
+        head = head.replace("this script runs the controller", "the first one runs the controller", 1)
+        tail = _replace(r"/started$", "/submitted", tail)  # agents take `started` to mean that the script has one
+        step = step_section(request.srun_options, request.directories)
+        tail = _replace(r"^srun (?:.*\n)+?for _ in \{1\.\.20\}; do\n", step, tail)
     return head + middle + shlex.join(request.program) + tail
+
+
+def requeue_command(lists: Sequence[Path]) -> tuple[str, ...]:
+    """Return a command that requeues the calling Slurm job as the example does. `lists` are files of bad nodes."""
+    (functions,) = re.findall(r"^job=(?:.*\n)+?\)\n", EXAMPLE.read_text(), re.MULTILINE)
+    return "bash", "-c", f"trap '' TERM\n{functions}requeue \"$@\"", "perdure requeue", *map(str, lists)
 
 
 def _directive_value(value: str) -> str:

@@ -10,10 +10,12 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from ..protocol.config.values import seconds_of
 from ..protocol.exit_codes import ExitCode
 
 ANSWER_S = 20.0
 """Timeout of a Slurm command in seconds. The commands retry for over a minute if slurmctld is down."""
+BY_QOS = "preempt/qos"
 
 
 class NoSlurm(Exception):
@@ -30,6 +32,8 @@ class Site(msgspec.Struct, frozen=True):
     config: Mapping[str, str]
     partition: Mapping[str, str]
     """The fields of the partition in which the job would run."""
+    qos: Mapping[str, str] = {}
+    """With `PreemptType=preempt/qos`, the Name, GraceTime in seconds and PreemptMode of the job's QOS, if known."""
 
 
 def read_site(script: str) -> Site:
@@ -37,7 +41,21 @@ def read_site(script: str) -> Site:
     config = _fields(_run("scontrol", "show", "config").splitlines())
     found = re.search(r"in partition (\S+)", _run("sbatch", "--test-only", script=script))
     record = _run("scontrol", "show", "--oneliner", "partition", found[1]) if found else ""
-    return Site(config, _fields(record.split()))
+    return Site(config, _fields(record.split()), _read_qos(script) if config.get("PreemptType") == BY_QOS else {})
+
+
+def _read_qos(script: str) -> dict[str, str]:
+    """Return `Site.qos` for the QOS that the script names."""
+    named = re.search(r"^#SBATCH --qos=(\S+)", script, re.MULTILINE)
+    try:
+        output = _run("sacctmgr", "-nP", "show", "qos", named[1], "format=GraceTime,PreemptMode") if named else ""
+    except NoSlurm:
+        return {}
+    grace, _, mode = output.strip().partition("|")
+    grace_s = seconds_of(grace)
+    if named is None or grace_s is None:
+        return {}
+    return {"Name": named[1], "GraceTime": f"{grace_s:.0f}", "PreemptMode": mode.upper()}
 
 
 def read_batch_script(job: str) -> str:
@@ -120,16 +138,21 @@ def _has(codes: str, code: int) -> bool:
 
 
 def _check_preemption(site: Site, notice_s: float) -> Iterator[str]:
-    config, partition = site.config, site.partition
-    mode = partition.get("PreemptMode", config.get("PreemptMode", "OFF"))
+    config, by_qos = site.config, site.config.get("PreemptType") == BY_QOS
+    kind, source = ("QOS", site.qos) if by_qos else ("partition", site.partition)
+    mode = source.get("PreemptMode", "CLUSTER").replace("CLUSTER", config.get("PreemptMode", "OFF"))
     if config.get("PreemptType", "preempt/none") == "preempt/none" or mode == "OFF":
         return
-    name = partition.get("PartitionName", "")
+    if by_qos and not source:
+        text = f"the job's QOS decides whether a preempted job gets {notice_s:g} s (preempt_time) to save"
+        yield f"{text}; name it with --sbatch qos=NAME, or see GraceTime in `sacctmgr show qos`"
+        return
+    name = source.get("Name" if by_qos else "PartitionName", "")
     if mode == "CANCEL":
-        yield f"a job that is preempted in partition {name} is cancelled, not requeued; choose another partition"
-    seconds = sum(_seconds(text) for text in (partition.get("GraceTime", ""), config.get("KillWait", "")))
+        yield f"a job that is preempted in {kind} {name} is cancelled, not requeued; choose another {kind}"
+    seconds = sum(_seconds(text) for text in (source.get("GraceTime", ""), config.get("KillWait", "")))
     if mode in ("CANCEL", "REQUEUE") and seconds < notice_s:
-        text = f"a job that is preempted in partition {name} is killed after {seconds} s (GraceTime and KillWait)"
+        text = f"a job that is preempted in {kind} {name} is killed after {seconds} s (GraceTime and KillWait)"
         yield f"{text}, but needs {notice_s:g} s (preempt_time); save checkpoints often"
 
 

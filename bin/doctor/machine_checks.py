@@ -101,8 +101,8 @@ def check_slurm(environ: Mapping[str, str]) -> Iterator[Diagnosis]:
         name for name in ("squeue", "scancel", "scontrol") if shutil.which(name, path=environ.get("PATH")) is None
     ]
     if "SLURM_STEP_ID" in environ and lacking:
-        text = f"{', '.join(lacking)} not found on this node, so the job ends if its first node is lost"
-        yield Diagnosis(f"{text}: put Slurm's commands into PATH", is_error=False)
+        text = f"{', '.join(lacking)} not found on this node, so a job that loses its batch node cannot free its nodes"
+        yield Diagnosis(f"{text}: use `perdure slurm --srun`, or put Slurm's commands into PATH", is_error=False)
 
 
 def check_names() -> Iterator[Diagnosis]:

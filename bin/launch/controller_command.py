@@ -44,6 +44,7 @@ from ...protocol.settings import LOCAL, SAVE, Settings
 from ...protocol.transport.wire import WireError
 from .. import configuration, early_signals
 from . import joining
+from .bad_nodes import write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
 from .launcher import add_job_arguments, find_job, find_node, find_run_dir
 from .step_controller import HOLDER, StepController, UserController
@@ -404,6 +405,8 @@ def _run_controller(
         text = f"the run directory {directory.path} does not respond, so it may lack the job's exit status"
         print(f"perdure controller: {text}", file=sys.stderr, flush=True)
         os._exit(code)  # releasing the lease would block on the frozen file system
+    if "SLURM_JOB_ID" in os.environ and (why := write_bad_nodes(directory.path, memory.job.state, attempt)):
+        print(f"perdure controller: a requeue may not avoid bad nodes: {why}", file=sys.stderr)
     return code
 
 

@@ -116,14 +116,14 @@ def tasks_of_step(environ: Mapping[str, str]) -> int:
     return tasks if tasks and in_slurm_step(environ) else 1
 
 
-def array_element(environ: Mapping[str, str], job: str) -> str:
-    """Return `ARRAYID_INDEX` in a job array. Empty otherwise, and if the user has given the job a name.
+def array_element(environ: Mapping[str, str], name: str | None) -> str:
+    """Return `ARRAYID_INDEX` in a job array, and otherwise an empty string. `name` is the user's --job, if any.
 
-    Elements that share a name continue one training, whereas other elements must not resume each other's checkpoints.
+    Different elements must not resume each other's checkpoints. A job's name takes the place of the index, so that
+    elements with the same name continue one training.
     """
     array, index = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
-    is_named = not job.partition(".job")[0].isdecimal()  # --rdzv-id is usually an arbitrary number
-    return f"{array}_{index}" if array and index and not is_named else ""
+    return f"{array}_{name or environ.get('PERDURE_JOB') or index}" if array and index else ""
 
 
 def _is_under_job_control() -> bool:

@@ -3,6 +3,7 @@
 import argparse
 import os
 import shlex
+import shutil
 import socket
 import stat
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import FORWARDED, AgentOptions
@@ -23,7 +25,9 @@ from . import cluster_defaults, joining, torchrun_options
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
-from .slurm_step import Membership, join_allocation
+from .slurm_step import Membership, export_job_name, join_allocation
+
+PERDURE = (sys.executable, "-P", "-c", "import sys; from perdure.bin.main import main; sys.exit(main())")
 
 
 def add_arguments(parser: Parser) -> None:
@@ -46,6 +50,8 @@ def add_arguments(parser: Parser) -> None:
         action="store_true",
         help="Start no controller, and wait for `perdure controller` with the same run directory.",
     )
+    # A directory that the batch script has created outside the container.
+    parser.add_argument("--require-dir", type=Path, action="append", default=[], help=argparse.SUPPRESS)
     joining.add_arguments(parser)
     torchrun_options.add_arguments(parser)
     configuration.add_arguments(parser)
@@ -58,6 +64,7 @@ def main(args: argparse.Namespace) -> int:
     """Run the agent until the job is over. Returns the job's exit code."""
     try:
         joining.export_keys(args, os.environ)
+        export_job_name(args.job, os.environ)
         notes = torchrun_options.apply(args, os.environ)
         command = torchrun_options.command_of(args, os.environ)
         chosen = configuration.load(args, os.environ, Path.cwd())
@@ -78,6 +85,7 @@ def main(args: argparse.Namespace) -> int:
             notes.append(ignoring("--local-addr", "the ranks of a single-node job connect over loopback"))
         wrong = check_environment(os.environ, stack, effective, plain=plain)
         wrong += _argument_violations(args.nproc, place, command) + _run_dir_violations(run_dir)
+        wrong += _mount_violations(args.require_dir)
         if place.alone and args.nproc > 0:
             wrong += size_violations(settings, args.nproc)
         if wrong:
@@ -94,7 +102,11 @@ def main(args: argparse.Namespace) -> int:
         print(f"perdure run: {lacking}", file=sys.stderr)
         return int(ExitCode.USAGE)
     order = place.order if args.node_rank is None else args.node_rank
-    member = None if way.is_external else join_allocation(args, os.environ, place, settings, run_dir)
+    member = join_allocation(args, os.environ, place, settings, run_dir, way)
+    if os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1" and not args.require_dir and not shutil.which("scancel"):
+        notes.append(
+            "scancel is not in PATH: if the batch script's node is lost, cancel the job when training has ended"
+        )
     if member is not None and member.index:
         run_dir = member.registry.directory_of(member.index)
         # Nodes that join by address may each have a table of their own, but must agree on the ID.
@@ -127,6 +139,7 @@ def main(args: argparse.Namespace) -> int:
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
         controller=controller if leads else (),
         leads_step=leads_step,
+        requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
         other_jobs=member.other_jobs if member is not None else lambda: None,
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
@@ -163,6 +176,14 @@ def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -
             Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
         )
     return found
+
+
+def _mount_violations(directories: list[Path]) -> list[Violation]:
+    for path in directories:
+        refresh_lookup(path)
+    rule = "every task must see this directory of the batch script, or what the job writes there would be lost"
+    fix = "use a shared file system, and mount it at the same path with --srun container-mounts"
+    return [Violation((), rule, fix, str(path)) for path in directories if not os.path.isdir(path)]
 
 
 def _run_dir_violations(run_dir: Path) -> list[Violation]:
@@ -211,5 +232,4 @@ def _controller_command(
 
 
 def _controller_of(place: AgentIdentity, run_dir: Path, *more: str) -> tuple[str, ...]:
-    boot = "import sys; from perdure.bin.main import main; sys.exit(main())"
-    return (sys.executable, "-P", "-c", boot, "controller", "--job", place.job, "--run-dir", str(run_dir), *more)
+    return (*PERDURE, "controller", "--job", place.job, "--run-dir", str(run_dir), *more)

@@ -18,11 +18,16 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import printable
 from ...protocol.settings import KNOBS, Settings
 from .. import configuration
+from . import job_paths
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
 """sbatch options that must be set through a perdure option, because other parts of the script depend on them."""
 TASKS = "--ntasks-per-node"
 """Each task is an agent with --nproc ranks."""
+LAYOUT_OPTIONS = ("--nodes", "--ntasks", TASKS)
+"""srun options that must agree with the allocation."""
+FIXED_OPTIONS = {"--kill-on-bad-exit": "0", "--wait": "0", "--no-kill": ""}
+"""srun options without which one failure would end all tasks."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -33,6 +38,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--reserves", type=count, default=0, metavar="R", help=reserves)
     further = "Add an sbatch option, such as time=8:00:00. May be repeated."
     parser.add_argument("--sbatch", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
+    further = "Add an srun option, such as container-image=IMAGE. perdure then runs only in the step. May be repeated."
+    parser.add_argument("--srun", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
+    name = "Name the job. The elements of a named array continue one training. (default: Slurm's job ID)"
+    parser.add_argument("--job", metavar="NAME", help=name)
     configuration.add_arguments(parser)
     parser.add_argument(
         "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
@@ -46,10 +55,10 @@ def count(text: str) -> int:
 
 
 def sbatch_option(text: str) -> tuple[str, str]:
-    """Parse `NAME=VALUE` or `--NAME=VALUE` into a long sbatch option and its value."""
+    """Parse `NAME=VALUE` or `--NAME=VALUE` into a long option of sbatch or srun and its value."""
     found = re.fullmatch(r"(?:--)?([a-z][a-z-]+)(?:=(.+))?", text)
     if found is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a long option of sbatch; write for example partition=gpu")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a long option of Slurm; write for example partition=gpu")
     if not text.isprintable():
         raise argparse.ArgumentTypeError(f"{text!r} must be one line of printable characters")
     return f"--{found[1]}", found[2] or ""
@@ -85,9 +94,15 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     ranks_per_node = args.nproc * int(options.get(TASKS, "1"))
     if args.reserves:
         args.active_world_size = str(args.nodes * ranks_per_node)
-    chosen = configuration.load(args, os.environ, Path.cwd())
-    settings, knobs, nodes = chosen.settings, chosen.variables(), args.nodes + args.reserves
-    if wrong := size_violations(settings, nodes * ranks_per_node):
+    chosen = configuration.load(args, {**os.environ, **job_paths.PLACEHOLDERS}, Path.cwd())
+    settings, nodes = chosen.settings, args.nodes + args.reserves
+    knobs = job_paths.with_job_variables(chosen.variables(), is_array="--array" in options)
+    job, run_dir = args.job or os.environ.get("PERDURE_JOB", ""), os.environ.get("PERDURE_RUN_DIR", "")
+    if job:
+        knobs["PERDURE_JOB"] = job
+    wrong += job_paths.array_violations(options.get("--array", ""), knobs, job, run_dir)
+    wrong += size_violations(settings, nodes * ranks_per_node)
+    if wrong:
         raise ConfigurationError(wrong)
     if "min_world_size" not in chosen.sources:
         knobs[KNOBS["min_world_size"].variable] = str(fixed_world_size(settings, args.nodes * ranks_per_node))
@@ -95,7 +110,21 @@ def request_of(args: argparse.Namespace) -> JobRequest:
         print_error(line)
     if settings.save is None and settings.non_persistent_local_ckpt_dir is None:
         print_error("perdure saves no checkpoints in this job; to save them, add --save DIR and --save-interval N")
-    return JobRequest(nodes, args.nproc, math.ceil(settings.preempt_time), program, knobs, options, dict(os.environ))
+    srun = [f"{name}={value}" if value else name for name, value in args.srun]
+    step = srun, host_directories(dict(args.srun), settings, os.path.abspath(run_dir or "perdure-runs"))
+    notice_s = math.ceil(settings.preempt_time)
+    return JobRequest(nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step)
+
+
+def host_directories(srun: dict[str, str], settings: Settings, run_dir: str) -> list[str]:
+    """Return `JobRequest.directories`, and warn of directories that a container may lack. Sites mount some in all."""
+    if not any(name.startswith("--container") for name in srun):
+        return []
+    saves = [job_paths.fixed_part(settings.save)] if settings.save else []
+    missing = [each for each in (run_dir, *saves) if not job_paths.is_mounted(each, srun.get("--container-mounts", ""))]
+    for path in missing:
+        print_error(f"the job will not start unless the container has {path}: add it to --srun container-mounts")
+    return [each for each in saves if each in missing]
 
 
 def fixed_world_size(settings: Settings, ranks: int) -> int:
@@ -115,8 +144,17 @@ def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Viol
         rule = "--reserves already sets active_world_size, to --nodes times --nproc"
         given = f"--reserves {args.reserves}, --active-world-size {args.active_world_size}"
         yield Violation((), rule, "leave out one of the two", given)
+    for name, value in args.srun:
+        given = f"--srun {name[2:]}={value}"
+        if name in LAYOUT_OPTIONS:
+            yield Violation((), "the step uses the whole allocation", "set its size with --nodes and --nproc", given)
+        elif FIXED_OPTIONS.get(name, value) != value:
+            yield Violation((), "srun must not end the other tasks when one fails", "leave the option out", given)
     for name, value in args.sbatch:
-        if name in DERIVED_OPTIONS:
+        if name == "--container-image":
+            rule = "as an sbatch option, this runs the batch script in the image, which has no srun"
+            yield Violation((), rule, "pass the container's options with --srun", f"--sbatch {name[2:]}={value}")
+        elif name in DERIVED_OPTIONS:
             rule = "perdure derives this sbatch option from one of its own options"
             yield Violation((), rule, f"write {DERIVED_OPTIONS[name]} instead", f"--sbatch {name[2:]}={value}")
         elif name == TASKS and not re.fullmatch(r"[1-9][0-9]{,5}", value):

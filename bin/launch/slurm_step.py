@@ -5,7 +5,7 @@ import hashlib
 import os
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +45,12 @@ class Membership:
         return None
 
 
+def export_job_name(name: str | None, environ: MutableMapping[str, str]) -> None:
+    """Put --job into the environment, where this agent and its controllers can distinguish it from a derived ID."""
+    if name and "SLURM_JOB_ID" in environ:
+        environ["PERDURE_JOB"] = name
+
+
 def digest(value: object) -> str:
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]
 
@@ -59,7 +65,7 @@ def describe_launch(
     tasks, address = tasks_of_step(environ), _address(args)
     # Nodes with one rendezvous address form a job of up to MAX nodes, as under torchrun.
     is_partial = tasks < (place.agents if address else torchrun_options.min_agents(args) or place.agents)
-    has_name = bool(args.job != args.rdzv_id or environ.get("PERDURE_JOB"))
+    has_name = bool(environ.get("PERDURE_JOB"))
     has_directory = bool(args.run_dir or environ.get("PERDURE_RUN_DIR"))
     if is_partial and not address and (has_name or has_directory) and not args.nnodes:
         return None
@@ -101,10 +107,15 @@ def _expects_controller(args: argparse.Namespace, environ: Mapping[str, str], ru
 
 
 def join_allocation(
-    args: argparse.Namespace, environ: Mapping[str, str], place: AgentIdentity, settings: Settings, run_dir: Path
+    args: argparse.Namespace,
+    environ: Mapping[str, str],
+    place: AgentIdentity,
+    settings: Settings,
+    run_dir: Path,
+    way: joining.Joining,
 ) -> Membership | None:
-    """Register this agent's launch. Returns None if `describe_launch` does. Raises ConfigurationError."""
-    launch = describe_launch(args, environ, place, settings, run_dir)
+    """Register this agent's launch. Returns None if it needs no entry. Raises ConfigurationError."""
+    launch = None if way.is_external else describe_launch(args, environ, place, settings, run_dir)
     if launch is None:
         return None
     registry, entered = LaunchRegistry(run_dir), list[tuple[int, Sibling]]()
@@ -115,12 +126,14 @@ def join_allocation(
         except DirectoryTaken as error:
             return f"{error} is running in it, and {launch.key} is another job"
         except (RunDirectoryError, *REGISTRY_ERRORS) as error:
-            return str(error)
+            return "" if way.address else str(error)  # a node that joins by address needs no run directory
         return ""
 
     if why := within(REGISTER_S, enter, f"it has not responded for {REGISTER_S:g} s"):
         fix = "give each job a usable directory of its own, with --run-dir or --job"
         raise refusal(f"run directory {run_dir}", f"the run directory cannot be used: {why}", fix)
+    if not entered:
+        return None
     index, sibling = entered[0]
     is_first = in_slurm_step(environ) and place.order == 0 and sibling.launch.key == launch.key
     has_leader = place.alone or torchrun_options.names_leader(args) or launch.is_partial or sibling.is_external

@@ -3,7 +3,7 @@
 import pytest
 
 from perdure.launchers.batch_script import EXAMPLE, srun_function
-from perdure.launchers.slurm_site import Site, site_warnings
+from perdure.launchers.slurm_site import Site, read_site, site_warnings
 
 SCRIPT = EXAMPLE.read_text()
 PREEMPTS = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE", "KillWait": "30 sec"}
@@ -66,3 +66,14 @@ def test_a_default_memory_limit_is_reported_unless_the_script_asks_for_memory() 
 def test_scripts_override_oom_kill_step_and_leave_nccl_variables_alone(script: str) -> None:
     assert "\nexport SLURM_OOM_KILL_STEP=0 " in script
     assert "NCCL_" not in script
+
+
+def test_preemption_by_qos_has_the_grace_time_of_the_qos(tmp_path, monkeypatch) -> None:
+    config = "PreemptType=preempt/qos\nPreemptMode=REQUEUE\nKillWait=30\nGraceTime=600"
+    for name, output in {"scontrol": config, "sbatch": "in partition p", "sacctmgr": "00:00:10|cluster"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\necho '{output}'\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (named,), (unnamed,) = (site_warnings(read_site(each), each, 60) for each in ("#SBATCH --qos=low\n", ""))
+    assert "in QOS low is killed after 40 s" in named
+    assert "--sbatch qos=NAME" in unnamed

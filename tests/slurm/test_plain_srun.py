@@ -53,6 +53,7 @@ def test_concurrent_steps_are_two_jobs_that_keep_their_directories_after_a_reque
             {SRUN} --nodes=2 --ntasks=2 perdure run -- python {TRAINER} $name &
             until [ -e go$SLURM_RESTART_COUNT ]; do sleep 0.1; done
         done
+        trap 'perdure requeue' USR2
         wait
     """
     job = batch(text, "--nodes=4", "--requeue", "--open-mode=append", respawn="false")
@@ -62,7 +63,7 @@ def test_concurrent_steps_are_two_jobs_that_keep_their_directories_after_a_reque
     a.wait_round(0, size=2)
     (job.folder / "go").touch()
     b.wait_round(0, size=2)
-    slurm("scontrol", "requeue", job.id)
+    slurm("scancel", "--batch", "--signal=USR2", job.id)
     b.wait_round(0, size=2, attempt=2)
     assert (a.endpoint()["attempt"], b.endpoint()["attempt"]) == (1, 2)
     (job.folder / "go1").touch()

@@ -371,6 +371,44 @@ def test_a_failing_job_is_requeued_until_its_retries_are_used_up(submit: Callabl
     assert '"code": 75' in (job.run_dir / "attempt-1" / "verdict.json").read_text()
 
 
+def test_a_requeue_avoids_the_node_whose_rank_keeps_dying(submit: Callable[..., SlurmJob]) -> None:
+    train = (
+        "def train(round):\n    round.ping(1)\n    os.environ['SLURMD_NODENAME'] == 'n1' and os.kill(os.getpid(), 9)"
+    )
+    trainer = ("python", "-c", f"import os, perdure\n{train}\nperdure.resilient(train)()")
+    settings = {"min_world_size": 2, "num_in_job_restarts": 1, "network_interface": "lo"}
+    job = submit(*trainer, options=("--nodes=2", "--exclude=n2"), ranks=1, **settings)
+    assert job.wait_end() == ("COMPLETED", "0:0"), job.story()
+    state = job.slurm_state()
+    assert (state["Restarts"], state["NodeList"]) == ("1", "n[0,3]")
+
+
+def test_a_step_without_slurm_commands_survives_its_batch_node_and_is_requeued(submit, tmp_path: Path) -> None:
+    """As in a container, only the tasks have perdure in PATH, and only the batch script has Slurm's commands."""
+    if node_daemon("n0") is None:
+        pytest.skip("the nodes of this cluster are not daemons on this machine")
+    tools, prolog, script = Path(sys.executable).parent, tmp_path / "image", tmp_path / "job.sbatch"
+    prolog.write_text(f"#!/bin/sh\necho export PATH={tools}\n")
+    prolog.chmod(0o755)
+    options = ["--reserves=1", "--no-respawn", "--takeover-timeout=3", "--network-interface=lo"]
+    made = slurm(f"{tools}/perdure", "slurm", *options, f"--srun=task-prolog={prolog}", "--", "true")
+    script.write_text(made.replace("\nset -u\n", "\nset -u\nPATH=/usr/bin:/bin\n"))
+    job = submit(script=script, ranks=1)
+    job.wait_round(0, size=1)
+    until(lambda: job.log("running"), job.story)
+    try:
+        kill_node("n0")
+        slurm("scontrol", "update", "nodename=n0", "state=down", "reason=lost")
+        assert job.wait_round(1, size=1)[0]["SLURMD_NODENAME"] == "n1"
+        job.let_rank_exit(0, 75)
+        job.wait_round(0, size=1, attempt=2)
+        assert (job.run_dir / f"release-{job.id}-0.taken").exists()
+        job.let_rank_exit(0, 16)
+        assert job.wait_end() == ("FAILED", "16:0"), job.story()
+    finally:
+        heal(["n0"])
+
+
 def test_agents_that_cannot_start_end_the_job(submit: Callable[..., SlurmJob]) -> None:
     job = submit(options=("--nodes=2",), ranks=0)
     assert job.wait_end() == ("FAILED", "78:0")

@@ -5,15 +5,21 @@ the allocation, so it would stay idle until its time limit. An agent therefore r
 
 The agent first asks whether Slurm still runs this attempt on this node. An agent whose slurmstepd was killed is an
 orphan that `scancel` cannot reach, and its node may already belong to another attempt or another job.
+
+A container usually has no Slurm commands. The agent then writes the exit code into the run directory, for the shells
+that a generated batch script keeps outside the container (`launchers/step_script.py`).
 """
 
+import shutil
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 
 import trio
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import write_atomic
+from .options import AgentOptions
 
 COMMAND_TIMEOUT_S = 30.0
 """The timeout of a Slurm command."""
@@ -26,14 +32,15 @@ UNKNOWN_JOB = "Invalid job id"
 class Allocation:
     """The Slurm job that this agent is a task of."""
 
-    def __init__(self, environ: Mapping[str, str], node: str, log: Callable[[str], None]) -> None:
-        """node: this machine's name in Slurm; log: called with each line to log"""
+    def __init__(self, options: AgentOptions, log: Callable[[str], None]) -> None:
+        """log: called with each line to log"""
+        self._options, environ = options, options.environ
         array, number = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
         # Use the array syntax, because one task of a job array shares its id with the whole array.
         self._job = f"{array}_{number}" if array else environ["SLURM_JOB_ID"]
         self._restarts = environ.get("SLURM_RESTART_COUNT", "0")
         self._srun = environ.get("SLURM_SRUN_COMM_HOST", ""), environ.get("SLURM_SRUN_COMM_PORT", "")
-        self._node = node
+        self._node = environ.get("SLURMD_NODENAME") or options.node
         self._log = log
         self._preempted = False
 
@@ -61,12 +68,32 @@ class Allocation:
                 return
         if await self._srun_lives() or await self.is_over():
             return
+        if others := await self.other_jobs():
+            self._log(f"the batch script is gone, but the allocation remains for {', '.join(others)}")
+            return
+        if shutil.which("scancel") is None:
+            await self._request_release(code)
+            return
         again = code == ExitCode.REQUEUE or (code == ExitCode.TERMINATED and self._preempted)
-        command = ("scontrol", "requeue", self._job) if again else ("scancel", self._job)
-        self._log(f"the job ended with code {code} and its batch script is gone; running {' '.join(command)}")
+        command = self._options.requeue if again else ("scancel", self._job)
+        action = f"{'requeueing' if again else 'cancelling'} Slurm job {self._job}"
+        self._log(f"the job ended with code {code} and its batch script is gone; {action}")
         _, stderr = await _run(*command)
         if stderr:
-            self._log(f"{command[0]} failed, so the allocation remains until you cancel it: {stderr}")
+            self._log(f"{action}: {stderr}")
+
+    async def other_jobs(self) -> list[str] | None:
+        """Return `AgentOptions.other_jobs`, or None if the run directory does not respond."""
+        with trio.move_on_after(COMMAND_TIMEOUT_S):
+            return await trio.to_thread.run_sync(self._options.other_jobs, abandon_on_cancel=True)
+        return None
+
+    async def _request_release(self, code: int) -> None:
+        path = self._options.run_dir / f"release-{self._options.environ['SLURM_JOB_ID']}-{self._restarts}"
+        text = f"the job ended with code {code}, its batch script is gone, and this node has no scancel"
+        self._log(f"{text}; unless `perdure slurm --srun` generated the script, run: scancel {self._job}")
+        with trio.move_on_after(COMMAND_TIMEOUT_S), suppress(OSError):
+            await trio.to_thread.run_sync(write_atomic, path, b"%d\n" % code, abandon_on_cancel=True)
 
     async def _srun_lives(self) -> bool:
         host, port = self._srun

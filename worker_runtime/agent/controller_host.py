@@ -23,7 +23,7 @@ class ControllerHost:
         self._context = context
         options = context.options
         in_slurm = "SLURM_STEP_ID" in options.environ
-        self._allocation = Allocation(options.environ, options.node, context.warn) if in_slurm else None
+        self._allocation = Allocation(options, context.warn) if in_slurm else None
         self._exit_code: int | None = None
         """The exit code of the job's first controller, if this agent has started it."""
         self._failover_runs = False
@@ -55,7 +55,7 @@ class ControllerHost:
             over = await self._allocation.is_over() if self._allocation is not None else ""
             if over:
                 context.do(context.machine.abandoned(int(ExitCode.CONTROLLER_LOST), over, time.monotonic()))
-            elif over is not None:
+            else:  # also if Slurm cannot be asked: the lease and the attempt number keep an orphan from another attempt
                 # This host may have several addresses, so advertise the one that the other hosts already use.
                 await self._keep((*context.options.deputy, "--advertise", context.link.address), lambda _: None)
         finally:
@@ -65,8 +65,13 @@ class ControllerHost:
 
     async def release_allocation(self, code: int) -> None:
         """Release the Slurm allocation if that falls to this agent, which is about to exit with `code`."""
-        delay_s = allocation_delay_s(code, self._context.options.order, ran_last_controller=self._ran_last_controller)
-        if self._allocation is not None and delay_s is not None:
+        if self._allocation is None:
+            return
+        options = self._context.options
+        # One of several steps can lose the batch script without losing its controller.
+        is_leader = bool(options.controller) and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ
+        is_last = self._ran_last_controller or (is_leader and await self._allocation.other_jobs() == [])
+        if (delay_s := allocation_delay_s(code, options.order, ran_last_controller=is_last)) is not None:
             await self._allocation.end(code, delay_s)
 
     async def _keep(self, command: Sequence[str], on_exit: Callable[[int], None]) -> None:

@@ -53,6 +53,8 @@ class AgentOptions:
     """The command of the controller that this agent keeps running; empty if it is started elsewhere."""
     leads_step: bool = False
     """`controller` is that of a Slurm step. It ends with this agent, as a failover controller does."""
+    requeue: tuple[str, ...] = ("perdure", "requeue")
+    """The command that requeues the Slurm job."""
     other_jobs: Callable[[], list[str] | None] = lambda: None
     """Returns the other jobs that still run in the Slurm allocation; None if it has only ever had one. Blocks."""
     deputy: tuple[str, ...] = ()

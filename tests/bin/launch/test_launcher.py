@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from perdure.bin.launch.launcher import AgentIdentity, find_job, find_place
+from perdure.bin.launch.launcher import AgentIdentity, array_element, find_job, find_place
 from perdure.protocol.names import AgentName
 
 BATCH = {
@@ -80,3 +80,14 @@ def test_precedence_of_job_id_sources() -> None:
     assert find_job({**BATCH, "PERDURE_JOB": "llama"}, "mine") == "mine"
     assert find_job({**BATCH, "PERDURE_JOB": "llama"}, None) == "llama"
     assert find_job(BATCH, None) == "77"
+
+
+@pytest.mark.parametrize("number", ["4294967290", "-6"])
+def test_the_shell_of_salloc_is_not_a_slurm_task(number: str) -> None:
+    assert find_place(BATCH | {"SLURM_STEP_ID": number}, None, None).alone
+
+
+def test_array_elements_differ_unless_they_have_the_same_name() -> None:
+    first, second = ({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": index} for index in "12")
+    assert [array_element(each, None) for each in (first, second, BATCH)] == ["80_1", "80_2", ""]
+    assert array_element(first, "llama") == array_element(second | {"PERDURE_JOB": "llama"}, None)

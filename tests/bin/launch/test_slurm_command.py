@@ -89,6 +89,13 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
         ("--reserves 1 --active-world-size 8 -- python t.py", "leave out one of the two"),
         ("--nodes 2 --active-world-size 8 -- python t.py", "lower active_world_size to 2 or less"),
         ("--soft-timeout 99 -- python t.py", "soft_timeout < hard_timeout"),
+        ("--sbatch array=1-2 --save c -- t", "/c/%a; if the elements continue one training"),
+        ("--sbatch array=1,2%1 --save c/%A -- t", "would resume each other's checkpoints"),
+        ("--sbatch array=1-2 --save c/$${SLURM_ARRAY_TASK_ID} -- t", "would resume each other's checkpoints"),
+        ("--sbatch array=1-2 --job x -- t", "needs its own run directory"),
+        ("--sbatch container-image=i -- t", "pass the container's options with --srun"),
+        ("--srun ntasks=3 -- t", "set its size with --nodes"),
+        ("--srun kill-on-bad-exit=1 -- t", "must not end the other tasks"),
         ("--sbatch nodes=3 -- python t.py", "write --nodes N instead"),
         ("--sbatch signal=USR1@9 -- python t.py", "write --preempt-time TIME instead"),
     ],
@@ -106,3 +113,30 @@ def test_malformed_options_are_rejected(line: str, capsys: pytest.CaptureFixture
         main(["slurm", *line.split()])
     assert caught.value.code == ExitCode.USAGE
     assert capsys.readouterr().err.startswith("usage: perdure slurm [options] -- COMMAND\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "directory"),
+    [
+        ("--sbatch array=1-2 --save c/%A_%a", "c/80_2"),
+        ("--sbatch array=1-2 --save c$$/$SLURM_ARRAY_TASK_ID", "c$/2"),
+        ("--save c/${SLURM_JOB_ID}x/%a", "c/7x/%a"),
+        ("--sbatch array=1-9%1 --job llama --save c", "c"),
+    ],
+)
+def test_a_directory_may_depend_on_the_slurm_job(line, directory, tmp_path, capsys):
+    assert main(["slurm", *line.split(), "--", "true"]) == ExitCode.COMPLETED
+    settings, _ = settings_of_job(capsys.readouterr().out, tmp_path, SLURM_ARRAY_JOB_ID="80", SLURM_ARRAY_TASK_ID="2")
+    assert settings.save == f"{tmp_path}/{directory}"
+
+
+def test_a_container_must_see_the_directories(tmp_path, capsys):
+    options = "--srun=container-image=nvcr.io#a b", f"--srun=container-mounts=/a:/b,{tmp_path}:{tmp_path}"
+    assert main(["slurm", *options, "--save=/absent/c/$SLURM_JOB_ID", "--", "true"]) == ExitCode.COMPLETED
+    script, said = capsys.readouterr()
+    subprocess.run([BASH, "-n"], input=script, text=True, check=True)
+    assert " '--container-image=nvcr.io#a b' --container-mounts=/a:/b," in script
+    assert said.count("unless the container has") == said.count("unless the container has /absent/c:") == 1
+    assert " --require-dir /absent/c " in script
+    assert main(["run", "--require-dir", "/absent/c", "--", "true"]) == ExitCode.USAGE
+    assert "mount it at the same path" in capsys.readouterr().err

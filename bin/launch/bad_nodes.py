@@ -1,0 +1,55 @@
+"""Lists the nodes that a requeued job should avoid, in the file `bad-nodes` of the run directory.
+
+The file has one name per line, because a batch script reads it without perdure, which may exist only in a container.
+"""
+
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ...controller.core.policies.deaths import START_FAILURES_LIMIT
+from ...controller.core.state.job_state import JobState
+from ...controller.core.state.roster import SlotRecord
+from ...controller.history.reader import HistoryReader
+from ...controller.history.records import HistoryError
+from ...controller.model.build import build_model
+from ...controller.model.types import Incident
+from ...protocol.faults import DEVICE_FAULT
+from ...protocol.host.files import remove_file, write_atomic
+from ...protocol.host.folder_trial import within
+
+FILE_NAME = "bad-nodes"
+TIMEOUT_S = 5.0
+NODE_ADVICE = ("drain the node", "check the node")
+"""How `Incident.action` begins if the node is at fault, and not the program or an injected fault."""
+
+
+def bad_nodes(slots: Iterable[SlotRecord], incidents: Iterable[Incident]) -> list[str]:
+    """Return the bad nodes, given an attempt's slots at its end and its incidents."""
+    slots = list(slots)
+    broken = {each.node for each in slots if each.state.fault is not None and each.state.fault.error == DEVICE_FAULT}
+    suspect = {each.node for each in slots if each.suspect or each.failed_starts > START_FAILURES_LIMIT}
+    suspect |= {each.node for each in incidents if each.action.startswith(NODE_ADVICE)}
+    # What fails on every node is the program, the network or the whole step.
+    is_general = suspect >= {each.node for each in slots}
+    return sorted(broken) + ([] if is_general else sorted(suspect - broken - {""}))
+
+
+def write_bad_nodes(run_dir: Path, state: JobState, attempt: int) -> str:
+    """Write the file for the attempt that has just ended, or remove it. Returns an error, or an empty string."""
+
+    def write() -> str:
+        incidents: Iterable[Incident] = ()
+        with suppress(HistoryError):
+            incidents = build_model(HistoryReader(run_dir).read(), time.time()).incidents
+        nodes = bad_nodes(state.roster.slots(), (each for each in incidents if each.attempt == attempt))
+        remove_file(run_dir / FILE_NAME)
+        try:
+            if nodes:
+                write_atomic(run_dir / FILE_NAME, "".join(f"{node}\n" for node in nodes).encode())
+        except OSError as error:
+            return str(error)
+        return ""
+
+    return within(TIMEOUT_S, write, f"the history in {run_dir} was not read within {TIMEOUT_S:g} s")

@@ -1,0 +1,144 @@
+"""Which job each launch of a Slurm allocation belongs to, and which agent starts its controller."""
+
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from perdure.bin.launch import joining, launch_registry, torchrun_options
+from perdure.bin.launch.launch_registry import LaunchRegistry
+from perdure.bin.launch.launcher import find_place
+from perdure.bin.launch.launches import Launch
+from perdure.bin.launch.slurm_step import join_allocation
+from perdure.bin.main import build_parsers
+from perdure.controller.journal.run_directory import RunDirectory
+from perdure.protocol.config.rules import ConfigurationError
+from perdure.protocol.settings import Settings
+
+PARSER = build_parsers("run")[1]["run"]
+
+
+class Allocation:
+    def __init__(self, run_dir):
+        self.run_dir, self.registries = run_dir, []
+
+    def task(self, step, line="t.py", task=0, tasks=2, **environ):
+        slurm = {"JOB_ID": 7, "STEP_ID": step, "PROCID": task, "STEP_NUM_TASKS": tasks}
+        environ = {f"SLURM_{name}": str(value) for name, value in slurm.items()} | environ
+        args = PARSER.parse_args(line.split())
+        torchrun_options.apply(args, environ)
+        place = find_place(environ, args.job, args.agents)
+        member = join_allocation(args, environ, place, Settings(), self.run_dir, joining.Joining())
+        self.registries.append(member.registry)
+        return member
+
+    def controller(self, agents=0, after_s=0):
+        self.registries.append(registry := LaunchRegistry(self.run_dir))
+        return registry.announce_controller(Launch("", "7", agents=agents, began=time.time() + after_s), 600)
+
+    def end(self, code=0):
+        RunDirectory(self.run_dir).write_exit_status(code, "ended")
+
+    def kill(self):
+        for registry in self.registries:
+            registry.close()
+
+
+@pytest.fixture
+def slurm(tmp_path):
+    allocation = Allocation(tmp_path / "7")
+    yield allocation
+    allocation.kill()
+
+
+def test_tasks_of_steps_that_start_at_once_agree(slurm):
+    tasks = [(step, task) for task in range(4) for step in range(4)]
+    with ThreadPoolExecutor(len(tasks)) as pool:
+        members = list(pool.map(lambda each: slurm.task(each[0], task=each[1], tasks=4), tasks))
+    indices = [each.index for each in members]
+    assert (sorted(indices[:4]), indices) == ([0, 1, 2, 3], indices[:4] * 4)
+    assert [each.starts_controller for each in members] == [True] * 4 + [False] * 12
+
+
+@pytest.mark.parametrize("ending", [Allocation.end, Allocation.kill])
+def test_a_later_step_reuses_the_directory(slurm, ending):
+    slurm.task(0)
+    ending(slurm)
+    assert [slurm.task(1, "other.py").index, slurm.task(2).index] == [0, 1]
+
+
+def test_a_launch_counts_as_running_if_locks_are_local(slurm, monkeypatch):
+    monkeypatch.setattr(launch_registry, "local_locks", lambda path: "localflock")
+    slurm.task(0)
+    slurm.kill()
+    assert slurm.task(1).index == 1
+
+
+def test_a_slow_task_follows_its_step_although_another_directory_has_become_free(slurm):
+    first, second = slurm.task(0), slurm.task(1)
+    slurm.end()
+    assert slurm.task(1, task=1).index == 1
+    assert (first.other_jobs(), second.other_jobs()) == (["step 1 of Slurm job 7"], [])
+
+
+@pytest.mark.parametrize(("line", "variable"), [("t.py {0}", ""), ("t.py {0} --time={1}", ""), ("t.py", "{0}")])
+def test_steps_find_their_directories_after_a_requeue_despite_orphans(slurm, line, variable):
+    def start(names, count):
+        return {
+            name: slurm.task(step, line.format(name, count), LR=variable.format(name), SLURM_RESTART_COUNT=count).index
+            for step, name in enumerate(names)
+        }
+
+    assert start("abc", "0") == start("cab", "1") == {"a": 0, "b": 1, "c": 2}
+
+
+def test_steps_of_one_node_form_a_job_for_each_address(slurm):
+    lines = (f"--nnodes=2 --node-rank={rank} --master-addr={host} --rdzv-id=7 t.py" for rank in "10" for host in "ab")
+    assert [slurm.task(step, line, tasks=1).index for step, line in enumerate(lines)] == [0, 1, 0, 1]
+
+
+def test_standalone_tasks_are_separate_jobs(slurm):
+    assert [slurm.task(0, "--standalone t.py", task).index for task in (0, 1)] == [0, 1]
+
+
+def test_a_named_job_admits_only_steps_with_its_command(slurm):
+    members = [slurm.task(step, PERDURE_JOB="x") for step in (0, 1)]
+    assert [(each.index, each.starts_controller) for each in members] == [(0, True), (0, False)]
+    for line, environ in (("other.py", {"PERDURE_JOB": "x"}), ("--run-dir=7 t.py", {})):
+        with pytest.raises(ConfigurationError, match="step 0 of Slurm job 7 is running in it"):
+            slurm.task(2, line, **environ)
+
+
+def test_the_users_controller_serves_one_launch(slurm):
+    slurm.controller()
+    assert [slurm.task(step).starts_controller for step in (0, 1)] == [False, True]
+    slurm.end()
+    assert slurm.task(2).starts_controller
+
+
+def test_the_users_controller_may_wait_for_several_steps(slurm):
+    slurm.controller(agents=4)
+    assert [slurm.task(step).index for step in (0, 1)] == [0, 0]
+
+
+@pytest.mark.parametrize(("code", "is_replaced"), [(78, False), (130, True)])
+def test_a_controller_that_refused_its_settings_is_not_replaced(slurm, code, is_replaced):
+    slurm.controller()
+    slurm.end(code)
+    slurm.kill()
+    assert slurm.task(0).starts_controller is is_replaced
+
+
+def test_a_controller_cannot_take_a_job_that_has_run_for_long(slurm):
+    slurm.task(0)
+    assert slurm.controller(after_s=601) is None
+    assert slurm.controller().is_external
+
+
+def test_a_stored_table_opens(slurm):
+    RunDirectory(slurm.run_dir)
+    (slurm.run_dir / "launches").mkdir()
+    shutil.copy(Path(__file__).parents[2] / "stored" / "launches-1.json", slurm.run_dir / "launches" / "2.json")
+    assert slurm.task(0, "-- python t.py A", SLURM_JOB_ID="6", SLURM_RESTART_COUNT="1").index == 1

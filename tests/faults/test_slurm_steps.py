@@ -1,0 +1,38 @@
+"""Jobs in a Slurm step that has only Slurm's variables and none of its commands, as in a container."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from .harness import kill_all_with
+
+STEP = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "PATH": str(Path(sys.executable).parent)}
+
+
+@pytest.mark.parametrize("has_other_settings", [False, True])
+def test_a_late_controller_takes_the_job_from_that_of_the_step(launch, has_other_settings):
+    options = ["--network-interface=lo"] if has_other_settings else None
+    settings = {"network_interface": "lo", "controller_timeout": 600, "active_world_size": 1}
+    job = launch(nproc=2, env=STEP, agent_options=options, **settings)
+    job.wait_round(0)
+    job.start_controller()
+    if has_other_settings:
+        job.wait_event("entered", world=1)
+    else:
+        job.wait_log("agent", "is back")
+    assert job.finish() == 0
+    assert job.endpoint()["attempt"] == 1 + has_other_settings
+    assert [each.world for each in job.events("entered")] == ([2, 2, 1] if has_other_settings else [1])
+
+
+def test_a_step_on_another_node_begins_a_new_attempt_after_a_killed_one(launch):
+    options = {"nproc": 1, "network_interface": "lo"}
+    killed = launch(env=STEP | {"PERDURE_JOB": ""}, **options)
+    killed.wait_round(0)
+    kill_all_with(killed.mark)
+    killed.wait_end()
+    job = launch(env=STEP | {"PERDURE_JOB": "", "SLURM_STEP_ID": "1"}, nodes=["n1"], run_dir=killed.run_dir, **options)
+    job.wait_round(0)
+    assert job.finish() == 0
+    assert "its Slurm step was killed" in (job.run_dir / "attempt-1" / "verdict.json").read_text()
