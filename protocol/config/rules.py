@@ -121,6 +121,10 @@ SET = {KnobKind.FOLDER: "set {} to a directory", KnobKind.FLAG: "set {} to true"
 def world_violations(settings: Settings) -> Iterator[Violation]:
     """Yield conflicts between the world size settings that do not depend on the job's size."""
     active, least, step = settings.active_world_size, settings.min_world_size, settings.world_size_multiple_of
+    for name, size in (("world_size_multiple_of", step), ("active_world_size", active or 1)):
+        if (settings.world_size_divisor_of or size) % size:
+            rule = f"{name} must divide world_size_divisor_of"
+            yield Violation((name, "world_size_divisor_of"), rule, f"change {name}, or the global batch size")
     if active is None:
         return
     if active < least:

@@ -28,22 +28,29 @@ SlotT = TypeVar("SlotT", bound=Candidate)
 class CannotPlace(Exception):
     """Too few slots can get a rank. The message gives the numbers and the settings involved."""
 
+    missing = 1
+    """How many more processes the smallest allowed world size needs."""
 
-def world_size(available: int, target: int | None, minimum: int, multiple: int) -> int:
-    """Return the largest allowed world size for `available` processes.
+
+def world_size(available: int, target: int | None, minimum: int, multiple: int, divides: int | None = None) -> int:
+    """Return the largest allowed world size for `available` processes. It is a divisor of `divides`, if that is given.
 
     Raises:
         CannotPlace: If there are too few for the smallest allowed world size.
     """
-    size = available if target is None else min(available, target)
-    size -= size % multiple
-    if size < max(minimum, 1):
-        need = max(minimum, multiple, 1)
-        raise CannotPlace(
-            f"{available} healthy rank{'s are' if available != 1 else ' is'} left, at least {need} needed "
-            f"(min_world_size={minimum}, world_size_multiple_of={multiple})"
-        )
-    return size
+    most = available if target is None else min(available, target)
+    least = -(-max(minimum, 1) // multiple) * multiple
+    for size in reversed(range(least, most + 1, multiple)):
+        if not divides or divides % size == 0:
+            return size
+    left = f"{available} healthy rank{'s are' if available != 1 else ' is'} left"
+    limits = f"min_world_size={minimum}, world_size_multiple_of={multiple}"
+    if divides and least <= most:
+        sizes = f"no world size from {least} to {most} is allowed"
+        raise CannotPlace(f"{left}, but {sizes} ({limits}, world_size_divisor_of={divides})")
+    error = CannotPlace(f"{left}, at least {least} needed ({limits})")
+    error.missing = max(least - available, 1)
+    raise error
 
 
 def place(candidates: Sequence[SlotT], previous: Mapping[int, SlotT], size: int) -> dict[int, SlotT]:
