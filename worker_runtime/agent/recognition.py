@@ -2,19 +2,20 @@
 
 Such a program is started before the first round, so that its hot spares have finished their imports when they are
 needed. Any other program is started as an unmodified script (see `machine/plain.py`), including one that uses
-`resilient` only under a condition. If it calls a resilient function after all, the call works and only the hot spares
-start later. The search can therefore afford to miss a use, and is bounded: it follows the imports of the user's own
-modules and of installed packages that require perdure.
+`resilient` only under a condition. If it calls a resilient function after all, the call works, but the hot spares
+start later, and the script's own settings need a restart. The search is bounded: it follows shell scripts, and the imports
+of the user's own modules and of installed packages that require perdure.
 """
 
 import ast
 import os
 import re
 import shlex
+import shutil
 import site
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import distributions
 from os.path import isfile  # unlike Path.is_file, returns False in an unreadable directory, as imports do
 from pathlib import Path
@@ -22,6 +23,12 @@ from pathlib import Path
 FILES, BYTES, CPU_SECONDS, SECONDS = 1000, 1 << 20, 1.0, 10.0
 """The bounds of the search: number of files, bytes per file, CPU time, and total time on a slow or busy machine."""
 
+SHELL_SCRIPTS = 16
+"""The largest number of shell scripts that are read."""
+
+_SHELL = re.compile(r"(?:^|/)(?:ba|da|k|z)?sh$")
+_SHEBANG = re.compile(r"#!.*\b(?:ba|da|k|z)?sh\b")
+_VARIABLE = re.compile(r"\$\{(\w+)(?::?-([^}]*))?\}|\$(\w+)")
 _PYTHON = re.compile(r"(?:^|/)python[\d.]*$")
 _IMPORT = re.compile(
     r"^[ \t]*(?:from[ \t]+(?P<base>[.\w]+)[ \t]+import[ \t]+(?P<names>\([^)]*\)|[^\n#;]+)"
@@ -31,6 +38,7 @@ _IMPORT = re.compile(
 _ADAPTERS = r"(?:integrations\.)?(?:megatron|(?:nvrx\.)?inprocess)\b"
 _ADAPTER = re.compile(
     rf"^[ \t]*(?:(?:import|from)[ \t]+)?perdure\.{_ADAPTERS}"
+    rf"|(?:^|;)[ \t]*import[ \t](?:[\w. \t]+,)*[ \t]*perdure\.{_ADAPTERS}"
     r"|^[ \t]*from[ \t]+perdure[.\w]*[ \t]+import[ \t][^\n#]*\b(?:megatron|inprocess)\b",
     re.MULTILINE,
 )
@@ -42,17 +50,68 @@ _NEEDS_US = re.compile(r"^Requires-Dist: perdure\b", re.MULTILINE)
 def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> bool:
     """Whether a script, module or source string named in `command` uses a resilient function.
 
-    The script may be launched indirectly, by another script (`runpy`) or another program (`numactl`, `bash -c`).
+    The script may be launched indirectly, by another script (`runpy`), a shell script or another program (`numactl`).
     """
     words = [part for word in command for part in _words(word)]
-    pairs = list(zip(["", *words], words, strict=False))
-    if any(before in ("-c", "-m") and _is_decorated(word) for before, word in pairs):
+    if _names_resilient(_Search(), words, [cwd], environ):
         return True
-    scripts = [cwd / word for before, word in pairs if word.endswith(".py") or _PYTHON.search(before)]
-    scripts = [script for script in scripts if isfile(script)]
-    search = _Search([*(script.resolve().parent for script in scripts), cwd, *_paths(environ, cwd)])
+    # A shell script may choose between programs or run several. Only an adapter gains enough to justify a wrong guess.
+    lines, directories = _shell_scripts(words, cwd, environ)
+    return bool(lines) and _names_resilient(_Search(_ADAPTER.search), lines + words, directories, environ)
+
+
+def _names_resilient(search: "_Search", words: list[str], directories: list[Path], environ: Mapping[str, str]) -> bool:
+    """Whether `search` finds a use in the programs that `words` name, relative to any of `directories`."""
+    pairs = list(zip(["", *words], words, strict=False))
+    if any(before in ("-c", "-m") and search.is_use(word) for before, word in pairs):
+        return True
+    names = [word for before, word in pairs if word.endswith(".py") or _PYTHON.search(before)]
+    scripts = [each / name for name in names for each in directories if isfile(each / name)]
+    roots = [*(script.resolve().parent for script in scripts), *directories, *_paths(environ, directories[0])]
+    search.roots = list(dict.fromkeys(roots))
     modules = [word for before, word in pairs if before == "-m"]
     return search.finds([*scripts, *(file for name in modules for file in search.files(name, f"{name}.__main__"))])
+
+
+def _shell_scripts(words: list[str], cwd: Path, environ: Mapping[str, str]) -> tuple[list[str], list[Path]]:
+    """Return the words of the shell scripts that `words` start, and the directories that their paths may start from."""
+    program = shutil.which(words[0], path=environ.get("PATH")) if words else None
+    found, directories, variables, seen = [program or "", *words], [cwd], dict(environ), set[Path]()
+    for at, word in enumerate(found):  # this list grows
+        before = found[at - 1] if at else ""
+        if before in ("cd", "pushd") and len(directories) < SHELL_SCRIPTS:
+            directories += [each / word for each in directories if os.path.isdir(each / word)][:1]
+        is_named = word.endswith(".sh") or before in ("source", ".") or bool(_SHELL.search(before))
+        if len(seen) >= SHELL_SCRIPTS or not (is_named or at <= len(words)):
+            continue
+        path = next((each / word for each in directories if isfile(each / word)), None)
+        if path is not None and path not in seen and (is_named or _SHEBANG.match(_read(path, 100))):
+            seen.add(path)
+            directories.append(path.parent)
+            found += _shell_words(_read(path), variables)
+    return found[len(words) + 1 :], list(dict.fromkeys(directories))
+
+
+def _shell_words(source: str, variables: dict[str, str]) -> Iterator[str]:
+    """Yield the approximate words of a shell script. A path that starts with a command's output becomes relative."""
+    for line in source.splitlines():
+        code = re.sub(r"""(?:^|\s)#.*|["'\\]""", "", line)
+        for raw in re.split(r"[\s;&|()]+", re.sub(r"\$\(.*\)|`.*`", ".", code)):
+            word = _VARIABLE.sub(lambda found: variables.get(found[1] or found[3]) or found[2] or ".", raw)[:4096]
+            name, equals, value = word.partition("=")
+            if equals and name.isidentifier():
+                variables[name] = value
+            elif word:
+                yield word
+
+
+def _read(path: Path, limit: int = BYTES) -> str:
+    """Return the start of a file, or an empty string if it cannot be read."""
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read(limit)
+    except OSError:
+        return ""
 
 
 def _words(word: str) -> list[str]:
@@ -111,8 +170,9 @@ def _is_ours(module: str | None) -> bool:
 class _Search:
     """Follows imports, breadth first."""
 
-    def __init__(self, roots: Sequence[Path]) -> None:
-        self._roots = list(dict.fromkeys(roots))
+    def __init__(self, is_use: Callable[[str], object] = _is_decorated) -> None:
+        self.is_use = is_use
+        self.roots: list[Path] = []
         self._seen: set[Path] = set()
         self._until, self._cpu_until = time.monotonic() + SECONDS, time.thread_time() + CPU_SECONDS
         self._dependents: dict[str, Path] | None = None
@@ -129,12 +189,8 @@ class _Search:
             if path in self._seen:
                 continue
             self._seen.add(path)
-            try:
-                with open(path, encoding="utf-8", errors="replace") as file:
-                    source = file.read(BYTES)
-            except OSError:
-                continue
-            if _is_decorated(source):
+            source = _read(path)
+            if self.is_use(source):
                 return True
             for module in _imports(source):
                 waiting += self._relative(module, path) if module.startswith(".") else self.files(module)
@@ -153,7 +209,7 @@ class _Search:
         first = parts[0]
         if first == "perdure" or first in sys.stdlib_module_names:
             return []
-        for root in self._roots:
+        for root in self.roots:
             if found := list(_files_below(root, parts)):
                 return found
         home = self._directory_of(first)

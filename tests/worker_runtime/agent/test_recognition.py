@@ -8,6 +8,14 @@ from perdure.worker_runtime.agent.recognition import calls_resilient
 
 DECORATED = "import perdure\n\n@perdure.resilient\ndef train(round): ...\n"
 FILES = {
+    "listed.py": "import os, sys as system, perdure.megatron as adapter\n",
+    "train.sh": "export A=1\nexec python \\\n  adapted.py\n",
+    "module.sh": "python -m perdure.megatron \"$@\"\n",
+    "comment.sh": "# python adapted.py\npython plain.py  # or adapted.py\nsource comment.sh\n",
+    "moves.sh": "cd jobs && $PYTHON gpt.py\n",
+    "jobs/gpt.py": "import perdure.megatron\n",
+    "jobs/inner.sh": 'HERE="$(cd "$(dirname "$0")" && pwd)"\nNAME=${MODEL:-gpt}\npython "${HERE}/$NAME.py"\n',
+    "outer": "#!/usr/bin/env bash\nbash jobs/inner.sh\n",
     "adapted.py": "import perdure\nif wanted:\n    perdure.megatron.enable()\n",
     "wrapped.py": "from perdure import inprocess\n",
     "decorated.py": DECORATED,
@@ -29,6 +37,13 @@ FILES = {
     "guarded.py": "import perdure\nif __name__ == '__main__':\n    perdure.resilient(train)()\n",
 }
 COMMANDS = {
+    "python listed.py": True,
+    "bash train.sh": True,
+    "./module.sh plain.py": True,
+    "sh -e moves.sh": True,
+    "bash outer": True,
+    "./outer": True,
+    "bash comment.sh": False,
     "python adapted.py": True,
     "python wrapped.py": True,
     "python -m perdure.megatron plain.py": True,
