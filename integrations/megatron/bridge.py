@@ -3,38 +3,43 @@
 Every round gets a new `GlobalState`, and the configuration as the script built it. Bridge's setup stores the model's
 callbacks, the tokenizer, timers and sizes that depend on the world size in the configuration, so a round must not
 inherit it from the previous one.
+
+Only two functions of the `pretrain` module are replaced permanently. All other patches last for one round, so Bridge's
+other entry points run unchanged.
 """
 
 import functools
+import logging
+import os
 from collections.abc import Callable
 from dataclasses import is_dataclass
 from importlib import import_module
+from inspect import signature
 from typing import Any, cast
 
 from ... import Round, configure, resilient
-from .bridge_checkpoints import CHECKPOINT_SEAMS, BridgeSaves, install_saves
-from .progress import HOOK_SEAMS, SIGNAL_HANDLER_SEAMS, LoopProgress, decide_exit, install_hooks, refuse_nesting
-from .reruns import RERUN_SEAMS, install_reruns
+from ..common.patches import FrameworkPatches, ignored
+from .bridge_checkpoints import BridgeSaves, install_saves
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER_SEAMS, LoopProgress, refuse_nesting
+from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
-from .seams import check, replace, skipped
-from .settings import adopt_job_settings, is_enabled, script_settings, warn_of_lost_progress
+from .seams import check, replace
+from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
+from .world_sizes import allowed_sizes
 
 TRAINING = "megatron.bridge.training"
 BRIDGE_SEAMS = {
-    f"{TRAINING}.pretrain": ("_pretrain(state)", "runtime_config_update"),
-    f"{TRAINING}.inprocess_restart": ("maybe_wrap_for_inprocess_restart(train_fn)",),
-    f"{TRAINING}.train": ("checkpoint_and_decide_exit(state)",),
-    f"{TRAINING}.fault_tolerance": (*HOOK_SEAMS, "on_checkpoint_loaded(is_local_chkpt, global_state)"),
-    f"{TRAINING}.state": (
-        "NVRxStragglerDetectionManager",
-        "GlobalState.async_calls_queue",
-        "GlobalState.initialize_async_checkpoint_worker",
-    ),
-    f"{TRAINING}.checkpointing": CHECKPOINT_SEAMS,
+    f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
+    f"{TRAINING}.train": ("checkpoint_and_decide_exit",),
     f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER_SEAMS,
-    **RERUN_SEAMS,
 }
+"""What every job needs. Each optional feature checks its own seams."""
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
+NVLS = "NCCL_NVLS_ENABLE"
+
+_check = functools.partial(check, "Megatron Bridge", "0.3.1 and 0.8.0")
+_hidden = FrameworkPatches()
+"""The fields of the configuration that are switched off between the start of `pretrain()` and `_pretrain()`."""
 
 
 def _module(name: str) -> Any:
@@ -43,46 +48,63 @@ def _module(name: str) -> Any:
 
 @functools.cache
 def install() -> None:
-    """Replace Bridge's seams, once. Raises UnsupportedVersion."""
-    check("Megatron Bridge", "0.3.1 and 0.8.0", BRIDGE_SEAMS)
-    pretrain, state, fault_tolerance = _module("pretrain"), _module("state"), _module("fault_tolerance")
-    # `pretrain` would derive sizes from WORLD_SIZE, which is known only inside a round.
+    """Take over Bridge's `pretrain()`, once. Raises UnsupportedVersion."""
+    _check(BRIDGE_SEAMS)
+    pretrain = _module("pretrain")
     replace(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
-    replace(pretrain, "runtime_config_update", skipped)
-    if hasattr(pretrain, "_cleanup_after_pretrain_failure"):  # it would abort the groups before the fault is reported
-        replace(pretrain, "_cleanup_after_pretrain_failure", skipped)
-    replace(_module("inprocess_restart"), "maybe_wrap_for_inprocess_restart", _without_wrapper)
-    replace(_module("train"), "checkpoint_and_decide_exit", _decide_exit)
-    replace(state.GlobalState, "initialize_async_checkpoint_worker", tracking_workers)
-    state.NVRxStragglerDetectionManager = functools.partial(skipped, None)
-    install_hooks(fault_tolerance, _module("utils.sig_utils").DistributedSignalHandler)
-    install_saves(_module("checkpointing"), fault_tolerance)
-    install_reruns()
+    replace(pretrain, "runtime_config_update", _defer_update)
+    install_saves(_module("checkpointing"), _module("fault_tolerance"))
 
 
-def _without_wrapper(original: object, train_fn: Any, *args: object, **kwargs: object) -> tuple[Any, None]:
-    return train_fn, None  # without a store, Bridge finds the round's store by MASTER_PORT
+def _defer_update(original: object, config: Any) -> None:
+    """Leave the update to the rounds, because it derives sizes from WORLD_SIZE.
+
+    Also keep the rest of `pretrain()` from installing its own signal handler and restart wrapper.
+    """
+    _hidden.replace(config.train, "exit_signal_handler", False)
+    _switch_off(_hidden, config, "inprocess_restart")
+    # CUDA reads its variables in the health check before the first round. NCCL reads its own inside a round.
+    for name, value in _variables(config).items():
+        if "NCCL_" not in name:
+            os.environ.setdefault(name, value)
 
 
-def _decide_exit(original: Callable[..., bool], state: Any, *args: Any, **kwargs: Any) -> bool:
-    return decide_exit(state.train_state.step, state.cfg.train, lambda: original(state, *args, **kwargs))
+def _switch_off(patches: FrameworkPatches, config: Any, *blocks: str) -> None:
+    for name in blocks:
+        if getattr(config, name, None) is not None:
+            patches.replace(config, name, None)
+
+
+def _variables(config: Any) -> dict[str, str]:
+    return {name: str(value) for name, value in getattr(config, "env_vars", {}).items()}
+
+
+def _warn_of_overruled_variables(config: Any, round: Round) -> None:
+    """Bridge lets the environment win over `env_vars`, and that includes the NCCL variables which perdure has set."""
+    for name, value in _variables(config).items():
+        if (name == NVLS or name.startswith("TORCH_NCCL_")) and (used := os.environ.get(name, value)) != value:
+            needs_process = name == NVLS and used == "0" and round.settings.restart_mode != "process"
+            fix = f"export {name}={value}" + (" and pass --restart-mode process" if needs_process else "")
+            text = f"the script's env_vars has {name}={value}, but the job's environment has {used}, which wins"
+            warn_once(round, f"{text}; to use the script's value, {fix}")
 
 
 def _run_resiliently(
-    finalize_config: Callable[[Any], None], original: Callable[..., None], state: Any, *args: Any, **kwargs: Any
+    finalize_config: Callable[[Any], None], original: Callable[..., None], *args: Any, **kwargs: Any
 ) -> None:
+    _hidden.close()
     refuse_nesting()
-    config, latest = state.cfg, state
-    blocks = {name: getattr(config, name) for name in BLOCKS}
-    model_parallel_size = 1
-    for kind in ("tensor_model", "pipeline_model", "context"):
-        model_parallel_size *= getattr(config.model, f"{kind}_parallel_size", None) or 1
-    configure(script_settings(blocks, model_parallel_size))
+    given = signature(original).bind(*args, **kwargs).arguments
+    state = latest = given["state"]
+    config = state.cfg
+    blocks = {name: getattr(config, name, None) for name in BLOCKS}
+    sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
+    configure(script_settings(blocks) | sizes)
     snapshot = ConfigSnapshot(config)
 
     def forget_round() -> None:
         nonlocal latest
-        kill_workers(latest.async_calls_queue)
+        kill_workers(getattr(latest, "async_calls_queue", None))
         if (writer := getattr(latest, "_tensorboard_logger", None)) is not None:
             writer.close()
         latest = state
@@ -92,18 +114,91 @@ def _run_resiliently(
     def pretrain(round: Round) -> None:
         nonlocal latest
         adopt_job_settings(blocks, round)
-        warn_of_lost_progress(config.checkpoint, round)
-        finalize_config(config)
+        _warn_of_overruled_variables(config, round)
         latest = type(state)()
-        latest.cfg, latest.start_time = config, state.start_time
+        callbacks = _callbacks_before(given.get("callback_manager"))
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
-        with progress, BridgeSaves(round):
-            original(latest, *args, **kwargs)
+        with progress, FrameworkPatches() as patches:
+            _follow_loop(patches, progress, latest, callbacks)
+            _serve_features(patches, config, latest)
+            _leave_faults_to_perdure(patches)
+            latest.cfg, latest.start_time = config, state.start_time
+            with BridgeSaves(round):
+                finalize_config(config)
+                original(**given | {"state": latest, "callback_manager": callbacks})
 
     try:
         pretrain()
     finally:
-        kill_workers(latest.async_calls_queue)
+        kill_workers(getattr(latest, "async_calls_queue", None))
+
+
+def _callbacks_before(scripts: Any) -> Any:
+    """Return a `CallbackManager` for one round, which fires its own callbacks and then those of the script's manager."""
+    base: Any = _module("callbacks").CallbackManager
+
+    class RoundCallbacks(base):
+        @property
+        def user_state(self) -> Any:
+            return scripts.user_state
+
+        def has_callbacks(self, event_name: str) -> bool:
+            return base.has_callbacks(self, event_name) or scripts.has_callbacks(event_name)
+
+        def fire(self, event_name: str, context: object) -> None:
+            base.fire(self, event_name, context)
+            scripts.fire(event_name, context)
+
+    return base() if scripts is None else RoundCallbacks()
+
+
+def _follow_loop(patches: FrameworkPatches, progress: LoopProgress, state: Any, callbacks: Any) -> None:
+    """Report Bridge's steps, evaluations and saves to `progress`, and let it stop the loop."""
+
+    def on(event: str, action: Callable[[], None]) -> None:
+        callbacks.register(event, lambda context: action())  # pyright: ignore[reportUnknownLambdaType]
+
+    def finish_step() -> None:
+        if progress.finish_step(state.train_state.step):
+            state.cfg.train.exit_signal_handler = True
+
+    on("on_train_step_start", progress.on_training_step_start)
+    on("on_train_step_end", progress.on_training_step_end)
+    fault_tolerance, hooks = _module("fault_tolerance"), [*SAVE_HOOKS, "shutdown"]
+    if all(hasattr(fault_tolerance, name) for name in EVAL_HOOKS):
+        hooks += EVAL_HOOKS  # unlike callbacks, they also cover the script's own calls of `evaluate()`
+    else:
+        for kind in ("eval", "test"):
+            on(f"on_{kind}_step_start", progress.on_eval_step_start)
+            on(f"on_{kind}_step_end", progress.on_eval_step_end)
+    progress.connect(patches, fault_tolerance, hooks, _module("utils.sig_utils").DistributedSignalHandler)
+    patches.before(_module("train"), "checkpoint_and_decide_exit", finish_step)
+
+
+def _serve_features(patches: FrameworkPatches, config: Any, state: Any) -> None:
+    """Put perdure behind the features that the configuration turns on. Raises UnsupportedVersion."""
+    _switch_off(patches, config, "ft", "nvrx_straggler")
+    install_reruns(patches, config.rerun_state_machine.rerun_mode)
+    if config.checkpoint.save:  # without these hooks, a long save would count as a hang
+        _check({f"{TRAINING}.fault_tolerance": SAVE_HOOKS})
+    if config.checkpoint.async_save:
+        start = "initialize_async_checkpoint_worker"
+        _check({f"{TRAINING}.state": ("GlobalState.async_calls_queue", f"GlobalState.{start}")})
+        patches.wrap(state, start, tracking_workers)
+
+
+def _leave_faults_to_perdure(patches: FrameworkPatches) -> None:
+    """Keep Bridge from aborting the groups before a fault is reported, and from logging the fault on every rank."""
+
+    def is_kept(record: logging.LogRecord) -> bool:
+        return not str(record.msg).startswith("Pretrain failed")
+
+    pretrain = _module("pretrain")
+    if hasattr(pretrain, "_cleanup_after_pretrain_failure"):
+        patches.replace(pretrain, "_cleanup_after_pretrain_failure", ignored)
+    logger = logging.getLogger(pretrain.__name__)
+    logger.addFilter(is_kept)
+    patches.callback(logger.removeFilter, is_kept)
 
 
 class ConfigSnapshot:

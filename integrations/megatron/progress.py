@@ -1,36 +1,36 @@
 """Reports the progress of Megatron's training loop, and ends the loop when the job stops.
 
-Bridge and Megatron-LM call the same fault tolerance hooks around steps, evaluation steps and saves, whether or not
-fault tolerance is enabled. These hooks become sections and pings.
+Bridge and Megatron-LM call callbacks and fault tolerance hooks around steps, evaluation steps and saves, whether or not
+fault tolerance is enabled. These calls become sections and pings.
 
 Both save and exit when their signal handler has received a signal on any rank. That handler is replaced by perdure's
 agreed stop, which needs no collective per step, and also covers `perdure stop`, planned restarts and stragglers.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from ... import Round, current_round
-from .seams import replace, skipped
+from ..common.patches import FrameworkPatches, ignored
 
 DEFAULT_SECTIONS = "setup=600,step=180,checkpointing=420"
+STEP_HOOKS = ("on_training_step_start", "on_training_step_end")
+EVAL_HOOKS = ("on_eval_step_start", "on_eval_step_end")
+SAVE_HOOKS = ("on_checkpointing_start", "on_checkpointing_end")
 SIGNAL_HANDLER_SEAMS = tuple(
     f"DistributedSignalHandler.{name}" for name in ("__enter__", "release", "signals_received")
 )
 
 
 class LoopProgress:
-    """The progress of one round. As a context manager, it is the instance that Megatron's hooks report to.
+    """The progress of one round. As a context manager, it opens the setup section and closes all open ones.
 
     Args:
         round: The current round.
         finished_steps: Returns Megatron's count of steps. Called only between a training step and its evaluation.
         uses_sections: Put setup and steps into sections. Otherwise `soft_timeout` applies to each step.
     """
-
-    current: "ClassVar[LoopProgress | None]" = None
 
     def __init__(self, round: Round, finished_steps: Callable[[], int], *, uses_sections: bool) -> None:
         settings = round.settings
@@ -45,12 +45,10 @@ class LoopProgress:
         self._is_evaluating = False
 
     def __enter__(self) -> None:
-        LoopProgress.current = self
         if self._uses_sections:
             self._enter("setup")
 
     def __exit__(self, *error: Any) -> None:
-        LoopProgress.current = None
         while self._open:
             self._open.popitem()[1].__exit__(*error)
 
@@ -96,6 +94,22 @@ class LoopProgress:
         self.stops = self._round.should_stop(step)
         return self.stops
 
+    def connect(self, patches: FrameworkPatches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:
+        """Follow those `hooks` that Megatron's fault tolerance module has, and replace its signal `handler` class."""
+
+        def enter(instance: object) -> object:
+            return instance
+
+        def signals_received(instance: object) -> list[bool]:
+            return [self.stops]
+
+        for name in hooks:
+            if hasattr(fault_tolerance, name):
+                patches.before(fault_tolerance, name, getattr(self, name))
+        patches.replace(handler, "__enter__", enter)
+        patches.replace(handler, "release", ignored)
+        patches.replace(handler, "signals_received", signals_received)
+
     def _report_step(self, step: int) -> None:
         if self._step is None:
             self._round.resumed_after(step - 1)
@@ -121,49 +135,6 @@ class LoopProgress:
         for name in names:
             if context := self._open.pop(name, None):
                 context.__exit__(None, None, None)
-
-
-HOOKS = (
-    "on_training_step_start",
-    "on_training_step_end",
-    "on_eval_step_start",
-    "on_eval_step_end",
-    "on_checkpointing_start",
-    "on_checkpointing_end",
-    "shutdown",
-)
-HOOK_SEAMS = (*HOOKS, "setup", "maybe_setup_simulated_fault")
-
-
-def install_hooks(fault_tolerance: Any, signal_handler: Any) -> None:
-    """Connect Megatron's fault tolerance module and its `DistributedSignalHandler` class to `LoopProgress.current`."""
-    for name in HOOKS:
-        replace(fault_tolerance, name, partial(_report, getattr(LoopProgress, name)))
-    # Megatron's own simulated fault would recur after every restart.
-    for name in ("setup", "maybe_setup_simulated_fault"):
-        replace(fault_tolerance, name, skipped)
-    replace(signal_handler, "__enter__", lambda original, handler: handler)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    replace(signal_handler, "release", skipped)
-    replace(signal_handler, "signals_received", _signals_received)
-
-
-def _report(method: Callable[[LoopProgress], None], *args: object, **kwargs: object) -> None:
-    if LoopProgress.current is not None:
-        method(LoopProgress.current)
-
-
-def _signals_received(*args: object) -> list[bool]:
-    return [LoopProgress.current is not None and LoopProgress.current.stops]
-
-
-def decide_exit(step: int, train: Any, decide: Callable[[], bool]) -> bool:
-    """Call Megatron's `checkpoint_and_decide_exit` as `decide`, so that it saves and exits if the job stops.
-
-    train: the object with Megatron's field `exit_signal_handler`.
-    """
-    if LoopProgress.current is not None and LoopProgress.current.finish_step(step):
-        train.exit_signal_handler = True
-    return decide()
 
 
 def refuse_nesting() -> None:

@@ -9,7 +9,8 @@ Open diagnoses are stored in the job's journal, not in checkpoints.
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum
 from functools import partial
 from math import isfinite
@@ -203,6 +204,9 @@ class RerunStateMachine:
         """Number of runs of the current step so far."""
         self._inject_next = False
         """Whether fault injection rejects the next result of this run."""
+        self._deferred: dict[str, list[tuple[torch.Tensor, Callable[[torch.Tensor], None]]]] = {}
+        """By CUDA graph, the tensors that its replay fills, each with its check."""
+        self._capturing: str | None = None
 
     def watch(self, *modules: torch.nn.Module) -> None:
         """Register the model. Call this on all ranks. Megatron's state machine has no such method.
@@ -333,7 +337,10 @@ class RerunStateMachine:
                 loop over `should_run_forward_backward`.
             ValueError: If reruns are enabled and `result` has more than one element.
         """
-        if self.mode is not RerunMode.DISABLED:
+        if self._capturing is not None:
+            check = partial(self.validate_result, rejection_func=rejection_func, message=message, fatal=fatal)
+            self._deferred[self._capturing].append((result.detach().clone(), check))
+        elif self.mode is not RerunMode.DISABLED:
             is_hit, self._inject_next = self._inject_next, False
             if is_hit:
                 _logger.warning(
@@ -349,6 +356,27 @@ class RerunStateMachine:
             if fatal:
                 raise RuntimeError(text)
             _logger.warning(text)
+
+    @contextmanager
+    def capture_deferred_validations(self, key: str) -> Generator[None]:
+        """Make `validate_result` record its checks while the CUDA graph `key` is captured, and read no tensor."""
+        self._capturing, self._deferred[key] = key, []
+        try:
+            yield
+        except BaseException:
+            self.clear_deferred_validations(key)
+            raise
+        finally:
+            self._capturing = None
+
+    def run_deferred_validations(self, key: str) -> None:
+        """Apply the recorded checks of the CUDA graph `key` to the results of its latest replay."""
+        for result, check in self._deferred.get(key, ()):
+            check(result.clone())
+
+    def clear_deferred_validations(self, key: str) -> None:
+        """Discard the recorded checks of the CUDA graph `key`."""
+        self._deferred.pop(key, None)
 
     def is_unexpectedly_large(
         self, result: torch.Tensor, threshold: float, context: str, num_samples: int = 100, resample: bool = False

@@ -1,11 +1,13 @@
 """Makes Megatron's own `rerun_state_machine` module create perdure's state machine.
 
 Only the class is replaced, so it does not matter which modules have already imported functions from that module.
+Without reruns, Megatron keeps its own class.
 """
 
 from importlib import import_module
 from typing import Any
 
+from ..common.patches import FrameworkPatches
 from .rerun_state_machine import (
     ORIGINAL,
     DataIterators,
@@ -14,13 +16,20 @@ from .rerun_state_machine import (
     RerunStateMachine,
     listed,
 )
+from .seams import UnsupportedVersion, check
 
 RERUN_SEAMS = {ORIGINAL: ("RerunStateMachine", "RerunErrorInjector", "RerunDataIterator.advance")}
 
 
-def install_reruns() -> None:
-    module: Any = import_module(ORIGINAL)
-    module.RerunStateMachine = _MachineForMegatron
+def install_reruns(patches: FrameworkPatches, mode: str) -> None:
+    """Replace the class until `patches` ends, if `mode` asks for reruns. Raises UnsupportedVersion."""
+    if mode != "disabled":
+        check("megatron-core", "0.16.1 and 0.21.0", RERUN_SEAMS)
+        patches.replace(import_module(ORIGINAL), "RerunStateMachine", _MachineForMegatron)
+
+
+class _MissingFeature(UnsupportedVersion, AttributeError):
+    """Raised only when Megatron uses a new attribute, so that one which the job does not need is harmless."""
 
 
 class _MachineForMegatron(RerunStateMachine):
@@ -32,6 +41,12 @@ class _MachineForMegatron(RerunStateMachine):
         theirs = error_injector or RerunErrorInjector()
         ours = RerunErrorInjector(theirs.error_injection_rate, theirs.error_injection_type)
         super().__init__(error_injector=ours, **arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        raise _MissingFeature(
+            f"this version of megatron-core uses RerunStateMachine.{name}, which perdure's reruns lack: "
+            "set rerun_mode to disabled"
+        )
 
     def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
         given, theirs = listed(data_iterator), import_module(ORIGINAL).RerunDataIterator

@@ -26,6 +26,8 @@ HEARTBEAT_S = 30.0
 HEARTBEATS_PER_REPORT = 4
 """Step times travel with heartbeats, and a straggler is reported once it has been slow for three intervals."""
 
+_warned: set[str] = set()
+
 
 def is_enabled(blocks: Blocks, name: str) -> bool:
     return bool(getattr(blocks[name], WHOLE_BLOCKS[name], False))
@@ -35,7 +37,7 @@ def is_url(folder: object) -> bool:
     return "://" in str(folder)
 
 
-def script_settings(blocks: Blocks, model_parallel_size: int) -> dict[str, Any]:
+def script_settings(blocks: Blocks) -> dict[str, Any]:
     """Return the argument for `perdure.configure`."""
     settings: dict[str, Any] = {name: fields_of(blocks[name]) for name in WHOLE_BLOCKS if blocks[name] is not None}
     rerun, train, checkpoint = blocks["rerun_state_machine"], blocks["train"], blocks["checkpoint"]
@@ -57,8 +59,6 @@ def script_settings(blocks: Blocks, model_parallel_size: int) -> dict[str, Any]:
             settings["on_partial_checkpoint"] = "start_over"
     if checkpoint.save and not is_url(checkpoint.save):  # the launcher may add a local tier
         settings["trainer_save_dir"] = os.path.abspath(checkpoint.save).replace("$", "$$")
-    if model_parallel_size > 1:
-        settings["world_size_multiple_of"] = model_parallel_size
     _add_implied(blocks, settings)
     return settings
 
@@ -93,15 +93,34 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
         if (value := getattr(settings, name)) is not None:
             setattr(blocks["rerun_state_machine"], name, value)
     checkpoint.async_save = settings.async_save
+    _adopt_launchers_settings(blocks, round)
     if settings.non_persistent_local_ckpt_dir is not None:
         checkpoint.non_persistent_ckpt_type = "local"
         for name in LOCAL_FIELDS:
             setattr(checkpoint, name, getattr(settings, name))
-    elif checkpoint.non_persistent_ckpt_type == "local":
+    if missing := missing_for_local_checkpoints(checkpoint):
+        warn_once(round, f"no local checkpoints are written: the checkpoint configuration also needs {missing}")
+    if settings.non_persistent_local_ckpt_dir is None and checkpoint.non_persistent_ckpt_type == "local":
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
-    _adopt_launchers_settings(blocks, round)
     if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
         os.makedirs(settings.ft_state_dir, exist_ok=True)
+
+
+def missing_for_local_checkpoints(checkpoint: Any) -> str:
+    """Name the fields without which Megatron silently writes no local checkpoint, if the script asks for them."""
+    kind = checkpoint.non_persistent_ckpt_type
+    if kind != "local" and (kind or not checkpoint.non_persistent_local_ckpt_dir):
+        return ""
+    missing = [] if kind else ['non_persistent_ckpt_type = "local"']
+    needed = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "save")
+    return " and ".join(missing + [name for name in needed if not getattr(checkpoint, name)])
+
+
+def warn_once(round: Round, text: str) -> None:
+    """Log a warning about the configuration from rank 0, unless this process has logged it before."""
+    if round.rank == 0 and text not in _warned:
+        _warned.add(text)
+        round.log(text, "warning")
 
 
 def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
