@@ -65,6 +65,10 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = 10.0
     world_size_multiple_of: Annotated[int, Knob("Keep the world size a multiple of N.")] = 1
+    world_size_divisor_of: Annotated[
+        int | None,
+        Knob("Keep the world size a divisor of N, so that a fixed global batch divides evenly.", off="any world size"),
+    ] = None
     relay_min_agents: Annotated[
         int | None,
         Knob(

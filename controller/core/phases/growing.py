@@ -33,7 +33,8 @@ def decide(job: JobState) -> bool:
         job.arm(Timer.GROW, RETRY_S)
         return False
     idle = [record for record in job.roster.candidates(job.completed, settings.granularity) if _is_free(record)]
-    size = world_size(round.size + len(idle), sizing.largest(job), 1, settings.world_size_multiple_of) if idle else 0
+    rules = settings.world_size_multiple_of, settings.world_size_divisor_of
+    size = world_size(round.size + len(idle), sizing.largest(job), 1, *rules) if idle else 0
     if size <= round.size:
         return False
     nodes = wording.listing(dict.fromkeys(record.node for record in idle))

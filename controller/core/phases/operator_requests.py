@@ -92,5 +92,7 @@ def _grow(job: JobState, why: str) -> str:
     limits = f"active_world_size={settings.active_world_size or 'all'}"
     if settings.world_size_multiple_of > 1:
         limits = f"{limits}, world_size_multiple_of={settings.world_size_multiple_of}"
+    if settings.world_size_divisor_of:
+        limits = f"{limits}, world_size_divisor_of={settings.world_size_divisor_of}"
     size, reserves = counted(job.round.size, "rank"), counted(len(job.reserves), "hot spare")
     return f"the job cannot grow beyond {size} with {reserves} and {limits}"

@@ -57,7 +57,8 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     job.timers.pop(Timer.RESPAWN, None)
     minimum, multiple = job.settings.min_world_size, job.settings.world_size_multiple_of
     try:
-        seats = place(ready, job.round.seats, world_size(len(ready), target, minimum, multiple))
+        size = world_size(len(ready), target, minimum, multiple, job.settings.world_size_divisor_of)
+        seats = place(ready, job.round.seats, size)
         plan = choose(job, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:
         return _handle_too_few(job, ready, error)
@@ -77,7 +78,7 @@ def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) 
     if job.roster.has_any(is_on_its_way, job.completed, job.settings.respawn):
         job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
         return False
-    if _reuse_excluded(job, max(job.settings.min_world_size, job.settings.world_size_multiple_of) - len(ready)):
+    if _reuse_excluded(job, error.missing):
         return True
     if replacement.wait(job, str(error)):
         return False

@@ -61,7 +61,8 @@ def _announce(job: JobState) -> bool:
     slots = [record for record in job.roster.slots() if not record.agent.lost]
     size = len(slots)
     with suppress(CannotPlace):  # planning ends the job for that, unless more agents come
-        size = world_size(size, sizing.largest(job), settings.min_world_size, settings.world_size_multiple_of)
+        rules = settings.world_size_multiple_of, settings.world_size_divisor_of
+        size = world_size(size, sizing.largest(job), settings.min_world_size, *rules)
     seats = place(slots, {}, size)
     generations = {rank: record.state.generation for rank, record in seats.items()}
     job.preview = RoundState(NO_ROUND, seats, generations, Times(job.now), master_port=seats[0].agent.port)
