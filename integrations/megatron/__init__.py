@@ -7,7 +7,8 @@ import os
 import sys
 
 from ... import NotSupervised, require
-from .seams import UnsupportedVersion, when_imported
+from ...protocol.patching.internals import UnsupportedVersion
+from ...protocol.patching.patches import PERMANENT
 
 __all__ = ["UnsupportedVersion", "enable"]
 
@@ -36,17 +37,17 @@ def enable() -> None:
         if "PERDURE_SLOT" not in os.environ:  # a rank's child, such as a checkpoint worker, imports the script again
             print(f"perdure: not supervised, so Megatron runs unchanged: {error}", file=sys.stderr)
         return
-    when_imported("megatron.bridge.training.pretrain", _install_bridge)
-    when_imported("megatron.training", _install_megatron_lm)
+    PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
+    PERMANENT.when_imported("megatron.training", _install_megatron_lm)
 
 
-def _install_bridge() -> None:
+def _install_bridge(module: object) -> None:
     from .bridge import install
 
     install()
 
 
-def _install_megatron_lm() -> None:
+def _install_megatron_lm(module: object) -> None:
     from .megatron_lm import install
 
     install()

@@ -18,27 +18,41 @@ from inspect import signature
 from typing import Any, cast
 
 from ... import Round, configure, resilient
-from ..common.patches import FrameworkPatches, ignored
+from ...protocol.patching.internals import Internals, members
+from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .bridge_checkpoints import BridgeSaves, install_saves
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER_SEAMS, LoopProgress, refuse_nesting
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
-from .seams import check, replace
 from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
 from .world_sizes import allowed_sizes
 
 TRAINING = "megatron.bridge.training"
-BRIDGE_SEAMS = {
-    f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
-    f"{TRAINING}.train": ("checkpoint_and_decide_exit",),
-    f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER_SEAMS,
-}
-"""What every job needs. Each optional feature checks its own seams."""
+ADVICE = "Use a version that perdure is tested with (0.3.1 or 0.8.0), or run without perdure.megatron"
+BRIDGE = Internals(
+    "perdure.megatron",
+    "Megatron Bridge",
+    {
+        f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
+        f"{TRAINING}.train": ("checkpoint_and_decide_exit",),
+        f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER,
+    },
+    ADVICE,
+)
+SAVE_SECTION = Internals(
+    "perdure.megatron with checkpoints", "Megatron Bridge", {f"{TRAINING}.fault_tolerance": SAVE_HOOKS}, ADVICE
+)
+ASYNC_WORKERS = Internals(
+    "perdure.megatron with async_save",
+    "Megatron Bridge",
+    {f"{TRAINING}.state": members("GlobalState", "async_calls_queue initialize_async_checkpoint_worker")},
+    ADVICE,
+)
+OPTIONAL_INTERNALS = ("_cleanup_after_pretrain_failure", "_tensorboard_logger")
 BLOCKS = ("ft", "nvrx_straggler", "inprocess_restart", "rerun_state_machine", "train", "checkpoint")
 NVLS = "NCCL_NVLS_ENABLE"
 
-_check = functools.partial(check, "Megatron Bridge", "0.3.1 and 0.8.0")
-_hidden = FrameworkPatches()
+_hidden = Patches()
 """The fields of the configuration that are switched off between the start of `pretrain()` and `_pretrain()`."""
 
 
@@ -49,10 +63,10 @@ def _module(name: str) -> Any:
 @functools.cache
 def install() -> None:
     """Take over Bridge's `pretrain()`, once. Raises UnsupportedVersion."""
-    _check(BRIDGE_SEAMS)
+    BRIDGE.require()
     pretrain = _module("pretrain")
-    replace(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
-    replace(pretrain, "runtime_config_update", _defer_update)
+    PERMANENT.wrap(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
+    PERMANENT.wrap(pretrain, "runtime_config_update", _defer_update)
     install_saves(_module("checkpointing"), _module("fault_tolerance"))
 
 
@@ -69,7 +83,7 @@ def _defer_update(original: object, config: Any) -> None:
             os.environ.setdefault(name, value)
 
 
-def _switch_off(patches: FrameworkPatches, config: Any, *blocks: str) -> None:
+def _switch_off(patches: Patches, config: Any, *blocks: str) -> None:
     for name in blocks:
         if getattr(config, name, None) is not None:
             patches.replace(config, name, None)
@@ -118,7 +132,7 @@ def _run_resiliently(
         latest = type(state)()
         callbacks = _callbacks_before(given.get("callback_manager"))
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
-        with progress, FrameworkPatches() as patches:
+        with progress, Patches() as patches:
             _follow_loop(patches, progress, latest, callbacks)
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
@@ -152,7 +166,7 @@ def _callbacks_before(scripts: Any) -> Any:
     return base() if scripts is None else RoundCallbacks()
 
 
-def _follow_loop(patches: FrameworkPatches, progress: LoopProgress, state: Any, callbacks: Any) -> None:
+def _follow_loop(patches: Patches, progress: LoopProgress, state: Any, callbacks: Any) -> None:
     """Report Bridge's steps, evaluations and saves to `progress`, and let it stop the loop."""
 
     def on(event: str, action: Callable[[], None]) -> None:
@@ -175,19 +189,18 @@ def _follow_loop(patches: FrameworkPatches, progress: LoopProgress, state: Any, 
     patches.before(_module("train"), "checkpoint_and_decide_exit", finish_step)
 
 
-def _serve_features(patches: FrameworkPatches, config: Any, state: Any) -> None:
+def _serve_features(patches: Patches, config: Any, state: Any) -> None:
     """Put perdure behind the features that the configuration turns on. Raises UnsupportedVersion."""
     _switch_off(patches, config, "ft", "nvrx_straggler")
     install_reruns(patches, config.rerun_state_machine.rerun_mode)
     if config.checkpoint.save:  # without these hooks, a long save would count as a hang
-        _check({f"{TRAINING}.fault_tolerance": SAVE_HOOKS})
+        SAVE_SECTION.require()
     if config.checkpoint.async_save:
-        start = "initialize_async_checkpoint_worker"
-        _check({f"{TRAINING}.state": ("GlobalState.async_calls_queue", f"GlobalState.{start}")})
-        patches.wrap(state, start, tracking_workers)
+        ASYNC_WORKERS.require()
+        patches.wrap(state, "initialize_async_checkpoint_worker", tracking_workers)
 
 
-def _leave_faults_to_perdure(patches: FrameworkPatches) -> None:
+def _leave_faults_to_perdure(patches: Patches) -> None:
     """Keep Bridge from aborting the groups before a fault is reported, and from logging the fault on every rank."""
 
     def is_kept(record: logging.LogRecord) -> bool:

@@ -3,8 +3,8 @@
 Up to version 0.17, `pretrain()` parses the command line itself, so it can run again in the same process. In later
 versions the script parses it first and derives its configuration from the result, so every restart uses new processes.
 
-Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced at first, and the other
-seams once a script uses one of them.
+Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all other
+patches last for one round.
 """
 
 import functools
@@ -14,25 +14,37 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
-from ... import Round, configure, current_round, resilient
-from .progress import HOOK_SEAMS, SIGNAL_HANDLER_SEAMS, LoopProgress, decide_exit, install_hooks, refuse_nesting
-from .reruns import RERUN_SEAMS, install_reruns
+from ... import Round, configure, resilient
+from ...protocol.patching.internals import Internals
+from ...protocol.patching.patches import PERMANENT, Patches, argument, fields_of, ignored
+from .lm_options import TRAINING, MegatronOptions, global_variable
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
+from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .seams import argument, check, fields_of, replace
-from .settings import Blocks, adopt_job_settings, script_settings, warn_of_lost_progress
+from .settings import Blocks, adopt_job_settings, is_enabled, script_settings
+from .world_sizes import allowed_sizes
 
-TRAINING = "megatron.training"
-LM_SEAMS = {
-    f"{TRAINING}.training": ("pretrain", "checkpoint_and_decide_exit(iteration)", "save_checkpoint"),
-    f"{TRAINING}.inprocess_restart": ("maybe_wrap_for_inprocess_restart(pretrain)",),
-    f"{TRAINING}.arguments": ("parse_args(ignore_unknown_args)",),
-    f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "set_global_variables(args)", "destroy_global_vars"),
-    f"{TRAINING}.async_utils": ("_async_calls_queue", "init_persistent_async_worker", "schedule_async_save"),
-    f"{TRAINING}.ft_integration": HOOK_SEAMS,
-    f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER_SEAMS,
-    **RERUN_SEAMS,
-}
-LOCAL_MANAGER = "nvidia_resiliency_ext.checkpointing.local.ckpt_managers.local_manager"
+HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
+MEGATRON_LM = Internals(
+    "perdure.megatron",
+    "Megatron-LM",
+    {
+        f"{TRAINING}.training": (
+            "pretrain",
+            "checkpoint_and_decide_exit(iteration)",
+            "save_checkpoint(iteration, optimizer)",
+            "setup_model_and_optimizer",
+        ),
+        f"{TRAINING}.checkpointing": ("get_checkpoint_tracker_filename",),
+        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER"),
+        f"{TRAINING}.async_utils": ("_async_calls_queue",),
+        f"{TRAINING}.ft_integration": HOOKS,
+        f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
+    },
+    "Use the version that perdure is tested with (0.21.0), or run without perdure.megatron",
+)
+OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
+EVERYWHERE = ("megatron", "__main__")
 
 
 def _module(name: str) -> Any:
@@ -43,102 +55,49 @@ def _module(name: str) -> Any:
 def install() -> None:
     """Replace the two functions with which a script of Megatron-LM starts training, once."""
     if hasattr(training := sys.modules.get(f"{TRAINING}.training"), "pretrain"):
-        replace(training, "pretrain", _run_resiliently, everywhere=True)
-    if hasattr(restart := sys.modules.get(f"{TRAINING}.inprocess_restart"), "maybe_wrap_for_inprocess_restart"):
-        replace(restart, "maybe_wrap_for_inprocess_restart", _without_wrapper, everywhere=True)
-    if hasattr(sys.modules[TRAINING], "pretrain") and not hasattr(training, "pretrain"):
-        _install_other_seams()  # raises the error that lists what is missing
+        PERMANENT.wrap(training, "pretrain", _run_resiliently, also_in=EVERYWHERE)
+        PERMANENT.when_imported(f"{TRAINING}.inprocess_restart", _remove_wrapper)
+    elif hasattr(sys.modules[TRAINING], "pretrain"):
+        PERMANENT.before(sys.modules[TRAINING], "pretrain", MEGATRON_LM.require)  # a job of Bridge never calls it
 
 
-@functools.cache
-def _install_other_seams() -> None:
-    check("Megatron-LM", "core_v0.16.1 and the source of August 2026", LM_SEAMS)
-    replace(_module("training"), "checkpoint_and_decide_exit", _decide_exit)
-    replace(_module("training"), "save_checkpoint", tracking_workers)
-    replace(_module("async_utils"), "init_persistent_async_worker", tracking_workers, everywhere=True)
-    replace(_module("async_utils"), "schedule_async_save", schedule_async_save, everywhere=True)
-    replace(_module("global_vars"), "set_global_variables", _set_global_variables, everywhere=True)
-    install_hooks(_module("ft_integration"), _module("dist_signal_handler").DistributedSignalHandler)
-    install_reruns()
+def _remove_wrapper(module: object) -> None:
+    def unwrapped(original: object, pretrain: Any) -> tuple[Any, None]:
+        ours = _module("training").pretrain
+        return ours if pretrain is ours.__wrapped__ else pretrain, None
 
-
-def _without_wrapper(original: object, pretrain: Any) -> tuple[Any, None]:
-    _install_other_seams()
-    return _module("training").pretrain if pretrain is _module("training").pretrain.__wrapped__ else pretrain, None
-
-
-def _arguments() -> Any:
-    """Return Megatron's parsed command line, or None if it is not set yet."""
-    return _module("global_vars")._GLOBAL_ARGS
-
-
-def _finished_steps() -> int:
-    return _arguments().curr_iteration + 1  # set before each step
-
-
-def _decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-    step = argument(original, "iteration", args, kwargs)
-    return decide_exit(step, _arguments(), lambda: original(*args, **kwargs))
-
-
-def _set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
-    if (round := current_round()) is not None:
-        _adopt(args, round)
-    original(args, *more, **kwargs)
-    _ensure_signal_handler()
-
-
-def _ensure_signal_handler() -> None:
-    """Create the object that Megatron asks whether to stop, which it does only with `--exit-signal-handler`."""
-    _module("global_vars")._GLOBAL_SIGNAL_HANDLER = _module("dist_signal_handler").DistributedSignalHandler()
-
-
-def _adopt(args: Any, round: Round) -> None:
-    """Write the job's settings into Megatron's arguments, and connect its local checkpoints to the round."""
-    adopt_job_settings(_blocks(args), round)
-    warn_of_lost_progress(args, round)
-    args.check_for_nan_in_loss_and_grad = args.check_for_nan_in_loss
-    if args.non_persistent_ckpt_type == "local":
-        from ..nvrx.local_checkpoints import MegatronLocalCheckpoints
-
-        args.replication = False  # perdure replicates
-        vars(import_module(LOCAL_MANAGER))["LocalCheckpointManager"] = functools.partial(
-            MegatronLocalCheckpoints, round
-        )
-
-
-def _blocks(args: Any) -> Blocks:
-    """Present Megatron-LM's flat arguments as the blocks of Bridge's configuration."""
-    args.check_for_nan_in_loss = args.check_for_nan_in_loss_and_grad
-    prefix = "inprocess_"
-    restart = {name.removeprefix(prefix): value for name, value in fields_of(args).items() if name.startswith(prefix)}
-    restart["enabled"] = restart.pop("restart")
-    return {
-        "ft": SimpleNamespace(enable_ft_package=args.enable_ft_package, calc_ft_timeouts=args.calc_ft_timeouts)
-        if args.enable_ft_package
-        else None,
-        "nvrx_straggler": None,
-        "inprocess_restart": SimpleNamespace(**restart) if restart["enabled"] else None,
-        **dict.fromkeys(("rerun_state_machine", "train", "checkpoint"), args),
-    }
+    if hasattr(module, "maybe_wrap_for_inprocess_restart"):
+        PERMANENT.wrap(module, "maybe_wrap_for_inprocess_restart", unwrapped, also_in=EVERYWHERE)
 
 
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
-    _install_other_seams()
-    parsed = _arguments()
+    MEGATRON_LM.require()
+    if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
+        handler.release()  # some versions install it while the script parses its arguments
+    parsed = global_variable("_GLOBAL_ARGS")
+    config = next((each for each in (*args[:1], *kwargs.values()) if hasattr(each, "rerun_state_machine")), None)
     arguments = parsed or _module("arguments").parse_args(ignore_unknown_args=True)
-    size = arguments.tensor_model_parallel_size * arguments.pipeline_model_parallel_size
-    settings = script_settings(_blocks(arguments), size * arguments.context_parallel_size)
-    if parsed is not None:
-        settings["restart_mode"] = "process"
-    configure(settings)
+    blocks = _blocks(arguments, config)
+    if parsed is None:
+        configure(script_settings(blocks) | allowed_sizes(arguments, arguments, arguments, arguments, arguments))
+    else:  # the script has derived its configuration from this world size
+        sizes = dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), parsed.world_size)
+        configure(script_settings(blocks) | sizes | {"restart_mode": "process"})
 
     @resilient(finalize=[_forget_saves])
     def pretrain(round: Round) -> None:
-        if parsed is not None:
-            _adopt_rank(parsed, round)
-        with LoopProgress(round, _finished_steps, uses_sections=arguments.enable_ft_package):
+        def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
+            _adopt(_blocks(args, config), round, progress, patches)
+            original(args, *more, **kwargs)
+
+        progress = LoopProgress(round, _finished_steps, uses_sections=is_enabled(blocks, "ft"))
+        with progress, Patches() as patches:
+            if parsed is None:
+                patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
+            else:
+                _adopt_rank(MegatronOptions(parsed, getattr(config, "dist", None)), round)
+                _adopt(blocks, round, progress, patches)
             original(*args, **kwargs)
 
     try:
@@ -147,16 +106,68 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
         _forget_saves()
 
 
-def _adopt_rank(args: Any, round: Round) -> None:
+def _blocks(args: Any, config: Any) -> Blocks:
+    """Present Megatron-LM's arguments and its configuration, if it has one, as the blocks of Bridge's configuration."""
+    prefix = "inprocess_"
+    restart = {name.removeprefix(prefix): value for name, value in fields_of(args).items() if name.startswith(prefix)}
+    restart["enabled"] = restart.pop("restart", False)
+    ft = MegatronOptions(args, getattr(config, "fault_tolerance", None))
+    shared = ("rerun_state_machine", "train", "checkpoint")
+    return {
+        "ft": SimpleNamespace(enable_ft_package=True, calc_ft_timeouts=ft.calc_ft_timeouts)
+        if ft.enable_ft_package
+        else None,
+        "nvrx_straggler": None,
+        "inprocess_restart": SimpleNamespace(**restart) if restart["enabled"] else None,
+        **{name: MegatronOptions(args, getattr(config, name, None)) for name in shared},
+    }
+
+
+def _adopt_rank(options: MegatronOptions, round: Round) -> None:
     """Update arguments that the script has parsed before this process had a rank."""
-    if args.world_size != round.world_size:
+    if options.world_size != round.world_size:
         raise RuntimeError(
-            f"the script parsed its arguments for {args.world_size} ranks, but this round has {round.world_size}: "
+            f"the script parsed its arguments for {options.world_size} ranks, but this round has {round.world_size}: "
             "pass --active-world-size and --min-world-size to the launcher"
         )
-    args.rank, args.local_rank = round.rank, round.local_rank
-    _adopt(args, round)
-    _ensure_signal_handler()
+    options.rank, options.local_rank = round.rank, round.local_rank
+
+
+def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patches) -> None:
+    """Write the job's settings into Megatron's options, and patch what the features in use need."""
+    training, fault_tolerance = _module("training"), _module("ft_integration")
+    handler = _module("dist_signal_handler").DistributedSignalHandler
+
+    def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        if progress.finish_step(argument(original, "iteration", args, kwargs)):
+            blocks["train"].exit_signal_handler = True
+            patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
+        return original(*args, **kwargs)
+
+    adopt_job_settings(blocks, round)
+    progress.connect(patches, fault_tolerance, (*HOOKS, "shutdown"), handler)
+    patches.wrap(training, "checkpoint_and_decide_exit", decide_exit)
+    install_reruns(patches, blocks["rerun_state_machine"].rerun_mode)
+    for name in ("setup", "maybe_setup_simulated_fault"):  # Megatron's simulated fault would recur after every restart
+        if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
+            patches.replace(fault_tolerance, name, ignored)
+    if blocks["checkpoint"].save:
+        patches.wrap(training, "save_checkpoint", tracking_workers)
+    if blocks["checkpoint"].non_persistent_ckpt_type == "local":
+        from ..nvrx.local_checkpoints import MegatronLocalCheckpoints
+
+        blocks["checkpoint"].replication = False  # perdure replicates
+        managers = import_module("nvidia_resiliency_ext.checkpointing.local.ckpt_managers.local_manager")
+        patches.replace(managers, "LocalCheckpointManager", functools.partial(MegatronLocalCheckpoints, round))
+    if blocks["checkpoint"].async_save:
+        patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
+        patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
+
+
+def _finished_steps() -> int:
+    if (state := global_variable("_GLOBAL_TRAIN_STATE")) is not None:
+        return state.iteration
+    return global_variable("_GLOBAL_ARGS").curr_iteration + 1  # set before each step
 
 
 def _forget_saves() -> None:

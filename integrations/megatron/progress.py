@@ -12,15 +12,13 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from ... import Round, current_round
-from ..common.patches import FrameworkPatches, ignored
+from ...protocol.patching.patches import Patches, ignored
 
 DEFAULT_SECTIONS = "setup=600,step=180,checkpointing=420"
 STEP_HOOKS = ("on_training_step_start", "on_training_step_end")
 EVAL_HOOKS = ("on_eval_step_start", "on_eval_step_end")
 SAVE_HOOKS = ("on_checkpointing_start", "on_checkpointing_end")
-SIGNAL_HANDLER_SEAMS = tuple(
-    f"DistributedSignalHandler.{name}" for name in ("__enter__", "release", "signals_received")
-)
+SIGNAL_HANDLER = tuple(f"DistributedSignalHandler.{name}" for name in ("__enter__", "release", "signals_received"))
 
 
 class LoopProgress:
@@ -94,7 +92,7 @@ class LoopProgress:
         self.stops = self._round.should_stop(step)
         return self.stops
 
-    def connect(self, patches: FrameworkPatches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:
+    def connect(self, patches: Patches, fault_tolerance: Any, hooks: Iterable[str], handler: Any) -> None:
         """Follow those `hooks` that Megatron's fault tolerance module has, and replace its signal `handler` class."""
 
         def enter(instance: object) -> object:

@@ -7,7 +7,8 @@ Without reruns, Megatron keeps its own class.
 from importlib import import_module
 from typing import Any
 
-from ..common.patches import FrameworkPatches
+from ...protocol.patching.internals import Internals, UnsupportedVersion
+from ...protocol.patching.patches import Patches
 from .rerun_state_machine import (
     ORIGINAL,
     DataIterators,
@@ -16,15 +17,19 @@ from .rerun_state_machine import (
     RerunStateMachine,
     listed,
 )
-from .seams import UnsupportedVersion, check
 
-RERUN_SEAMS = {ORIGINAL: ("RerunStateMachine", "RerunErrorInjector", "RerunDataIterator.advance")}
+RERUNS = Internals(
+    "perdure.megatron with reruns",
+    "megatron-core",
+    {ORIGINAL: ("RerunStateMachine", "RerunErrorInjector", "RerunDataIterator.advance")},
+    "Set rerun_mode to disabled",
+)
 
 
-def install_reruns(patches: FrameworkPatches, mode: str) -> None:
+def install_reruns(patches: Patches, mode: str) -> None:
     """Replace the class until `patches` ends, if `mode` asks for reruns. Raises UnsupportedVersion."""
     if mode != "disabled":
-        check("megatron-core", "0.16.1 and 0.21.0", RERUN_SEAMS)
+        RERUNS.require()
         patches.replace(import_module(ORIGINAL), "RerunStateMachine", _MachineForMegatron)
 
 

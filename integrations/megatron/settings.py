@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ... import Round
-from .seams import fields_of
+from ...protocol.patching.patches import fields_of
 
 Blocks = Mapping[str, Any]
 """The blocks by their name in Bridge's `ConfigContainer`. A block that the script does not use is None."""
@@ -146,20 +146,7 @@ def _overrule(round: Round, block: Any, name: str) -> bool:
         raise ValueError(f"{name} = {value}: this version of Megatron has no such option; leave it out")
     own = getattr(block, name)
     is_same = own == value or (isinstance(own, str) and os.path.abspath(own) == os.path.abspath(value))
-    if own not in (None, -1) and not is_same and round.rank == 0 and round.index == 0:
-        round.log(f"the script has {name} = {own}, and the launcher has {name} = {value}: the launcher wins", "warning")
+    if own not in (None, -1) and not is_same:
+        warn_once(round, f"the script has {name} = {own}, and the launcher has {name} = {value}: the launcher wins")
     setattr(block, name, value)
     return True
-
-
-def warn_of_lost_progress(checkpoint: Any, round: Round) -> None:
-    """Log a warning if a restart would not resume from the job's newest checkpoint, as it would not without perdure."""
-    save, load = checkpoint.save, checkpoint.load
-    if round.rank or round.index or not save:
-        return
-    if not load or os.path.abspath(load) != os.path.abspath(save):
-        round.log(
-            f"load = {load}: a restart will not resume from the checkpoints in {save}; set load to save", "warning"
-        )
-    elif getattr(checkpoint, "ckpt_step", None) is not None:
-        round.log(f"ckpt_step = {checkpoint.ckpt_step}: every restart will go back to that step", "warning")

@@ -8,6 +8,8 @@ import sys
 from math import gcd, lcm
 from typing import Any
 
+OPTIONAL_INTERNALS = ("_set_moe_expert_tensor_parallel_default",)
+
 
 def allowed_sizes(model: Any, train: Any, validation: Any, ddp: Any, dist: Any) -> dict[str, int]:
     """Return the settings that limit the world size. Each argument has the fields of Bridge's block of that name."""

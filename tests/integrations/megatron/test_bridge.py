@@ -120,8 +120,8 @@ def test_a_straggler_is_named_and_stops_the_job_with_a_checkpoint(pretrain):
         "calc_individual_gpu_perf": False, "num_gpu_perf_scores_to_print": 1, "gpu_relative_perf_threshold": 0.9,
         "gpu_individual_perf_threshold": 0.5, "enable_logging": True, "profiling_interval": 2, "logger_name": "mine",
     }  # fmt: skip
-    train = {"train_iters": 1000, "eval_interval": 1000}
-    given = options("dp", nvrx_straggler=straggler, train=train, checkpoint={"save_interval": 1000})
+    train, rare = {"train_iters": 1000}, {"eval_interval": 1000}
+    given = options("dp", nvrx_straggler=straggler, train=train, validation=rare, checkpoint={"save_interval": 1000})
     job = pretrain({**given, "step_s": 0.1, "slow_rank": 1})
     assert job.wait_end(DEADLINE_S) == 98
     assert {line["rank"] for line in job.log("straggler")} == {1}
@@ -141,16 +141,17 @@ def test_a_transient_nan_is_rerun_and_changes_no_weight(pretrain, undisturbed):
     assert weights(job) == undisturbed("dp")
 
 
+@pytest.mark.release
 def test_a_spike_is_rerun(pretrain):
     rerun = {"rerun_mode": "validate_results", "check_for_spiky_loss": True, "spiky_loss_factor": 5.0}
-    train = {"train_iters": 103, "eval_interval": 200, "global_batch_size": 2}
+    train = {"train_iters": 103, "global_batch_size": 2}
     given = options("dp", ("spike:0:102",), rerun_state_machine=rerun, train=train, checkpoint={"save": None})
     job = pretrain(given, nproc=1)
     assert job.wait_end(DEADLINE_S) == 0
     assert verdicts(job) == {(102, 0, "transient")}
 
 
-@pytest.mark.parametrize(("spares", "code"), [(0, 16), (1, 17)])
+@pytest.mark.parametrize(("spares", "code"), [pytest.param(0, 16, marks=pytest.mark.release), (1, 17)])
 def test_a_lasting_nan_ends_the_job_with_megatrons_exit_codes(pretrain, spares, code):
     given = options("dp", ("nan:1:6:always",), rerun_state_machine={"rerun_mode": "validate_results"})
     job = pretrain(given, nproc=1, nodes=("n0", "n1", "n2")[: 2 + spares], active_world_size=2)
@@ -188,13 +189,32 @@ def test_an_unmodified_script_runs_through_the_module_with_process_restarts(pret
 
 def test_bridges_caches_are_reset_in_a_resilient_function_without_the_adapter(pretrain, undisturbed):
     given = options("dp", ("raise:1:6", "raise:0:10", "kill:0:14"))
-    job = pretrain({**given, "enable": False, "decorated": True})
+    job = pretrain({**given, "enable": False, "decorated": True}, old=True)
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == [0, 4, 8, 12]
-    assert weights(job) == undisturbed("dp")
+    assert weights(job) == undisturbed("dp", old=True)
 
 
-@pytest.mark.parametrize("old", [False, True])
+def test_the_old_bridge_survives_faults_with_all_blocks(pretrain, undisturbed):
+    given = options(
+        "dp",
+        ("nan:1:3", "kill_in_save:0:8", "raise:1:11", "preempt:1:18"),
+        ft={"enable_ft_package": True},
+        inprocess_restart={"enabled": True},
+        nvrx_straggler={"enabled": True},
+        rerun_state_machine={"rerun_mode": "validate_results"},
+        checkpoint={"async_save": True},
+    )
+    job = pretrain(given, old=True)
+    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
+    assert verdicts(job) == {(3, 1, "transient")}
+    job = pretrain(given, old=True)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job)[-1] == 18
+    assert weights(job) == undisturbed("dp", old=True)
+
+
+@pytest.mark.parametrize("old", [False, pytest.param(True, marks=pytest.mark.release)])
 def test_the_example_runs(pretrain, tmp_path, old):
     example, script = Path(__file__).resolve().parents[3] / "examples" / "megatron_bridge.py", tmp_path / "on_cpu.py"
     script.write_text(f"import runpy, {SHIM}, perdure.megatron\nrunpy.run_path({str(example)!r}, run_name='__main__')")

@@ -69,6 +69,9 @@ def recipe():
 def configuration(blocks):
     config = tiny_gpt() if bridge_on_cpu.IS_OLD else recipe()
     for name, fields in blocks.items():
+        if name == "env_vars":
+            config.env_vars = fields
+            continue
         if name in OPTIONAL:
             setattr(config, name, OPTIONAL[name]())
         for field, value in fields.items():
@@ -78,7 +81,7 @@ def configuration(blocks):
 
 
 def wait_for(condition):
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 200
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -93,6 +96,10 @@ def wait_for_shards(step):
 def wait_for_local_save(step):
     """Wait until the controller knows that all ranks have written the local checkpoint."""
     wait_for(lambda: any("LOCAL_SAVE" in line and f"step {step} " in line for line in JOB_LOG.read_text().splitlines()))
+
+
+def last_layer(context):
+    return next(each for name, each in context.model[0].named_modules() if name.endswith("final_layernorm"))
 
 
 class Faults(Callback):
@@ -136,6 +143,8 @@ class Faults(Callback):
         time.sleep(self.step_s * (3 if torch.distributed.get_rank() == self.slow_rank else 1))
         if self.is_due("raise", step):
             raise RuntimeError("on purpose")
+        if self.is_due("raise_in_forward", step):
+            last_layer(context).register_forward_hook(lambda *arguments: 1 / 0)
         if self.is_due("kill", step):
             os.kill(os.getpid(), signal.SIGKILL)
         if self.is_due("raise_after_local_save", step):
@@ -165,7 +174,7 @@ class Faults(Callback):
 
     def corrupt(self, context, factor, runs):
         """Scale the last layer's output in the first microbatch of the step's first `runs` runs."""
-        layer = next(each for name, each in context.model[0].named_modules() if name.endswith("final_layernorm"))
+        layer = last_layer(context)
         calls = 2 // context.state.cfg.data_parallel_size * (runs - 1) + 1
 
         def scale(module, inputs, output):

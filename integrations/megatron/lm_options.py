@@ -1,0 +1,43 @@
+"""Reads and writes Megatron-LM's options, wherever the installed version keeps them.
+
+Megatron-LM is moving its options from flat arguments into blocks like Bridge's. Recent versions have both, and each
+version reads some options from one and some from the other.
+"""
+
+from importlib import import_module
+from typing import Any
+
+TRAINING = "megatron.training"
+NEGATED = ("load_optim", "load_rng", "save_optim", "save_rng")
+"""The fields whose arguments have the prefix `no_`."""
+RENAMED = {"check_for_nan_in_loss": "check_for_nan_in_loss_and_grad"}
+
+
+class MegatronOptions:
+    """A view with Bridge's field names. It reads `block` in preference to `args`, and writes to both."""
+
+    _args: object
+    _block: object
+
+    def __init__(self, args: object, block: object) -> None:
+        vars(self).update(_args=args, _block=block)
+
+    def __getattr__(self, name: str) -> Any:
+        if hasattr(self._block, name):
+            return getattr(self._block, name)
+        return (
+            not getattr(self._args, f"no_{name}") if name in NEGATED else getattr(self._args, RENAMED.get(name, name))
+        )
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if hasattr(self._block, name):
+            setattr(self._block, name, value)
+        if name in NEGATED:
+            setattr(self._args, f"no_{name}", not value)
+        else:
+            setattr(self._args, RENAMED.get(name, name), value)
+
+
+def global_variable(name: str) -> Any:
+    """Return one of Megatron-LM's global variables, or None if it is unset or this version lacks it."""
+    return getattr(import_module(f"{TRAINING}.global_vars"), name, None)

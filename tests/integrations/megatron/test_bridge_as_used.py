@@ -1,0 +1,106 @@
+"""Bridge's recipes, ways of starting it, and versions that differ from the tested ones."""
+
+import re
+import textwrap
+
+import pytest
+
+from .jobs import DEADLINE_S, logged, options, reports, resumed_from, weights
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+HEAD = """
+import json, os, sys
+from perdure.tests.integrations.megatron import tiny_bridge
+import torch
+options = json.loads(sys.argv[1])
+"""
+
+
+@pytest.fixture
+def script(tmp_path):
+    def write(source):
+        (tmp_path / "script.py").write_text(HEAD + textwrap.dedent(source))
+        return tmp_path / "script.py"
+
+    return write
+
+
+@pytest.mark.smoke
+def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pretrain, undisturbed):
+    guide = {"non_persistent_local_ckpt_dir": "local", "non_persistent_local_ckpt_algo": "fully_parallel"}
+    given = options("dp", ("raise:1:6",), checkpoint=guide, env_vars={"NCCL_NVLS_ENABLE": 1})
+    job = pretrain(given, env={"NCCL_NVLS_ENABLE": "0"})
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 4]
+    assert weights(job) == undisturbed("dp")
+    warnings = "\n".join(line["text"] for line in job.log() if line["level"] == "warning")
+    assert warnings.count('needs non_persistent_ckpt_type = "local" and non_persistent_save_interval') == 1
+    assert warnings.count("export NCCL_NVLS_ENABLE=1 and pass --restart-mode process") == 1
+    assert "Pretrain failed" not in job.output()
+
+
+def test_experts_resume_exactly_without_the_failed_steps_metrics(pretrain, undisturbed):
+    short = {"train_iters": 8}
+    job = pretrain(options("ep", ("raise_in_forward:1:7",), train=short, logger={"log_interval": 1}))
+    assert job.wait_end(DEADLINE_S) == 0
+    before, after = re.findall(r"iteration +5/.*load_balancing_loss: (\S+)", job.output())
+    assert before == after
+    assert weights(job) == undisturbed("ep", train=short)
+
+
+def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
+    given = options("dp", ("kill:2:6",), train={"global_batch_size": 6, "train_iters": 7})
+    job = pretrain(given, nproc=3, granularity="rank", respawn=False)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert {(each["step"], each["world"]) for each in reports(job, "begin")} == {(0, 3), (4, 1)}
+    assert len(job.log("recovered")) == 1
+
+
+@pytest.mark.parametrize(
+    "first",
+    ["", "import perdure.megatron; torch.distributed.init_process_group('gloo')"],
+    ids=["unrecognized", "own_group"],
+)
+def test_settings_that_follow_the_start_of_the_first_round_take_effect(pretrain, undisturbed, script, first):
+    given = options("dp", ("nan:1:3", "raise:1:6"), rerun_state_machine={"rerun_mode": "validate_results"})
+    job = pretrain(given, script=script(f"{first}\ntiny_bridge.main(options)"))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert any("the script's settings" in text for text in logged(job, "planned"))
+    assert [line["verdict"] for line in job.log("result")] == ["transient"]
+    assert resumed_from(job)[-1] == 4
+    assert weights(job) == undisturbed("dp")
+
+
+def test_unused_features_may_change_and_patches_end_with_the_round(pretrain, script):
+    source = """
+        import perdure.megatron
+        from megatron.bridge.training import callbacks, fault_tolerance, inprocess_restart, state, train
+        from megatron.core import rerun_state_machine as reruns
+
+        del inprocess_restart.maybe_wrap_for_inprocess_restart, state.NVRxStragglerDetectionManager
+        del fault_tolerance.setup, fault_tolerance.maybe_setup_simulated_fault
+        owners = fault_tolerance, train, state.DistributedSignalHandler
+        before, machine = [dict(vars(each)) for each in owners], reruns.RerunStateMachine
+
+        def note(context):
+            context.user_state["saw"] = type(reruns.get_rerun_state_machine()), os.environ["OF_RECIPE"]
+
+        mine = callbacks.CallbackManager()
+        mine.register("on_train_end", note)
+        perdure.megatron.enable()
+        config = tiny_bridge.configuration(options["blocks"])
+        tiny_bridge.pretrain(config, tiny_bridge.forward_step, mine)
+        assert mine.user_state == {"saw": (machine, "1")} and not mine.has_callbacks("on_train_step_start")
+        assert before == [dict(vars(each)) for each in owners] and config.ft and config.inprocess_restart
+
+        from perdure.integrations.megatron.rerun_state_machine import RerunStateMachine as ours
+        methods = {name for name in dir(machine) if name[0] != "_" and callable(getattr(machine, name))}
+        assert methods <= set(dir(ours)), methods - set(dir(ours))
+        print("CHECKED")
+    """
+    blocks = {name: {"enabled": True} for name in ("inprocess_restart", "nvrx_straggler")}
+    blocks |= {"ft": {"enable_ft_package": True}, "train": {"train_iters": 3}, "env_vars": {"OF_RECIPE": 1}}
+    job = pretrain(options(checkpoint={"save": None}, **blocks), nproc=1, script=script(source))
+    assert job.wait_end(DEADLINE_S) == 0
+    assert "CHECKED" in job.output()
