@@ -6,6 +6,7 @@ Rules for settings:
 2. Every other value takes effect, or ends the job with an error that names the launcher's option.
 3. A rank sends its settings before it first reports that it is ready, so they precede the first round. The latest
    settings replace earlier ones, because a reloaded script or a second training function may have others.
+4. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
 """
 
 from collections.abc import Iterator, Mapping
@@ -18,10 +19,12 @@ from ....protocol.config.rules import Violation, cite, order_violations, world_v
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
+from ..phases import reconfiguring
 from ..state.events import RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
-from ..state.phase import ENDING
+from ..state.phase import ENDING, JobPhase
 from . import chaos
+from .script_sections import resolve_step_timeout
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
@@ -51,7 +54,7 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
     launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
-    taken = _yield_to_launcher(job, event.values, launchers, sources)
+    taken = _yield_to_launcher(job, resolve_step_timeout(job, event.values, sources), launchers, sources)
     settings, sources = _with(launchers, taken), sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
@@ -72,6 +75,8 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         job.chaos.waiting += planned
     if {"calc_ft_timeouts", "ft_state_dir"}.intersection(changed):
         job.learning.known = event.limits
+    if changed and job.round.is_plain and not reconfiguring.plan_growth(job, "applying the script's settings"):
+        reconfiguring.end_round(job)
 
 
 def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
@@ -121,13 +126,14 @@ def _yield_to_launcher(
 def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator[Violation]:
     """Yield a violation for each changed setting that can no longer take effect."""
     relayed = job.expected >= (settings.relay_min_agents or job.expected + 1)
+    can_restart = job.round.index == 0 and job.phase is JobPhase.RUNNING and settings.max_iterations != 1
     for name in changed:
         if name in READ_AT_LAUNCH:
             why = "the setting is read before the script starts"
         elif name == "heartbeat_timeout" and (relayed or settings.heartbeat_timeout > Settings().heartbeat_timeout):
             why = "the connections to the controller exist before the script starts"
-        elif job.round.seats and job.round.is_plain:
-            why = "the first round began before the script set it"
+        elif job.round.is_plain and (name in (SAVE, LOCAL) or not can_restart):
+            why = "the first round began before the script set it (see --no-plain)"
         elif job.round.seats and name in (SAVE, LOCAL):
             why = "a running job cannot change its checkpoint directories"
         else:
