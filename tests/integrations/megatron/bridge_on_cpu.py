@@ -125,8 +125,9 @@ real_state_dict, real_load_state_dict = Distributed.state_dict, Distributed.load
 
 def state_dict(self):
     for each in (each for group in self.optimizer.param_groups for each in group["params"]):
-        moments = {name: torch.zeros_like(each) for name in ("exp_avg", "exp_avg_sq")}
-        self.optimizer.state[each] = self.optimizer.state[each] or {"step": torch.zeros(()), **moments}
+        if not self.optimizer.state[each]:
+            moments = {name: torch.zeros_like(each) for name in ("exp_avg", "exp_avg_sq")}
+            self.optimizer.state[each] = {"step": torch.zeros(()), **moments}
     return real_state_dict(self)
 
 

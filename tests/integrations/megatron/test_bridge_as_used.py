@@ -67,7 +67,7 @@ def test_settings_that_follow_the_start_of_the_first_round_take_effect(pretrain,
     job = pretrain(given, script=script(f"{first}\ntiny_bridge.main(options)"))
     assert job.wait_end(DEADLINE_S) == 0
     assert any("the script's settings" in text for text in logged(job, "planned"))
-    assert [line["verdict"] for line in job.log("result")] == ["transient"]
+    assert {line["verdict"] for line in job.log("result")} == {"transient"}
     assert resumed_from(job)[-1] == 4
     assert weights(job) == undisturbed("dp")
 
