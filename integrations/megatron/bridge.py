@@ -148,7 +148,7 @@ def _run_resiliently(
 
 
 def _callbacks_before(scripts: Any) -> Any:
-    """Return a `CallbackManager` for one round, which fires its own callbacks and then those of the script's manager."""
+    """Return a `CallbackManager` for one round, which fires its own callbacks and then the script's."""
     base: Any = _module("callbacks").CallbackManager
 
     class RoundCallbacks(base):

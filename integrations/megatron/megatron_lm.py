@@ -3,8 +3,8 @@
 Up to version 0.17, `pretrain()` parses the command line itself, so it can run again in the same process. In later
 versions the script parses it first and derives its configuration from the result, so every restart uses new processes.
 
-Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all other
-patches last for one round.
+Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all
+other patches last for one round.
 """
 
 import functools

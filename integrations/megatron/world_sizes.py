@@ -1,7 +1,7 @@
 """Derives the world sizes that Megatron accepts from its parallel layout and its batch sizes.
 
-The world must consist of whole model replicas, for both the dense and the expert layers. Every global batch must consist
-of whole microbatches on each replica, in training, during a ramp-up and in evaluation.
+The world must consist of whole model replicas, for both the dense and the expert layers. Every global batch must
+consist of whole microbatches on each replica, in training, during a ramp-up and in evaluation.
 """
 
 import sys

@@ -3,8 +3,8 @@
 Such a program is started before the first round, so that its hot spares have finished their imports when they are
 needed. Any other program is started as an unmodified script (see `machine/plain.py`), including one that uses
 `resilient` only under a condition. If it calls a resilient function after all, the call works, but the hot spares
-start later, and the script's own settings need a restart. The search is bounded: it follows shell scripts, and the imports
-of the user's own modules and of installed packages that require perdure.
+start later, and the script's own settings need a restart. The search is bounded: it follows shell scripts, and the
+imports of the user's own modules and of installed packages that require perdure.
 """
 
 import ast

@@ -1,6 +1,6 @@
 """Resolves a step timeout that only repeats the script's `soft_timeout`.
 
-`soft_timeout` does not apply inside sections, so the Megatron adapter also sends it as the timeout of the `step` section.
+`soft_timeout` does not apply inside sections, so the Megatron adapter also sends it as the timeout of `step`.
 The user has not written that value. It therefore follows the launcher's `soft_timeout`, and is no conflict with the
 launcher's `rank_section_timeouts`.
 """

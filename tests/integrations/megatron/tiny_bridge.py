@@ -143,8 +143,6 @@ class Faults(Callback):
         time.sleep(self.step_s * (3 if torch.distributed.get_rank() == self.slow_rank else 1))
         if self.is_due("raise", step):
             raise RuntimeError("on purpose")
-        if self.is_due("raise_in_forward", step):
-            last_layer(context).register_forward_hook(lambda *arguments: 1 / 0)
         if self.is_due("kill", step):
             os.kill(os.getpid(), signal.SIGKILL)
         if self.is_due("raise_after_local_save", step):
@@ -164,6 +162,11 @@ class Faults(Callback):
             os.killpg(0, context.state.cfg.train.exit_signal)  # this rank, and the workers that it has started
             # The remaining steps are so short that they could finish first.
             wait_for(lambda: "all ranks stop after" in JOB_LOG.read_text())
+        self.disturb_forward(context, step)
+
+    def disturb_forward(self, context, step):
+        if self.is_due("raise_in_forward", step):
+            last_layer(context).register_forward_hook(lambda *arguments: 1 / 0)
         for kind, factor in (("nan", float("nan")), ("spike", 1e4)):
             if self.is_due(kind, step):
                 self.corrupt(
