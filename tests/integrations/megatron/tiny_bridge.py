@@ -28,6 +28,7 @@ from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
+from megatron.core.num_microbatches_calculator import get_num_microbatches
 
 from perdure.examples.megatron_bridge import tiny_gpt
 from perdure.worker_runtime.results import device
@@ -178,7 +179,7 @@ class Faults(Callback):
     def corrupt(self, context, factor, runs):
         """Scale the last layer's output in the first microbatch of the step's first `runs` runs."""
         layer = last_layer(context)
-        calls = 2 // context.state.cfg.data_parallel_size * (runs - 1) + 1
+        calls = get_num_microbatches() * (runs - 1) + 1
 
         def scale(module, inputs, output):
             nonlocal calls

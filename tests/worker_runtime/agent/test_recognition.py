@@ -10,7 +10,7 @@ DECORATED = "import perdure\n\n@perdure.resilient\ndef train(round): ...\n"
 FILES = {
     "listed.py": "import os, sys as system, perdure.megatron as adapter\n",
     "train.sh": "export A=1\nexec python \\\n  adapted.py\n",
-    "module.sh": "python -m perdure.megatron \"$@\"\n",
+    "module.sh": 'python -m perdure.megatron "$@"\n',
     "comment.sh": "# python adapted.py\npython plain.py  # or adapted.py\nsource comment.sh\n",
     "moves.sh": "cd jobs && $PYTHON gpt.py\n",
     "jobs/gpt.py": "import perdure.megatron\n",

@@ -1,0 +1,77 @@
+"""Megatron-LM's `pretrain()` with a tiny GPT, written like its pretrain_gpt.py.
+
+The options are those of tiny_bridge.py, with more command-line `arguments` in place of `blocks`.
+"""
+
+import json
+import os
+import sys
+from functools import partial
+from types import SimpleNamespace
+
+import perdure.megatron
+from perdure.tests.integrations.megatron import bridge_on_cpu, tiny_bridge
+
+# isort: split
+from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
+from megatron.core.enums import ModelType
+from megatron.training import argument_utils, arguments, global_vars, initialize, inprocess_restart, pretrain, training
+from megatron.training.callbacks import CallbackManager
+from megatron.training.datasets import data_samplers
+from megatron.training.losses import build_loss_func
+
+ARGUMENTS = """
+    --num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length 16 --max-position-embeddings 16
+    --micro-batch-size 2 --global-batch-size 4 --train-iters 12 --lr 1e-3 --eval-interval 9 --eval-iters 1
+    --tokenizer-type NullTokenizer --vocab-size 255 --split 8,1,1 --num-workers 0 --distributed-backend gloo
+    --bf16 --use-distributed-optimizer --transformer-impl local --use-cpu-initialization --no-persist-layer-norm
+    --no-masked-softmax-fusion --no-gradient-accumulation-fusion --no-rope-fusion
+"""
+
+
+def without_gpu():
+    nothing, torch = bridge_on_cpu.on_cpu.nothing, bridge_on_cpu.torch
+    initialize._compile_dependencies = training.set_jit_fusion_options = nothing
+    training.warmup_training_kernels = training.report_memory = nothing
+    loaders = data_samplers.torch.utils.data
+    loaders.DataLoader = partial(loaders.DataLoader, generator=torch.Generator())
+
+
+def datasets(sizes):
+    data = global_vars.get_run_config().data
+    return BlendedMegatronDatasetBuilder(data.dataset_type, sizes, lambda: True, data.dataset).build()
+
+
+def forward_step(batches, model):
+    batch = next(batches)
+    losses = model(batch["tokens"], batch["position_ids"], batch.get("attention_mask"), labels=batch["labels"])
+    return losses, partial(build_loss_func(global_vars.get_run_config()), batch["loss_mask"])
+
+
+def as_in_bridge(callback, context):
+    steps = SimpleNamespace(step=context.train_state.iteration)
+    callback(
+        SimpleNamespace(model=context.model, state=SimpleNamespace(train_state=steps, cfg=global_vars.get_run_config()))
+    )
+
+
+if __name__ == "__main__":
+    options = json.loads(sys.argv[1])
+    without_gpu()
+    if options.get("enable", True):
+        perdure.megatron.enable()
+    os.chdir(options["home"])
+    sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", tiny_bridge.corpus(), *options["arguments"].split()]
+    faults, callbacks = tiny_bridge.Faults(options.get("faults", ())), CallbackManager()
+    callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
+    for event in ("on_train_step_start", "on_train_end"):
+        callbacks.register(event, partial(as_in_bridge, getattr(faults, event)))
+
+    datasets.is_distributed = True
+    pretrain, store = inprocess_restart.maybe_wrap_for_inprocess_restart(pretrain)
+    args = arguments.parse_and_validate_args()
+    config = argument_utils.pretrain_cfg_container_from_args(
+        args, data_cfg=argument_utils.gpt_data_config_from_args(args)
+    )
+    global_vars.set_run_config(config)
+    pretrain(config, datasets, ModelType.encoder_or_decoder, forward_step, store=store, callbacks=callbacks)
