@@ -31,7 +31,7 @@ class CapturedGraphs:
 
     def _around_capture(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
-        def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> Any:
+        def capture_begin(graph: Any, /, *args: Any, **kwargs: Any) -> Any:
             if backends():
                 self._graphs.add(graph)
             return original(graph, *args, **kwargs)

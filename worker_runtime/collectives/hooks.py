@@ -179,7 +179,7 @@ def _group_in(made: Any) -> Any:
 
 def _around_ddp(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
-    def initialize(self: object, *args: Any, **kwargs: Any) -> None:
+    def initialize(self: object, /, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         # After `destroy_process_group` the model holds the last references to its group, and Python drops attributes in
         # insertion order. If the reducer's reference goes last, it joins gloo's threads with the GIL held, while they

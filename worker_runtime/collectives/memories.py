@@ -379,7 +379,7 @@ class _Meshes:
         made, retired = self._made, self._retired
 
         @functools.wraps(original)
-        def __init__(mesh: Any, *args: Any, **kwargs: Any) -> None:
+        def __init__(mesh: Any, /, *args: Any, **kwargs: Any) -> None:
             key = id(mesh)
 
             def gone(reference: object) -> None:
@@ -464,7 +464,7 @@ def _guard_expired(original: Callable[..., Any], now: _Now) -> Callable[..., Any
     """Wrap the DeviceMesh method `original` so that it raises or warns when called on a mesh of an earlier round."""
 
     @functools.wraps(original)
-    def look(mesh: Any, *args: Any, **kwargs: Any) -> Any:
+    def look(mesh: Any, /, *args: Any, **kwargs: Any) -> Any:
         made: RankAssignment | None = getattr(mesh, "_perdure_assignment", None)
         text = (
             f"a DeviceMesh of {made} is used in {now.assignment}: its groups are destroyed. Create meshes, and the "

@@ -94,7 +94,7 @@ class Waits:
         return get_ident() == self._main or sys.modules["torch"]._C._current_graph_task_id() != -1
 
     def _around_collective(self, name: str, original: Callable[..., Any]) -> Callable[..., Any]:
-        def collective(group: Any, *args: Any, **kwargs: Any) -> Any:
+        def collective(group: Any, /, *args: Any, **kwargs: Any) -> Any:
             options = kwargs.get("opts", args[-1] if args else None)
             synchronous = not getattr(options, "asyncOp", True)
             event = self._device.begin() if synchronous and self._is_measured() else None
@@ -108,7 +108,7 @@ class Waits:
         return _untraced(collective, original)
 
     def _around_stream_wait(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        def stream_wait(stream: Any, *args: Any, **kwargs: Any) -> Any:
+        def stream_wait(stream: Any, /, *args: Any, **kwargs: Any) -> Any:
             caller: str = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
             event = self._device.begin(stream) if caller.startswith(FSDP) and self._is_measured() else None
             value = original(stream, *args, **kwargs)

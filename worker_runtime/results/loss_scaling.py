@@ -113,7 +113,7 @@ def _instrument(kind: type[GradScaler]) -> None:
 
 def _recording(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
-    def recording(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
+    def recording(scaler: GradScaler, /, *args: Any, **kwargs: Any) -> Any:
         if LossScaling.active is not None and scaler.is_enabled():
             LossScaling.active.record(scaler, [*args, *kwargs.values()])
         return method(scaler, *args, **kwargs)

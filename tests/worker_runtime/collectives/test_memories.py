@@ -239,7 +239,7 @@ def _fail(level: str, text: str) -> None:
 
 
 def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("megatron.core", "megatron.core.parallel_state"):
+    for name in ("megatron", "megatron.core", "megatron.core.parallel_state"):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))
     cdb = ModuleType("deepspeed.comm.comm")
     cdb.cdb = object()  # pyright: ignore[reportAttributeAccessIssue]
@@ -254,6 +254,19 @@ def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: py
     assert "destroy_model_parallel" in notes[0]
     assert "destroy_global_memory_buffer" in notes[0]
     assert cdb.cdb is None  # pyright: ignore[reportAttributeAccessIssue]
+
+
+def test_a_mesh_can_be_created_with_keywords() -> None:
+    from torch.distributed import device_mesh
+
+    caches = GlobalCaches(lambda level, text: None)
+    caches.watch(device_mesh)
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        assert device_mesh.DeviceMesh(device_type="cpu", mesh=[0]).size() == 1
+    finally:
+        caches.unwatch()
+        torch.distributed.destroy_process_group()
 
 
 REDISTRIBUTES = """
