@@ -21,6 +21,7 @@ if _os.path.isdir(_in_clone := _os.path.join(_os.path.dirname(__file__), "_publi
 __all__ = [
     "BadFormat",
     "CannotReplay",
+    "Checkpointer",
     "ConfigurationError",
     "InjectedFault",
     "MonitorStatus",
@@ -37,6 +38,7 @@ __all__ = [
     "ResumableLoader",
     "Round",
     "RoundInterrupted",
+    "Saving",
     "SeenSamples",
     "StateMismatch",
     "StepChecker",
@@ -61,6 +63,7 @@ __all__ = [
 _MODULES = {
     "BadFormat": "checkpoint_io.format.sidecar",
     "CannotReplay": "worker_runtime.results.step_snapshot",
+    "Checkpointer": "checkpoint_io.api.interface",
     "ConfigurationError": "protocol.config.rules",
     "InjectedFault": "worker_runtime.rank.chaos",
     "MonitorStatus": "worker_runtime.rank.progress",
@@ -77,6 +80,7 @@ _MODULES = {
     "ResumableLoader": "integrations.pytorch.loader",
     "Round": "worker_runtime",
     "RoundInterrupted": "worker_runtime",
+    "Saving": "checkpoint_io.saving.handle",
     "SeenSamples": "worker_runtime",
     "StateMismatch": "checkpoint_io.restore.plan",
     "StepChecker": "worker_runtime.trainers.step_checker",
@@ -99,11 +103,13 @@ _MODULES = {
 
 if TYPE_CHECKING:
     from perdure.checkpoint_io.api.foreign import NotTrusted
+    from perdure.checkpoint_io.api.interface import Checkpointer
     from perdure.checkpoint_io.api.store_commit import NotPublished
     from perdure.checkpoint_io.format.sidecar import BadFormat
     from perdure.checkpoint_io.restore.locate import RestoreError
     from perdure.checkpoint_io.restore.plan import StateMismatch
     from perdure.checkpoint_io.restore.restore import Untrusted
+    from perdure.checkpoint_io.saving.handle import Saving
     from perdure.integrations.pytorch.loader import ResumableLoader
     from perdure.integrations.pytorch.random_state import RandomState
     from perdure.integrations.pytorch.state import exact_state

@@ -22,7 +22,6 @@ import pytest
 import perdure
 from perdure import checkpoint_io
 from perdure.bin.main import COMMANDS, build_parsers
-from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
@@ -149,9 +148,10 @@ def api() -> Iterator[str]:
     }
     others = {name: each for name, each in exported.items() if name not in errors}
     standalone = {name: each for name, each in others.items() if name.startswith("perdure.checkpoint_io.")}
+    in_job = {name: others.pop(name) for name in ("perdure.Checkpointer", "perdure.Saving")}
     sections = {
         "Training": {name: each for name, each in others.items() if name.count(".") == 1},
-        "Checkpoints in a job": {"Checkpointer": Checkpointer, "Saving": Saving},
+        "Checkpoints in a job": in_job,
         "Checkpoints without a job": standalone,
         "Frameworks": {name: each for name, each in others.items() if name.split(".")[1] in FRAMEWORKS},
         "Exceptions": errors,
@@ -167,7 +167,7 @@ def api() -> Iterator[str]:
         yield f"The same classes are also exported as {', '.join(aliases)}."
 
 
-USER_METHODS = {Checkpointer: ("restore", "due", "save", "prepare"), Saving: ("step", "done", "failures", "wait")}
+USER_METHODS = {Saving: ("step", "done", "failures", "wait")}
 """The members that users call, for classes whose other public members are for perdure's runtime."""
 
 

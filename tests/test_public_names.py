@@ -3,6 +3,7 @@
 import pickle
 import subprocess
 import sys
+from contextlib import closing
 from importlib import import_module
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -37,6 +38,16 @@ def test_both_names_of_the_trust_error_are_one_class_with_both_bases():
     assert isinstance(error, PermissionError)
     assert isinstance(error, perdure.RestoreError)
     assert (str(error), error.reasons) == ("pass trust=True", ["pass trust=True"])
+
+
+def test_the_checkpointer_shows_only_its_public_interface():
+    from perdure.checkpoint_io.api.checkpointer import Checkpointer
+    from perdure.checkpoint_io.settings import CheckpointSettings
+
+    with closing(Checkpointer(CheckpointSettings(node=""), print, print)) as checkpointer:
+        assert isinstance(checkpointer, perdure.Checkpointer)
+        shown = [name for name in dir(checkpointer) if name[0] != "_"]
+    assert shown == ["due", "finish", "prepare", "restore", "save", "settings"]
 
 
 def test_the_package_runs_as_a_module(tmp_path):

@@ -17,20 +17,11 @@ from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Uninitialized
 from ..state.round_context import RoundContext
+from . import interface
 
 
 class Checkpointer(Saver):
-    """Saves and restores checkpoints in all rounds of one process. Does nothing if no checkpoint directory is set.
-
-    Example:
-        checkpointer = round.checkpointer
-        state = {"model": model, "optimizer": optimizer}
-        done = checkpointer.restore(state) or 0
-        for step in range(done + 1, steps + 1):
-            train_step()
-            if checkpointer.due(step):
-                checkpointer.save(step, state)
-    """
+    """Implements `perdure.Checkpointer`. The other members are for the runtime, or kept for compatibility."""
 
     def __init__(self, settings: CheckpointSettings, on_report: OnReport, note: Note, agent: int = -1) -> None:
         if settings.keeps:
@@ -45,6 +36,10 @@ class Checkpointer(Saver):
             settings.save_interval or settings.non_persistent_save_interval
         )
         """Whether the warning about a missing interval has yet to be logged."""
+
+    def __dir__(self) -> list[str]:
+        """Offer only the public interface for completion."""
+        return [name for name in super().__dir__() if name.startswith("_") or hasattr(interface.Checkpointer, name)]
 
     @property
     def settings(self) -> CheckpointSettings:
@@ -77,32 +72,7 @@ class Checkpointer(Saver):
             )
 
     def restore(self, state: MutableMapping[str, Any], *, trust: bool = False) -> int | None:
-        """Fill `state` in place from the checkpoint that `round.resume` names.
-
-        Every rank gets exactly what it passed to `save`. Tensors keep their memory and device, and DTensors are
-        resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that it
-        saved, even if its fresh one looks different. Top-level entries that `state` lacks are not restored.
-
-        The tensors of Megatron's `sharded_state_dict()` are filled in place too, in any parallel layout. Each sharded
-        entry of `state` is then replaced by its data, ready for Megatron's `load_state_dict`.
-
-        Args:
-            state: A dict like the one that was saved, freshly built.
-            trust: Unpickle objects of the program's own classes even if this user did not save them. That runs code
-                chosen by the checkpoint's writer.
-
-        Returns:
-            The step of the checkpoint, or None if there is nothing to resume from.
-
-        Raises:
-            RestoreError: The checkpoint cannot be read. Do not catch this: the next round uses another checkpoint.
-            StateMismatch: `state` does not fit the checkpoint. The job ends with code 97.
-            Untrusted: Reading the checkpoint would run another user's code, and `trust` is False.
-            TypeError: `state` contains something that cannot be saved.
-
-        Example:
-            done = round.checkpointer.restore({"model": model, "optimizer": optimizer}) or 0
-        """
+        """See `perdure.Checkpointer.restore`."""
         context = self.context
         if context is None:
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
