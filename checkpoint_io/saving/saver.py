@@ -116,24 +116,7 @@ class Saver:
     # ---- for a training function ------------------------------------------------------------------------------
 
     def due(self, step: SupportsIndex) -> bool:
-        """Return whether to save a checkpoint after `step`. Call this after every step, on all ranks.
-
-        A step is due by `save_interval`, by `non_persistent_save_interval`, or because the job stops after it.
-
-        Args:
-            step: The step that has just finished.
-
-        Returns:
-            Whether the step is due. The answer is the same on all ranks.
-
-        Raises:
-            TypeError: `step` is not an integer.
-            RuntimeError: `save_interval` is auto or continuous, and rank 0 has not called `due` in time.
-
-        Example:
-            if round.checkpointer.due(step):
-                round.checkpointer.save(step, state)
-        """
+        """See `perdure.Checkpointer.due`."""
         number = _number(step)
         if self.context is not None:
             self.context.compare(number, None)
@@ -148,19 +131,7 @@ class Saver:
         return due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval) + found
 
     def prepare(self, state: Mapping[str, Any]) -> None:
-        """Allocate staging buffers in the background, so that the first `save` is as fast as later ones.
-
-        `restore` does this too. Call `prepare` if you do not call `restore`, or if the state has grown since.
-
-        Args:
-            state: A state with the same structure, shapes and dtypes as those that will be saved.
-
-        Raises:
-            TypeError, ValueError: `state` cannot be saved.
-
-        Example:
-            round.checkpointer.prepare({"model": model, "optimizer": optimizer})
-        """
+        """See `perdure.Checkpointer.prepare`."""
         if self._keeps:
             context = self._current_context()
             with fresh_optimizers_kept():
@@ -176,36 +147,10 @@ class Saver:
         into: str | None = None,
         home: str | None = None,
     ) -> Saving | None:
-        """Copy `state` to a staging buffer, and write it in the background. Call this on all ranks.
+        """See `perdure.Checkpointer.save`.
 
-        The state may be changed as soon as the call returns. A disk error raises nothing: it is logged, and training
-        continues. Every checkpoint goes to the local tier, if there is one, and then to the durable tier. Exception: a
-        step due only by `non_persistent_save_interval` stays local, unless it is `last` or precedes a stop.
-
-        Each rank gets its own data back from `restore`. A large tensor that several ranks hold is written once if its
-        DTensor placement or a checksum of all its bytes proves that the copies are equal.
-
-        Args:
-            step: The step that has just finished.
-            state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
-                `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
-                The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
-            last: The training ends with this step. The checkpoint then waits up to `save_timeout` for a busy staging
-                buffer, and goes to the durable tier. If the step was saved before, the call waits for that attempt,
-                and writes the step again unless it is durable.
-            into: Overrides the durable tier's directory. Used by the drop-in functions.
-            home: Overrides the directory whose key seals pickled values. Used by the drop-in functions.
-
-        Returns:
-            A `Saving` that tracks this rank's shard. None if the job has no checkpoint directory, or if the checkpoint
-                was skipped, in which case the log gives the reason.
-
-        Raises:
-            TypeError, ValueError: `step` is invalid, or `state` cannot be saved.
-            StateMismatch: `restore` was not called, and `step` is lower than that of an earlier job's checkpoint.
-
-        Example:
-            round.checkpointer.save(step, {"model": model, "optimizer": optimizer})
+        The drop-in functions pass two more arguments. `into` overrides the durable tier's directory, and `home` the
+        directory whose key seals pickled values.
         """
         if not self._keeps:
             return None

@@ -48,7 +48,7 @@ from .results import Results
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from ...checkpoint_io.api.checkpointer import Checkpointer
+    from ...checkpoint_io.api.interface import Checkpointer
 
 T = TypeVar("T")
 
