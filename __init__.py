@@ -137,11 +137,11 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart
     from perdure.worker_runtime.trainers.step_checker import StepChecker
 
-    from . import huggingface as huggingface
-    from . import inprocess as inprocess
-    from . import lightning as lightning
-    from . import megatron as megatron
-    from . import torchtitan as torchtitan
+    from . import huggingface as huggingface  # pyright: ignore[reportMissingModuleSource]
+    from . import inprocess as inprocess  # pyright: ignore[reportMissingModuleSource]
+    from . import lightning as lightning  # pyright: ignore[reportMissingModuleSource]
+    from . import megatron as megatron  # pyright: ignore[reportMissingModuleSource]
+    from . import torchtitan as torchtitan  # pyright: ignore[reportMissingModuleSource]
 
 
 def __dir__() -> list[str]:

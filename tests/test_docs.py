@@ -148,7 +148,7 @@ def api() -> Iterator[str]:
     }
     others = {name: each for name, each in exported.items() if name not in errors}
     standalone = {name: each for name, each in others.items() if name.startswith("perdure.checkpoint_io.")}
-    in_job = {name: others.pop(name) for name in ("perdure.Checkpointer", "perdure.Saving")}
+    in_job = {name: others.pop(f"perdure.{name}") for name in ("Checkpointer", "Saving")}
     sections = {
         "Training": {name: each for name, each in others.items() if name.count(".") == 1},
         "Checkpoints in a job": in_job,

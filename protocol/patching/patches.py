@@ -43,7 +43,7 @@ class Patches(ExitStack):
         """
         original, restore = attribute(owner, name), _restorer(owner, name)
         decorated = decorator(original)
-        self.callback(lambda: vars(owner).get(name) is decorated and restore())
+        self.callback(lambda: owner.__dict__.get(name) is decorated and restore())
         setattr(owner, name, decorated)
 
     def wrap(self, owner: Any, name: str, around: Around, *, also_in: Collection[str] = ()) -> None:

@@ -121,7 +121,7 @@ class TorchHooks:
 
     def _patch(self, path: str, maker: Decorator, module: ModuleType) -> None:
         owner, last = _owner(module, path)
-        if vars(owner).get(last) is not None:
+        if owner.__dict__.get(last) is not None:
             self._patches.decorate(owner, last, maker)
         elif self._compatibility is not None:
             self._compatibility.patch_missing(module.__name__, path)
