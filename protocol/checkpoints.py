@@ -335,12 +335,14 @@ class Publish(msgspec.Struct, frozen=True, array_like=True):
     digest: The result of `checkpoint_digest`.
     over: The checkpoint that has this name now and must be replaced even if it looks valid, because it was found
         unusable or belongs to an earlier job.
+    quarantined: `over` is quarantined or damaged, so it counts against the limit on such data.
     """
 
     save: SaveId
     world_size: int
     digest: bytes
     over: SaveId | None = None
+    quarantined: bool = False
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True):

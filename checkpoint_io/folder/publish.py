@@ -49,6 +49,7 @@ from .catalog import (
     read_manifest,
     whose,
 )
+from .quarantined import limit_quarantined
 
 MCORE = (
     b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
@@ -146,7 +147,11 @@ def _publish(publishing: _Publishing) -> Manifest | None:
     if there is not None and is_taken and not _move_away(there, manifest, publishing.guard):
         return None
     publishing.guard()
-    return manifest if _rename(ours, final) else None
+    if not _rename(ours, final):
+        return None
+    if there is not None and (order.quarantined or not there.usable):
+        limit_quarantined(final.with_name(bad_name(there.save or order.save)), publishing.guard)
+    return manifest
 
 
 def _rename(folder: Path, target: Path) -> bool:

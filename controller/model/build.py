@@ -95,6 +95,12 @@ def _checkpoints(attempts: Sequence[AttemptHistory]) -> tuple[tuple[SavedStep, .
                 usable[tier][fields["step"]] = saved[-1]
             for tier in fields.get("tiers", [fields.get("tier", "local")]) if line.event in _UNUSABLE_EVENTS else ():
                 usable[tier].pop(fields["step"], None)
+            for tier in fields["tiers"] if line.event == "quarantine_lifted" else ():
+                step = fields["step"]
+                known = (each for each in reversed(saved) if (each.step, each.tier) == (step, tier))
+                usable[tier] = dict(
+                    sorted({**usable[tier], step: next(known, SavedStep(None, step, tier, number))}.items())
+                )
     return tuple(saved), {tier: next(reversed(steps.values())) for tier, steps in usable.items() if steps}
 
 

@@ -139,6 +139,15 @@ class DropInSavedEvent(LogEvent, tag="drop_in_saved", frozen=True):
     """A drop-in `save` or `async_save` has succeeded after a failure, which was logged with the step -1."""
 
 
+class QuarantineLiftedEvent(LogEvent, tag="quarantine_lifted", frozen=True, kw_only=True):
+    """A quarantined checkpoint is usable again, because nothing shows that it caused the failure."""
+
+    step: int
+    """The step of the checkpoint."""
+    tiers: Sequence[str]
+    """The tiers on which the step is usable again."""
+
+
 class UnpublishedEvent(LogEvent, tag="unpublished", frozen=True, kw_only=True):
     """An agent could not commit a checkpoint.
 

@@ -123,6 +123,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     parked: See `Parked.repeat`; 0 if the rank has not waited in a repeated call in `round`.
     can_rescue: The trainer marks its updates in `round`; see `CanRescue`.
     rescue: What the rank can save after the fault that ended `round`, until it reaches the restart barrier.
+    before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     """
 
     slot: Slot
@@ -154,6 +155,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     uncompilable: str = ""
     awaits_stop: int = -1
     awaits_repeat: int = -1
+    before_restore: bool = False
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------

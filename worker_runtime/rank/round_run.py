@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...checkpoint_io import drop_in_reports
+from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReports
 from ...protocol.config.knobs import limits_of
 from ...protocol.faults import Fault, FaultKind
@@ -244,6 +245,7 @@ class RoundRun:
         enter, around = self.enter, self._around
         around.link.interrupter.ensure()
         around.page.begin_round(enter.round, enter.settings, enter.world_size)
+        RESUME_WATCH.begin(enter.resume, around.page.note_before_restore)
         _LeftoverGroups.clear()
         if torch := _torch():
             self._had_gradients = torch.is_grad_enabled()

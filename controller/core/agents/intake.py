@@ -338,6 +338,8 @@ def _add_finding(
 ) -> None:
     """Record a fault in `round`, and log it if it is new."""
     rank = round.rank_of[record]
+    if record.state.before_restore:
+        fault = msgspec.structs.replace(fault, before_restore=True)
     if not round.faults.add(fault, rank, job.now, answered=answered) or job.phase in ENDING:
         return
     job.log(

@@ -306,7 +306,8 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     if replaced is not None:
         _log_if_last_of_function(job, record, replaced)
     over = replaced.save if replaced is not None else None
-    orders.publish(job, Publish(record.save, record.world_size, record.digest, over), agent)
+    quarantined = replaced is not None and not replaced.durable_is_good
+    orders.publish(job, Publish(record.save, record.world_size, record.digest, over, quarantined), agent)
 
 
 def _resumed_if_set_aside(job: JobState, record: CheckpointRecord) -> CheckpointRecord | None:

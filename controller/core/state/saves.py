@@ -275,24 +275,25 @@ class Suspicion:
     save: SaveId
     signature: str
     step: int
+    is_unreadable: bool
+    reached: tuple[int, int]
+    """The job's resilient function and highest step at that time. Getting further confirms the quarantine."""
 
 
 @dataclass(slots=True)
 class Suspicions:
     """Evidence against checkpoints that rounds have resumed from; see `saves/quarantine.py`."""
 
-    last: tuple[SaveId, Tier, str] | None = None
-    """The last round's checkpoint, tier and failure signature, if the checkpoint may have caused the failure."""
-    furthest: int = -1
-    """The furthest step when the last round ended."""
     known: list[Suspicion] = field(default_factory=list[Suspicion])
-    """The quarantines since the job last reached a new furthest step."""
-    excused: set[str] = field(default_factory=set[str])
-    """Signatures of failures that recurred regardless of the checkpoint."""
+    """The latest quarantines, some of which may have been confirmed since."""
     unread: dict[SaveId, set[str]] = field(default_factory=dict[SaveId, set[str]])
     """For each checkpoint not known to be damaged, the nodes that failed to read it since the last progress."""
     exclusion_count: int = 0
     """How often nodes were excluded for failing to read, since the last progress."""
+
+    def unconfirmed(self, function: int, step: int) -> list[Suspicion]:
+        """Return the quarantines that may still be lifted in a job whose highest step in `function` is `step`."""
+        return [each for each in self.known if (function, step) <= each.reached]
 
 
 @dataclass(slots=True)
