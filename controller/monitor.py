@@ -175,7 +175,8 @@ class JobMonitor:
         if count is not None and (count.round != job.round.index or count.step == count.first_step):
             count = None  # a single heartbeat may be part of the setup
         self._stopped = {agent: each for agent, each in self._stopped.items() if at - each[0] < ACTIVITY_S}
-        worked_s = at - self._round_seen[1] if job.phase in IN_THE_FUNCTION and not waiting else 0.0
+        counts_time = job.phase in IN_THE_FUNCTION and not waiting and job.budget.counts_time(job.round, job.settings)
+        worked_s = at - self._round_seen[1] if counts_time else 0.0
         return LiveStatus(
             at=at,
             controller=self._process,

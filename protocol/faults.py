@@ -58,6 +58,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     interpreter_runs: For hangs, the main thread was running Python code, so it was not blocked waiting for a peer.
     reused: The process had taken part in an earlier round.
     of_job: The evidence concerns the whole job. The slot only files the fault, and must not be reported as its cause.
+    before_restore: The round has a checkpoint to resume from, and the rank had not begun to read it.
     """
 
     slot: Slot
@@ -77,6 +78,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     interpreter_runs: bool = False
     reused: bool = False
     of_job: bool = False
+    before_restore: bool = False
 
     @property
     def signature(self) -> str:

@@ -35,6 +35,7 @@ from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object
 from .locate import BadShard, FoundShard, RestoreError, Shards, Where
 from .plan import Misfit, Plan, StateMismatch
+from .read_watch import RESUME_WATCH
 from .saved_state import of_missing_ranks, saved_state
 from .shard_reader import ShardReader
 from .target import Target, refuse_lacking_shards
@@ -103,6 +104,7 @@ def fill(
 ) -> tuple[Restored, Flat]:
     """Like `restore`, and also return the restored state flattened, without Megatron's sharded entries."""
     began = monotonic()
+    RESUME_WATCH.note_read(resume.save)
     sharded = ShardedState(state, wrappers)
 
     def attempt(shards: Shards, own: Sidecar) -> tuple[_Passes, Target]:
@@ -141,6 +143,7 @@ def read(
     tensors: Mapping[str, torch.Tensor], values: Collection[str], resume: Resume, where: Where, *, trust: bool
 ) -> dict[str, object]:
     """Fill tensors from a checkpoint by their flattened names, and return the saved values with the given names."""
+    RESUME_WATCH.note_read(resume.save)
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
         plan = Plan(resume.save, tensors, values, kin=shards.kin, same_world=shards.same_world)

@@ -29,7 +29,7 @@ from ...protocol.reports.position import Position
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
-from ..shared.beat_page import W_AUTO, W_GROUP_TIMEOUT
+from ..shared.beat_page import W_AUTO, W_BEFORE_RESTORE, W_GROUP_TIMEOUT
 from ..shared.section_times import seen_times
 from .context import AgentContext
 from .first_store import FirstStore
@@ -322,8 +322,14 @@ class RankSupervisor:
             case _:
                 if isinstance(message, Ready | Returned):
                     self._report_section_times(process, returned=isinstance(message, Returned))
-                step = process.beats.read().step
+                step = self._read_progress(process)
                 context.do(machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
+
+    def _read_progress(self, process: RankProcess) -> int:
+        """Record whether the rank has yet to read its round's checkpoint, and return its last pinged step."""
+        is_before = bool(process.beats.words[W_BEFORE_RESTORE])
+        self._machine.note_before_restore(process.slot, process.generation, is_before)
+        return process.beats.read().step
 
     def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings) -> None:
         """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
@@ -354,7 +360,7 @@ class RankSupervisor:
             stderr = f"{stderr}\n{traceback[-KEEP_BYTES:]}".strip()  # the script has sent its stderr elsewhere
         log.close()
         record = ExitRecord(code, oom=code == -signal.SIGKILL and process.oom.claim(), stderr=stderr)
-        step = process.beats.read().step
+        step = self._read_progress(process)
         self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
         trio.lowlevel.notify_closing(process.sock)
         await finish(process, self._machine.job.settings.termination_grace_time)
@@ -372,4 +378,4 @@ class RankSupervisor:
 
     def report_if_dying(self, process: RankProcess) -> None:
         if not process.finished and process.code is None and process.is_exiting():
-            self._context.do(self._machine.dying(process.slot, process.generation, process.beats.read().step))
+            self._context.do(self._machine.dying(process.slot, process.generation, self._read_progress(process)))

@@ -27,6 +27,7 @@ import ctypes
 import fcntl
 import mmap
 import os
+from contextlib import suppress
 from time import monotonic_ns
 from typing import NamedTuple
 
@@ -78,6 +79,8 @@ W_PAUSE_MAX = 26
 W_ROUND = 32
 W_ENTERED = 33
 """When the round began, or 0 in an unmodified script."""
+W_BEFORE_RESTORE = 34
+"""1 while the rank has not begun to read the checkpoint that its round resumes from."""
 W_DYING = 40
 W_CODE = 41
 W_DEPTH = 48
@@ -335,6 +338,11 @@ class BeatPage:
         words[W_AUTO] = words[W_ENTERED] = now
         words[W_DYING] = ALIVE
         words[W_ROUND] = index
+
+    def note_before_restore(self, is_before: bool) -> None:
+        """Record whether the rank has yet to read the checkpoint of its round."""
+        with suppress(ValueError):  # a script may read the checkpoint after the page has been unmapped
+            self.words[W_BEFORE_RESTORE] = is_before
 
     def write_timeouts(self, settings: Settings, world_size: int) -> None:
         """Write the section names and all timeouts to the heartbeat page.

@@ -1,7 +1,7 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.faults import DEVICE_FAULT
+from ....protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import OlderBranchEvent
 from ....protocol.log_events.faults import SuspectEvent
@@ -11,9 +11,9 @@ from ..agents.intake import exit_status
 from ..policies import learned_limits, replacement, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
-from ..saves import fault_rate, resume_wait, retention
+from ..saves import fault_rate, quarantine, resume_wait, retention
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
-from ..state import wording
+from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
@@ -63,6 +63,9 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     except CannotPlace as error:
         return _handle_too_few(job, ready, error)
     except NoCheckpoint as error:
+        if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
+            return True
+        quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
         return job.end(error.code, f"{error}{_last_cause(job)}")
     if plan is None and index == 0 and job.keeps_saves:
         job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
@@ -80,10 +83,26 @@ def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) 
         return False
     if _reuse_excluded(job, error.missing):
         return True
+    if (broken := _failed_start_of_script(job)) is not None:
+        return job.end(broken.code, wording.hopeless(broken))
     if replacement.wait(job, str(error)):
         return False
     reason = f"{error}; {_describe_shortage(job, ready)}{replacement.describe_timeout(job)}"
     return job.end(ExitCode.WORLD_TOO_SMALL, reason, retry=True)
+
+
+def _failed_start_of_script(job: JobState) -> Fault | None:
+    """Return the exit of a new process if an error in the script keeps it from starting, as after a bad edit."""
+    slots = [record for record in job.roster.slots() if not record.agent.lost and not record.dismissed]
+    everywhere = all(record.failed_starts for record in slots)
+    for record in slots:
+        state, exit = record.state, record.state.exit
+        if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by or state.fault is not None:
+            continue
+        if (everywhere and job.stop.planned) or script_errors.is_bug_at_start(exit.stderr, everywhere=everywhere):
+            text = f"exited with code {exit.code} before it reached the training function"
+            return Fault(state.slot, state.generation, state.round, FaultKind.EXIT, text, exit.stderr, exit.code)
+    return None
 
 
 def _reuse_excluded(job: JobState, missing: int) -> bool:
@@ -164,7 +183,8 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         learned_limits.apply(job, before)
     if job.saves.records:
         retention.drop_unfinished(job)
-    job.budget.resumes_from(plan.resume.step if plan else -1)
+    if index == 0 and plan and plan.resume.step == job.settings.ckpt_step and job.retries.roll_back(plan.resume.step):
+        job.budget.roll_back()
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
     sizing.expect_growth(job)

@@ -10,9 +10,9 @@ from ....protocol.faults import DEVICE_FAULT, FaultKind
 from ....protocol.log_events.faults import SlotEmptyEvent
 from ....protocol.names import NO_ROUND
 from ..state import wording
-from ..state.budget import is_deterministic_error
 from ..state.job_state import Claim, Death, JobState
 from ..state.phase import ENDING, JobPhase
+from ..state.script_errors import is_deterministic_error
 
 START_FAILURES_LIMIT = 2
 """How many consecutive failed starts a slot may have. After one more it stays empty."""

@@ -90,7 +90,7 @@ def _try_another_checkpoint(job: JobState, round: RoundState, keys: list[CaseKey
             verdicts.cases[key] = msgspec.structs.replace(verdicts.cases[key], from_other_checkpoint=True)
     # Digests were checked when it was read, so the other tier has the same bytes.
     quarantine.quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "steps after it fail validation", cause)
-    job.budget.forgive()
+    job.budget.refund()
     return True
 
 

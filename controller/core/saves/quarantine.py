@@ -1,32 +1,32 @@
-"""Quarantines checkpoints that make training fail, based on the outcome of the rounds that resume from them.
+"""Quarantines a checkpoint that may make training fail, and lifts the quarantine if it does not.
 
-Rules:
-1. A checkpoint is quarantined on a tier if two consecutive rounds resumed from it there and ended with the same
-   failure, without saving anything or reaching a new furthest step. It is not deleted. The next round uses its other
-   tier, or an older checkpoint. A checkpoint that a rank cannot read from any tier (RestoreError) is quarantined
-   immediately, unless rule 4 applies.
-2. Only failures that bad state can cause count: an exception, an exit, a failed health check or a crash. A SIGKILL, a
-   lost node or a hang is no evidence against a checkpoint.
-3. A failure is attributed to the script if it recurs at the same step after resuming from another step, or after new
-   checkpoints were saved. A failure that always comes from one slot is first attributed to that slot, provided that a
-   hot spare can replace it and the checkpoint has no other tier left to try.
+`policies/escalation.py` decides when. Rules:
+1. A failure counts against a checkpoint only if the failed rank had begun to read it, the round saved no newer one,
+   and bad state can cause such a failure: an exception, an exit, a failed health check or a crash. A SIGKILL, a lost
+   node or a hang cannot come from a checkpoint. Reads by another loader than perdure's are not seen.
+2. A quarantine is an experiment, so it needs another tier or checkpoint to try. It is confirmed when the job gets
+   further than before. Until then the checkpoint is not deleted, and the quarantine is lifted if the failure recurs
+   without the checkpoint or the job fails for good. A quarantine is not stored, so a later attempt judges for itself.
+3. A checkpoint that a rank cannot read (RestoreError) is quarantined on all tiers, unless rule 4 applies.
 4. A node with a broken file system can read no checkpoint. If a node fails to read two checkpoints, or the only one,
    and a hot spare on another node is available, the node is excluded and the quarantine is lifted. This does not apply
    if a remaining node also failed to read them, or a reader found them damaged. If node after node fails this way, the
    checkpoints are the cause after all, and no more spares are used up.
+5. Quarantined periodic checkpoints are subject to `most_recent_k`, and RESCUES_KEPT quarantined rescues are kept.
+   `checkpoint_io/folder/quarantined.py` bounds those that a new checkpoint of the same step has replaced.
 """
 
 import signal
 
 from ....protocol.checkpoints import Tier
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.log_events.checkpoints import StruckEvent
+from ....protocol.log_events.checkpoints import QuarantineLiftedEvent, StruckEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
-from ..state.roster import LeftOut
 from ..state.round import RoundState
-from ..state.saves import Suspicion
+from ..state.saves import CheckpointRecord, Suspicion, TierState
+from . import retention
 from .choose import has_other
 
 _STATE_FAULTS = frozenset({FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.HEALTH_CHECK})
@@ -37,39 +37,107 @@ RESTORE_ERROR = "RestoreError"
 MAX_EXCLUSIONS = 3
 """How often nodes may be excluded for failing to read checkpoints, without progress in between."""
 
+RESCUES_KEPT = 2
+"""How many quarantined rescues stay on the durable tier for diagnosis."""
 
-def check_failed_resume(job: JobState, round: RoundState, cause: Fault) -> bool:
-    """Return whether a failed round led to quarantining the checkpoint it resumed from or excluding its readers."""
-    suspicions, plan = job.saves.suspicions, round.resumes_from
-    last, suspicions.last = suspicions.last, None
-    # The furthest step only grows, except when a new function resets it.
-    progressed = job.budget.furthest_step != suspicions.furthest
-    suspicions.furthest = job.budget.furthest_step
-    if progressed:
-        suspicions.known.clear()
-        suspicions.excused.clear()
-    if progressed or round.checkpoints.saved_step >= 0:
+
+# ---- the evidence of the round that has just failed -----------------------------------------------------------
+
+
+def may_come_from_state(cause: Fault) -> bool:
+    if cause.peer_error:
+        return False
+    return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)
+
+
+def follows_restore(round: RoundState, cause: Fault) -> bool:
+    """Whether the failed rank had begun to read the checkpoint of `round`."""
+    has_entered = cause.entered and cause.round == round.index and not round.is_plain
+    return round.resumes_from is not None and has_entered and not cause.before_restore
+
+
+def is_suspect(job: JobState, cause: Fault) -> bool:
+    """Whether the round's failure counts against the checkpoint that it resumed from."""
+    round = job.round
+    if not follows_restore(round, cause) or not may_come_from_state(cause):
+        return False
+    if cause.error == RESTORE_ERROR and (round.faults.lost_agents or round.checkpoints.saved_step >= 0):
+        return False  # the shards may have been on the lost nodes, or the script was reading another checkpoint
+    return round.checkpoints.saved_step <= _plan_of(job).resume.step
+
+
+def is_unreadable(job: JobState, cause: Fault) -> bool:
+    """Whether the round failed because a rank could not read its checkpoint."""
+    return cause.error == RESTORE_ERROR and is_suspect(job, cause) and cause.step <= _plan_of(job).resume.step
+
+
+def is_damaged(job: JobState) -> bool:
+    """Whether readers have reported damage that leaves the round's checkpoint without a usable tier."""
+    record = job.saves.records.get(_plan_of(job).resume.save)
+    return record is None or not (record.durable_is_good or record.local_is_good(job.depots.reachable()))
+
+
+def refuted_at(job: JobState, cause: Fault) -> int | None:
+    """If the failure that caused a quarantine has recurred without that step's checkpoint, return its earlier step."""
+    plan = job.round.resumes_from
+    for each in _unconfirmed(job):
+        is_without_it = plan is None or plan.resume.save != each.save
+        if is_without_it and not each.is_unreadable and each.signature == cause.signature:
+            return each.step
+    return None
+
+
+def note_progress(job: JobState) -> None:
+    """Forget confirmed quarantines, and the read failures before a round that has trained."""
+    suspicions = job.saves.suspicions
+    suspicions.known = _unconfirmed(job)
+    if job.budget.has_progressed or job.round.checkpoints.saved_step >= 0:
         suspicions.unread.clear()
         suspicions.exclusion_count = 0
-    if plan is None or not may_come_from_state(cause):
-        return False
-    if cause.error == RESTORE_ERROR:
-        if round.faults.lost_agents:
-            return False  # the shards may have been on the lost nodes
-        if not _exclude_failed_readers(job, round, plan):
-            quarantine_checkpoint(job, plan, (Tier.LOCAL, Tier.DURABLE), "a rank could not read it", cause)
-        return True
-    signature = cause.signature
-    if round.checkpoints.saved_step > plan.resume.step:
-        if any(known.signature == signature for known in suspicions.known):
-            suspicions.excused.add(signature)
-        return False
-    suspicions.last = None if progressed else (plan.resume.save, plan.tier, signature)
-    if progressed or last != suspicions.last or _has_other_cause(job, round, plan, cause):
-        return False
-    suspicions.last = None
-    quarantine_checkpoint(job, plan, (plan.tier,), "two rounds that resumed from it failed in the same way", cause)
-    return True
+
+
+def _unconfirmed(job: JobState) -> list[Suspicion]:
+    return job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
+
+
+def _plan_of(job: JobState) -> ResumePlan:
+    assert job.round.resumes_from is not None, "only a round that has a checkpoint gives evidence against one"
+    return job.round.resumes_from
+
+
+# ---- imposing a quarantine ------------------------------------------------------------------------------------
+
+
+def count_fallbacks(job: JobState) -> int:
+    """Return how many of these exist: another tier of the round's checkpoint, and another checkpoint."""
+    resume = _plan_of(job).resume
+    return (resume.local and resume.durable) + has_other(job, resume.save)
+
+
+def fall_back(job: JobState, cause: Fault) -> None:
+    """Quarantine the round's checkpoint on the tier that it used, or on both if one restart is left for another one."""
+    plan = _plan_of(job)
+    is_last = job.budget.restarts_left(job.settings) <= 1 and has_other(job, plan.resume.save)
+    why = f"{job.budget.streak.after_restore} rounds that restored it failed in the same way"
+    _note_suspicion(job, cause, is_unreadable=False)
+    quarantine_checkpoint(job, plan, tuple(Tier) if is_last else (plan.tier,), why, cause)
+
+
+def skip_unreadable(job: JobState, cause: Fault) -> None:
+    """Quarantine the checkpoint that the round could not read, or exclude the nodes that could not read it."""
+    plan = _plan_of(job)
+    if _exclude_failed_readers(job, job.round, plan):
+        return
+    if not is_damaged(job):
+        _note_suspicion(job, cause, is_unreadable=True)
+    quarantine_checkpoint(job, plan, tuple(Tier), "a rank could not read it", cause)
+
+
+def _note_suspicion(job: JobState, cause: Fault, *, is_unreadable: bool) -> None:
+    save = _plan_of(job).resume.save
+    # One more step, because a rank may or may not report the next step before the failure interrupts it.
+    reached = job.completed, max(job.budget.reached, save.step) + 1
+    job.saves.suspicions.known.append(Suspicion(save, cause.signature, job.budget.streak.step, is_unreadable, reached))
 
 
 def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) -> bool:
@@ -90,7 +158,7 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
         return False
     for each in only_these_nodes:
         if each in records:
-            records[each].durable.quarantined = False
+            _release(job, records[each], "the nodes that could not read it are excluded")
     suspicions.exclusion_count += 1
     # Forget the excluded nodes, so that the next node with a broken file system counts as the first.
     suspicions.unread = {each: rest for each, readers in unread.items() if (rest := readers - nodes)}
@@ -108,32 +176,6 @@ def _can_do_without(job: JobState, round: RoundState, nodes: set[str]) -> bool:
     return reserves > 0 and round.size - lost + reserves >= least
 
 
-def _has_other_cause(job: JobState, round: RoundState, plan: ResumePlan, cause: Fault) -> bool:
-    """Whether a round's failure is attributed to the script or a slot, not to the checkpoint that it resumed from."""
-    suspicions, signature, step = job.saves.suspicions, cause.signature, plan.resume.step
-    if any(
-        known.signature == signature and known.step == cause.step >= 0 and known.save.step != step
-        for known in suspicions.known
-    ):
-        suspicions.excused.add(signature)
-    if signature in suspicions.excused:
-        return True
-    other_tier_left = plan.tier is Tier.LOCAL and plan.resume.durable
-    return not other_tier_left and job.budget.same_slot and _slot_is_tried_first(job, round)
-
-
-def _slot_is_tried_first(job: JobState, round: RoundState) -> bool:
-    """Whether the crash loop detector is about to exclude a slot, and has not tried that already."""
-    if job.budget.furthest_step < 0:
-        return False  # without step numbers, the detector needs many more failures
-    record = round.seats.get(round.faults.attribute().cause.rank)
-    return (
-        record is not None
-        and job.has_spare_for(record)
-        and not any(LeftOut.FAILS in each.left_out for each in job.roster.slots())
-    )
-
-
 def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ...], why: str, cause: Fault) -> None:
     """Quarantine the checkpoint of `plan` on those of `tiers` that the round used."""
     save = plan.resume.save
@@ -142,7 +184,7 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     for tier in used:
         if record is not None:
             record.on[tier].quarantined = True
-    job.saves.suspicions.known.append(Suspicion(save, cause.signature, cause.step))
+    _drop_old_rescues(job)
     where = " and ".join(tier.value for tier in used)
     job.log(
         StruckEvent(
@@ -154,7 +196,62 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     )
 
 
-def may_come_from_state(cause: Fault) -> bool:
-    if cause.peer_error:
-        return False
-    return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)
+def _drop_old_rescues(job: JobState) -> None:
+    rescues = [r for r in job.saves.records.values() if r.is_rescue and r.durable.quarantined and not r.durable.dropped]
+    needed = {each.save for each in _unconfirmed(job)}
+    for record in sorted(rescues, key=lambda record: record.age)[:-RESCUES_KEPT]:
+        if record.save not in needed:
+            retention.drop(job, record, Tier.DURABLE)
+
+
+# ---- lifting a quarantine -------------------------------------------------------------------------------------
+
+
+def lift(job: JobState, why: str, *, unreadable: bool = True) -> bool:
+    """Lift the quarantines that are not confirmed. Return whether there were any.
+
+    unreadable: include the checkpoints that ranks could not read.
+    """
+    suspicions = job.saves.suspicions
+    unread = {each.save for each in suspicions.known if each.is_unreadable}
+    lifted = sorted({each.save for each in _unconfirmed(job) if unreadable or each.save not in unread})
+    suspicions.known = [each for each in suspicions.known if each.save not in lifted]
+    for record in filter(None, map(job.saves.records.get, lifted)):
+        _release(job, record, why)
+    return bool(lifted)
+
+
+def lift_refuted(job: JobState) -> None:
+    """Lift the quarantines after their failure has recurred, so that a later job resumes from the newest checkpoint."""
+    readable = [each.save for each in _unconfirmed(job) if not each.is_unreadable]
+    lift(job, "the same failure occurred without it")
+    for record in filter(None, map(job.saves.records.get, readable)):
+        _drop_repeated_steps(job, record)
+
+
+def _release(job: JobState, record: CheckpointRecord, why: str) -> None:
+    """Make a quarantined checkpoint usable again. Delete it if the job has committed its step anew since."""
+    tiers = [tier for tier, on in record.on.items() if on.quarantined and not on.dropped]
+    if not tiers:
+        return
+    record.local.quarantined = record.durable.quarantined = False
+    text = f"the quarantine of {record.save} is lifted: {why}"
+    job.log(QuarantineLiftedEvent(text, level="warning", step=record.step, tiers=[tier.value for tier in tiers]))
+    is_saved_again = any(other.durable_is_good for other in job.saves.of_step(record.step))
+    if record.durable.state is TierState.REPLACED and is_saved_again:
+        retention.drop(job, record, Tier.DURABLE)
+
+
+def _drop_repeated_steps(job: JobState, record: CheckpointRecord) -> None:
+    """Delete this job's checkpoints below an earlier job's `record`, which a later job would take for a rollback."""
+    ours = [each for each in job.saves.records.values() if each.ours and each.function == record.function]
+    if (
+        record.ours
+        or not record.durable_is_good
+        or any(each.step >= record.step and each.durable.sound for each in ours)
+    ):
+        return
+    for each in ours:
+        for tier, on in each.on.items():
+            if each.step < record.step and on.in_use and not on.dropped:
+                retention.drop(job, each, tier)

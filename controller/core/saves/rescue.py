@@ -9,7 +9,8 @@ Rules:
 5. If the trainer has begun to save the same step, the survivors complete that checkpoint instead.
 6. A rescue is no progress (`ledger.py`) and displaces no other checkpoint (`retention.py`). After a failure that bad
    state can cause, a step is not rescued if it was reached before, or if the step before it failed in the same way.
-   So a job cannot evade quarantine and the restart budget by advancing one step in each round.
+   So a job cannot evade quarantine and the restart budget by advancing one step in each round. In these two cases
+   the decision waits for the signal of a dying rank, which distinguishes a crash from a SIGKILL.
 """
 
 from ....protocol.checkpoints import SaveId, Tier
@@ -18,6 +19,7 @@ from ....protocol.log_events.checkpoints import NoRescueEvent, RescueEvent
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from ..state import wording
+from ..state.blame import is_bare_death
 from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import ALIVE, Standing
@@ -32,16 +34,18 @@ class _NoRescue(Exception):
     """Nothing can be saved. The message says why."""
 
 
-def decide(job: JobState) -> bool:
+def decide(job: JobState, *, may_wait: bool = True) -> bool:
     """Answer the offers of an aborting round, once no more of them can arrive."""
     round, rescue = job.round, job.round.rescue
     if rescue.order is not None or not rescue.offers or len(round.to_settle) > len(rescue.offers):
         return False
     if not round.to_settle <= rescue.offers.keys():
         return False
+    newest = max(offer.step for offer in rescue.offers.values())
+    if may_wait and _awaits_signal(job, newest):
+        return False
     rescue.order = RescueOrder(round.index)
     job.touch_all()
-    newest = max(offer.step for offer in rescue.offers.values())
     try:
         _refuse_suspect_state(job, newest)
         rescue.order = _order(job, {rank: rescue.offers[rank] for rank in sorted(round.to_settle)})
@@ -49,7 +53,6 @@ def decide(job: JobState) -> bool:
         if newest < 0 or _usable_step(job) < newest:
             _log_fallback(job, newest, str(why))
     job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
-    job.saves.offer_cause = round.faults.attribute().cause.fault.signature if round.faults.findings else ""
     if rescue.order.step >= 0:
         job.arm(Timer.BARRIER, rescue.order.limit_s + job.settings.barrier_timeout)
         _log_order(job, rescue.order)
@@ -87,12 +90,28 @@ def _refuse_suspect_state(job: JobState, step: int) -> None:
     for rank, offer in sorted(round.rescue.offers.items()):
         if offer.refusal:
             raise _NoRescue(f"rank {rank} {offer.refusal}")
-    if not round.faults.findings or not quarantine.may_come_from_state(cause := round.faults.attribute().cause.fault):
-        return
+    cause = round.faults.attribute().cause.fault if round.faults.findings else None
+    if cause is not None and quarantine.may_come_from_state(cause) and (why := _repetition(job, step, cause)):
+        raise _NoRescue(why)
+
+
+def _repetition(job: JobState, step: int, cause: Fault) -> str:
+    """Return how a failure after `step` repeats an earlier one, or an empty string."""
     if (job.completed, step) <= job.saves.furthest_offer:
-        raise _NoRescue("the job has reached that step before, and its state may be the cause of the failure")
-    if (job.completed, step - 1) == job.saves.furthest_offer and cause.signature == job.saves.offer_cause:
-        raise _NoRescue("the step before ended with the same failure, so the state may be its cause")
+        return "the job has reached that step before, and its state may be the cause of the failure"
+    if (job.completed, step - 1) == job.saves.furthest_offer and job.budget.streak.is_continued_by(cause):
+        return "the step before ended with the same failure, so the state may be its cause"
+    return ""
+
+
+def _awaits_signal(job: JobState, step: int) -> bool:
+    """Whether the rescue of `step` depends on the signal of a dying rank. `barrier_timeout` bounds the wait."""
+    round = job.round
+    if not round.faults.findings or job.stop.request is not None or Timer.BARRIER not in job.timers:
+        return False
+    cause = round.faults.attribute().cause
+    is_dying = is_bare_death(cause.fault) and round.seats[cause.rank].standing is Standing.DYING
+    return is_dying and step >= 0 and bool(_repetition(job, step, cause.fault))
 
 
 def _doubt(fault: Fault, rank: int) -> str:

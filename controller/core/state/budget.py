@@ -5,23 +5,32 @@ resets a budget.
 
 - `max_iterations` counts rounds, including the first.
 - `max_rank_faults` counts ranks that failed independently, never their victims.
-- `num_in_job_restarts` counts restarts after any fault, and progress resets it. A round has made progress if it reached
-  a new highest step, completed a checkpoint of a new highest step, or ran for LONG_ROUND_S. The last rule is needed
-  because a trainer may restart its step count in every epoch, or save its own checkpoints. The first loss of a given
-  node or agent is not counted, because the training did not cause it; the second loss is.
+- `num_in_job_restarts` counts restarts after any fault, and only progress resets it. The first loss of a given node or
+  agent is not counted, because the training did not cause it; the second loss is.
+
+Progress is a new highest step, or a periodic checkpoint of a new highest step. Neither mark is ever lowered within a
+resilient function, so reaching or saving a step again is no progress, and every failing job ends. A trainer that does
+not use perdure's checkpoints may report no steps, or count them from 0 in every epoch. For such a trainer, a round of
+LONG_ROUND_S is progress too, unless it fails at a step at which an earlier one failed.
 
 `retries.py` decides whether the job is requeued when the restarts are used up.
 """
 
-from ....protocol.faults import NO_RESTORE, Fault, FaultKind
+from collections import deque
+from dataclasses import dataclass
+from math import inf
+
+from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import counted
 from ....protocol.settings import Settings
 from . import wording
 from .blame import Finding, is_bare_death
 from .recovery import RecoveryHistory
+from .round import RoundState
+from .script_errors import is_likely_bug
 
 SAME_FAILURE_LIMIT = 3
-"""Consecutive rounds that may end with the same fault signature without reaching a new highest step."""
+"""Consecutive rounds that end with the same fault signature, without progress, before more than a retry is tried."""
 
 SAME_FAILURE_LIMIT_WITHOUT_STEPS = 10
 """Replaces SAME_FAILURE_LIMIT if the trainer never calls `ping`, because its progress is then unknown. It does not
@@ -32,18 +41,12 @@ FIRST_STEPS_S = 60.0
 """A training function that ran for this long is assumed to work, even if it never calls `ping`."""
 
 LONG_ROUND_S = 600.0
-"""A round that ran for this long before it failed counts as progress, whatever steps it reported."""
+"""A round that ran for this long counts as progress if the job has no better measure of it."""
 
 BACKOFF_FIRST_S, BACKOFF_LIMIT_S = 0.25, 10.0
 """The interval between the starts of rounds without progress. The first retry is immediate and the second waits for
-BACKOFF_FIRST_S. The interval then doubles up to the limit.
+BACKOFF_FIRST_S. The interval then quadruples up to the limit.
 """
-
-REPLACED_SUSPECTS_LIMIT = 3
-"""How often excluding a slot may reset the restart count. After that, the program is the likely cause."""
-
-FALLBACKS_LIMIT = 3
-"""How often checkpoints that are saved again after a rollback count as progress. A new highest step resets this."""
 
 _CAUSES_LIMIT = 16
 _CAUSES_LOGGED = 4
@@ -51,25 +54,39 @@ _CAUSES_LOGGED = 4
 
 _LOST = frozenset({FaultKind.NODE_LOST, FaultKind.AGENT_LOST})
 
-_DETERMINISTIC_ERRORS = frozenset(
-    {
-        "ImportError", "ModuleNotFoundError", "SyntaxError", "IndentationError", "NameError", "TypeError",
-        "AttributeError", "ArgumentError", "ConfigurationError", "UnknownSection", "UnsupportedVersion",
-    }
-)  # fmt: skip
-"""Exceptions that would recur on every retry if the program raises them before it has done any work."""
-
-_PROGRAM_ERRORS = frozenset(
-    {
-        "RuntimeError", "ValueError", "KeyError", "IndexError", "AssertionError", "ZeroDivisionError",
-        "NotImplementedError", "UnboundLocalError",
-    }
-)  # fmt: skip
-"""Exceptions that usually, but not always, indicate a bug. Files, networks and devices raise other types: OSError, and
-torch's DistNetworkError, DistBackendError, AcceleratorError and OutOfMemoryError.
-"""
-
 _DEATHS = frozenset({FaultKind.SIGNAL, FaultKind.OOM, FaultKind.EXIT})
+
+
+@dataclass(slots=True)
+class Streak:
+    """Consecutive rounds that ended with the same failure. Only the first of them may have made progress."""
+
+    first_round: int = 0
+    last: Fault | None = None
+    count: int = 0
+    same_slot: bool = True
+    same_step: bool = True
+    step: int = -1
+    """The last step that the rank had finished or restored at the latest failure."""
+    restored: int | None = None
+    """The step that the rank had restored before the latest failure."""
+    after_restore: int = 0
+    """How many of the latest failures followed a restore of that step."""
+    lasted_s: float = 0.0
+    """The run times and backoffs since the first failure. Unlike a point in time, this sum survives a failover."""
+
+    def is_continued_by(self, cause: Fault) -> bool:
+        return self.last is not None and _is_like(cause, self.last)
+
+    def add(self, cause: Fault, step: int, restored: int | None, ran_s: float) -> None:
+        if self.last is not None:
+            self.same_slot = self.same_slot and cause.slot == self.last.slot
+            self.same_step = self.same_step and step == self.step
+            self.lasted_s += ran_s
+        earlier = self.after_restore if restored == self.restored else 0
+        self.after_restore = 0 if restored is None else earlier + 1
+        self.last, self.step, self.restored = cause, step, restored
+        self.count += 1
 
 
 class Budget:
@@ -86,10 +103,7 @@ class Budget:
         """The index of the first round of each resilient function so far."""
         self.saves = 0
         """The number of complete checkpoints that had a higher step than all before them."""
-        self.same_failures = 0
-        self._last: Fault | None = None
-        self.same_slot = True
-        """Whether all of the `same_failures` occurred in one slot."""
+        self.streak = Streak()
         self.restarts = 0
         """Restarts after a fault since the last progress, including the upcoming one."""
         self.rounds_without_progress = 0
@@ -97,31 +111,28 @@ class Budget:
         """For each cause of a round without progress, the rank that failed each time, if it is known."""
         self._lost: set[str] = set()
         """Agents that were lost since the last progress."""
-        self._suspects = 0
+        self._failed_steps: deque[int] = deque(maxlen=_CAUSES_LIMIT)
+        """The steps of the latest failures since the last new highest step."""
+        self._signatures: deque[str] = deque(maxlen=_CAUSES_LIMIT)
+        """The signatures of the latest failures since the last progress."""
+        self._skips_backoff = False
         self._furthest_at_last_failure = -1
         self._saves_at_last_failure = 0
         self._furthest_save = -1
-        self._fallbacks = 0
-        self._reached = -1
 
     @property
     def reached(self) -> int:
         """The highest step of the current resilient function that is known from a ping or a checkpoint."""
-        return max(self._reached, self.furthest_step)
+        return max(self._furthest_save, self.furthest_step)
 
     def inherit(self, rank_faults: int, restarts: int, step: int) -> None:
         """Continue the counts of an attempt that had reached `step` when an upgrade ended it."""
         self.rank_faults, self.restarts = rank_faults, restarts
         self._furthest_at_last_failure = step if restarts else -1
 
-    def resumes_from(self, step: int) -> None:
-        """Record that a round resumes from `step`, so that saving later steps again counts as progress.
-
-        This applies only FALLBACKS_LIMIT times, because a job that loses its checkpoints in every round makes none.
-        """
-        if step < self._furthest_save and self._fallbacks < FALLBACKS_LIMIT:
-            self._fallbacks += 1
-            self._furthest_save = step
+    def roll_back(self) -> None:
+        """Forget the inherited highest step, because the user has chosen to go back to an earlier one."""
+        self._furthest_at_last_failure = -1
 
     @property
     def first_round(self) -> int:
@@ -132,67 +143,85 @@ class Budget:
         """Record a complete checkpoint."""
         if step > self._furthest_save:
             self._furthest_save = step
-            self._reached = max(self._reached, step)
             self.saves += 1
             self.sound = True
 
     def function_completed(self, next_round: int) -> None:
         """Reset the step and failure counters for the next resilient function."""
         self.first_rounds.append(next_round)
-        self.furthest_step = self._furthest_at_last_failure = self._furthest_save = self._reached = -1
-        self.same_failures = 0
-        self._last = None
+        self.furthest_step = self._furthest_at_last_failure = self._furthest_save = -1
+        self.streak = Streak()
+        self._failed_steps.clear()
         self._progressed()
 
-    def spend(self, finding: Finding, culprits: int, settings: Settings, *, agent: str, worked_s: float) -> str:
-        """Count a failed round. Return why the job must end, or an empty string.
+    @property
+    def has_progressed(self) -> bool:
+        """Whether a new highest step has been reached or saved since the last failure."""
+        return self.furthest_step > self._furthest_at_last_failure or self.saves > self._saves_at_last_failure
 
-        finding: the root cause.
-        culprits: the number of ranks that failed independently.
-        agent: the agent of the rank that is the root cause.
-        worked_s: how long the ranks trained, in seconds.
+    def counts_time(self, round: RoundState, settings: Settings) -> bool:
+        """Whether a long round is progress, because the job has no checkpoints of perdure that would show it."""
+        if round.is_plain or (settings.save is None and settings.non_persistent_local_ckpt_dir is None):
+            return True
+        has_interval = settings.save_interval or settings.non_persistent_save_interval
+        return not (has_interval or self.reached >= 0 or round.resumes_from is not None)
+
+    def spend(self, round: RoundState, settings: Settings, *, restored: int | None) -> float:
+        """Count the restart after a failed round. Return the seconds of training that count as progress.
+
+        restored: the step of the checkpoint that the rank with the root cause had read, if any.
         """
-        cause = finding.fault
-        self.sound = self.sound or worked_s >= FIRST_STEPS_S
-        further = self.furthest_step > self._furthest_at_last_failure
-        saved = self.saves > self._saves_at_last_failure
+        finding, streak = round.faults.attribute().cause, self.streak
+        cause, progressed = finding.fault, self.has_progressed
+        step = cause.step if cause.step >= 0 or restored is None else restored
+        worked_s = max(round.times.ran_s - cause.stale_s, 0.0)
+        self.sound, self._skips_backoff = self.sound or worked_s >= FIRST_STEPS_S, False
         self._furthest_at_last_failure, self._saves_at_last_failure = self.furthest_step, self.saves
-        long = worked_s >= LONG_ROUND_S
-        if further or long:
-            self._fallbacks = 0
-        if further or saved or long:
+        if progressed:
+            self._failed_steps.clear()
+        is_setup = cause.step < 0 <= self.furthest_step and cause.kind not in _LOST
+        is_long = worked_s >= LONG_ROUND_S and not is_setup and step not in self._failed_steps
+        time_counts = is_long and self.counts_time(round, settings)
+        if step >= 0:
+            self._failed_steps.append(step)
+        if progressed or time_counts:
             self._progressed()
+        agent = str(round.seats[finding.rank].agent.name) if finding.rank in round.seats else ""
         if cause.kind in _LOST and agent not in self._lost:
             self._lost.add(agent)
         else:
-            self._count_same(cause, reset=further or (long and not self._is_at_the_last_step(cause)))
+            is_catching_up = round.checkpoints.saved_step > streak.step >= 0
+            if progressed or is_long or is_catching_up or not streak.is_continued_by(cause):
+                self.streak = Streak(round.index)
+            self.streak.add(cause, step, restored, round.times.ran_s)
+            self._signatures.append(cause.signature)
             self.restarts += 1
-            if not (further or saved or long):
+            if not (progressed or time_counts):
                 self._count_without_progress(finding)
-        return self.spend_more(culprits, settings)
+        return worked_s if time_counts else 0.0
 
     def restarts_at(self, step: int, worked_s: float) -> int:
         """Return the restarts that still count in a round that has reached `step` and trained for `worked_s`.
 
-        `restarts` itself is reset only by the next failure.
+        `restarts` itself is reset only by the next failure. Pass 0 for `worked_s` unless `counts_time`.
         """
-        further = step > self._furthest_at_last_failure
-        return 0 if further or self.saves > self._saves_at_last_failure or worked_s >= LONG_ROUND_S else self.restarts
+        is_long = worked_s >= LONG_ROUND_S and step >= max(self._failed_steps, default=-2) + 1
+        return 0 if step > self._furthest_at_last_failure or self.has_progressed or is_long else self.restarts
+
+    def restarts_left(self, settings: Settings) -> float:
+        """Return how many restarts `num_in_job_restarts` still allows, including the upcoming one."""
+        limit = settings.num_in_job_restarts
+        return inf if limit is None else limit - self.restarts + 1
+
+    def has_recurred(self, cause: Fault) -> bool:
+        """Whether more than one round since the last progress has ended with this failure."""
+        return self._signatures.count(cause.signature) > 1
 
     def _progressed(self) -> None:
         self.restarts = self.rounds_without_progress = 0
         self._causes.clear()
+        self._signatures.clear()
         self._lost.clear()
-        self._suspects = 0
-
-    def _count_same(self, cause: Fault, *, reset: bool) -> None:
-        if reset or self._last is None or not _is_like(cause, self._last):
-            self.same_failures = 0
-            self.same_slot = True
-        elif cause.slot != self._last.slot:
-            self.same_slot = False
-        self.same_failures += 1
-        self._last = cause
 
     def _count_without_progress(self, finding: Finding) -> None:
         self.rounds_without_progress += 1
@@ -200,10 +229,6 @@ class Budget:
         if message not in self._causes and len(self._causes) >= _CAUSES_LIMIT:
             message = "others"
         self._causes.setdefault(message, []).append(None if finding.fault.of_job else finding.rank)
-
-    def _is_at_the_last_step(self, cause: Fault) -> bool:
-        """Whether the fault is at the same step as the previous one, which indicates a loop even in long rounds."""
-        return self._last is not None and cause.step == self._last.step >= 0
 
     def out_of_restarts(self, settings: Settings) -> str:
         """Return an error message if `num_in_job_restarts` is exceeded, or an empty string."""
@@ -223,10 +248,10 @@ class Budget:
 
         The delay is at most `barrier_timeout`, so it never outlasts the other timer of the planning phase.
         """
-        doublings = min(self.rounds_without_progress - 2, 16)
-        if doublings < 0:
+        exponent = min(self.rounds_without_progress - 2, 16)
+        if exponent < 0 or self._skips_backoff:
             return 0.0
-        apart = min(BACKOFF_FIRST_S * 2**doublings, BACKOFF_LIMIT_S, settings.barrier_timeout)
+        apart = min(BACKOFF_FIRST_S * 4**exponent, BACKOFF_LIMIT_S, settings.barrier_timeout)
         return max(apart - ran_s, 0.0)
 
     def spend_more(self, culprits: int, settings: Settings) -> str:
@@ -239,21 +264,18 @@ class Budget:
 
     def loops(self) -> bool:
         """Whether the same failure has recurred too often without progress."""
-        wrong = not self.sound and self._last is not None and _is_program_error(self._last)
+        wrong = not self.sound and self.streak.last is not None and is_likely_bug(self.streak.last)
         limit = SAME_FAILURE_LIMIT if wrong or self.furthest_step >= 0 else SAME_FAILURE_LIMIT_WITHOUT_STEPS
-        return self.same_failures >= limit
+        return self.streak.count >= limit
 
-    def forgive(self) -> None:
-        """Reset the failure counters, because the next round resumes from another checkpoint."""
-        self.same_failures = self.restarts = self.rounds_without_progress = 0
-        self._causes.clear()
+    def skip_backoff(self) -> None:
+        """Start the next round at once, because it is more than a retry."""
+        self._skips_backoff = True
 
-    def left_out(self) -> None:
-        """Reset the failure counters because a suspect slot was excluded; see REPLACED_SUSPECTS_LIMIT."""
-        self._suspects += 1
-        if self._suspects <= REPLACED_SUSPECTS_LIMIT:
-            self.forgive()
-        self.same_failures = 0
+    def refund(self) -> None:
+        """Do not count the upcoming restart, which only passes over a checkpoint that the round could not use."""
+        self.restarts = max(self.restarts - 1, 0)
+        self.skip_backoff()
 
 
 def _in_ranks(ranks: list[int | None]) -> str:
@@ -265,19 +287,3 @@ def _is_like(cause: Fault, last: Fault) -> bool:
     if is_bare_death(cause) or is_bare_death(last):
         return cause.kind in _DEATHS and last.kind in _DEATHS  # one signal or exit code is not known
     return cause.signature == last.signature
-
-
-def _is_program_error(cause: Fault) -> bool:
-    return cause.kind is FaultKind.EXCEPTION and cause.error in _PROGRAM_ERRORS and not cause.peer_error
-
-
-def cannot_restore(cause: Fault) -> bool:
-    """Whether the fault shows that this trainer cannot restore any of the existing checkpoints."""
-    return cause.kind is FaultKind.EXCEPTION and cause.error in NO_RESTORE
-
-
-def is_deterministic_error(cause: Fault) -> bool:
-    """Whether the fault is a bug that a retry cannot fix. Valid only for a job that has never worked."""
-    if cause.kind is FaultKind.EXCEPTION:
-        return cause.error in _DETERMINISTIC_ERRORS
-    return cause.kind is FaultKind.EXIT and not cause.entered and cause.code != 0

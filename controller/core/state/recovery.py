@@ -6,7 +6,8 @@ In-process recovery is an optimisation, and it can fail in two ways:
   falls back to restarting its processes for good.
 - *Afterwards*: a process that has trained before fails again before its first step, perhaps because of something that
   the last round left behind. After FAILURES_LIMIT such rounds the processes are replaced once, because a bad checkpoint
-  or a file server looks the same. If that is needed a second time, the job falls back for good.
+  or a file server looks the same. If that is needed a second time, the job falls back for good. A
+  replacement does not count if the new processes fail before their first step too, as they do during an outage.
 """
 
 from ....protocol.faults import RECOVERY_FAILED, Fault, FaultKind
@@ -28,6 +29,14 @@ class RecoveryHistory:
         self._failed: dict[int, str] = {}
         """Ranks of the current round that could not recover, and why. Two suffice: at most one is the root cause."""
         self._failures = 0
+        self._was_needed = False
+        """Whether new processes were needed once, after reused ones had failed before their first step."""
+        self._new_ones_fail = False
+        """Whether new processes have failed before their first step, and every round since has too."""
+
+    def renew_after(self, round: int) -> None:
+        """Request new processes once, after `round`."""
+        self._renew_after = round
 
     def restarts_processes(self, settings: Settings) -> bool:
         """Return whether every restart replaces the processes."""
@@ -57,17 +66,20 @@ class RecoveryHistory:
         failed, self._failed, fault = self._failed, {}, cause.fault
         if fault.kind in HANGS or "CUDA error" in fault.message:
             failed.pop(cause.rank, None)  # no abort could have saved that process
-        failed_at_once = fault.reused and fault.step < 0 and has_steps and fault.kind in HANGS | {FaultKind.EXCEPTION}
+        is_early = fault.step < 0 and has_steps and fault.kind in HANGS | {FaultKind.EXCEPTION}
+        self._new_ones_fail = is_early and (self._new_ones_fail or self._renew_after == round - 1)
+        self._was_needed = self._was_needed and not self._new_ones_fail
+        failed_at_once = is_early and fault.reused and not self._new_ones_fail
         self._failures = self._failures + 1 if failed or failed_at_once else 0
         if self._failures < FAILURES_LIMIT or self.restarts_processes(settings) or not settings.respawn:
             return ""
         self._failures = 0
-        self.fell_back = bool(failed) or self._renew_after is not None
-        self._renew_after = round
+        self.fell_back = bool(failed) or self._was_needed
+        was_requested, self._renew_after, self._was_needed = self._renew_after == round, round, True
         last = next(
             (f"rank {rank} {why}" for rank, why in failed.items()), "a reused process failed before its first step"
         )
         text = f"in-process recovery has failed {FAILURES_LIMIT} times in a row (last: {last})"
         if not self.fell_back:
-            return f"{text}: restarting all processes once"
+            return "" if was_requested else f"{text}: restarting all processes once"
         return f"{text}: falling back to restarting processes; restart_mode=process does so from the start"

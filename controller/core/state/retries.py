@@ -5,7 +5,8 @@ broken, or the restarts are used up. A bug in the program would recur, so it has
 `num_job_retries_on_failure` limits the number of consecutive attempts without progress.
 
 An attempt has made progress if it reached a higher step or a later resilient function than all earlier attempts. So has
-an attempt that ran for LONG_ROUND_S, unless it failed at the same step as the previous one.
+an attempt that ran for LONG_ROUND_S, unless it failed at the same step as the previous one, or has checkpoints that
+would show its progress (`budget.py`). A rollback with `ckpt_step` lowers the highest step, once.
 """
 
 import msgspec
@@ -24,6 +25,7 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     simulated: whether the fault of `simulate_fault` has been injected.
     cases: rejected results and their diagnoses.
     rank_faults, restarts: as in `Budget`. A requeue resets them; an attempt that an upgrade ended passes them on.
+    rolled_back_to: the `ckpt_step` from which `step` is counted, if any.
     """
 
     retries: int = 0
@@ -34,6 +36,7 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     cases: tuple[tuple[CaseKey, Case], ...] = ()
     rank_faults: int = 0
     restarts: int = 0
+    rolled_back_to: int | None = None
 
 
 class Retries:
@@ -48,6 +51,13 @@ class Retries:
     def follow(self, past: Past) -> None:
         """Start the attempt with the history of earlier ones."""
         self._past, self._failed_at = past, past.failed_at
+
+    def roll_back(self, step: int) -> bool:
+        """Measure progress anew after a rollback to `step`, unless an earlier attempt did. Return whether it is new."""
+        if self._past.rolled_back_to == step:
+            return False
+        self.follow(Past(rolled_back_to=step))
+        return True
 
     def failed(self, step: int, worked_s: float) -> None:
         """Record that a fault at `step` ended a round after `worked_s` seconds of training."""
@@ -71,7 +81,8 @@ class Retries:
     def for_next_attempt(self, reached: tuple[int, int]) -> Past:
         """Return the history for the next attempt."""
         function, step = max(reached, (self._past.function, self._past.step))
-        return Past(self._row(reached) + self._is_asked_for, function, step, self._failed_at)
+        retries = self._row(reached) + self._is_asked_for
+        return Past(retries, function, step, self._failed_at, rolled_back_to=self._past.rolled_back_to)
 
     def _row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""

@@ -150,6 +150,12 @@ class AgentMachine:
             return self._outbox.flush_except_reports(now)
         return self._outbox.flush()
 
+    def note_before_restore(self, slot: Slot, generation: int, is_before: bool) -> None:
+        """Record whether a rank has yet to read its round's checkpoint. The slot's next report includes that."""
+        local = self.table.find(slot, generation)
+        if local is not None and local.state.before_restore != is_before:
+            local.change(before_restore=is_before)
+
     def dying(self, slot: Slot, generation: int, step: int) -> list[Action]:
         """Handle a process that has started to die. Its exit code is known only when the kernel has freed its memory.
 

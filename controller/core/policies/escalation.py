@@ -1,0 +1,173 @@
+"""Decides what to try when the same failure repeats without progress, and ends the job when nothing is left.
+
+The remedies, from the least harmful on:
+
+1. *Retry*, with the backoff of `budget.py`. An exception or an exit may come from the outage of a service, and short
+   rounds can fail many times within a second. So the later remedies also wait until the failure has lasted some time.
+2. *New processes*, because an in-process restart may have left something behind.
+3. *A hot spare*, if the failure always comes from one slot.
+4. *The checkpoint's other tier, then one older checkpoint*, if the failure followed a restore (`saves/quarantine.py`).
+
+If the older checkpoint fails in the same way, the program is the cause. No remedy resets `num_in_job_restarts`. Instead
+the retries are cut short when the remaining restarts are needed for the other remedies.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.faults import Fault, FaultKind
+from ....protocol.host.text import counted
+from ....protocol.log_events.faults import RestartModeEvent
+from ..saves import quarantine
+from ..state import script_errors, wording
+from ..state.blame import Blame
+from ..state.budget import SAME_FAILURE_LIMIT
+from ..state.job_state import JobState
+
+RETRY_S = 5.0
+"""How long a possible outage is retried before the processes are replaced."""
+
+OUTAGE_S = 15.0
+"""How long a possible outage is retried before a slot, a checkpoint or the program is blamed."""
+
+SETUP_OUTAGE_S = 45.0
+"""How long a failure before the restore and the first step is retried. Scripts contact hubs and trackers there."""
+
+
+class _Remedy(NamedTuple):
+    """Something to try, and how long a possible outage must have lasted before that."""
+
+    after_s: float
+    apply: Callable[[JobState, Blame], None]
+
+
+def escalate(job: JobState, blame: Blame) -> bool:
+    """Choose the remedy for the round that has just failed, or end the job. Return whether the job ends."""
+    budget, streak, cause = job.budget, job.budget.streak, blame.cause.fault
+    if (step := quarantine.refuted_at(job, cause)) is not None:
+        quarantine.lift_refuted(job)
+        is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)
+        text = f"the same failure with an older checkpoint, so the checkpoint is not the cause: {_describe(blame)}"
+        return job.end(ExitCode.NO_PROGRESS, text, retry=not is_reproduced and _may_be_one_node(job, blame))
+    left = budget.restarts_left(job.settings)
+    if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job)):
+        _skip_unreadable(job, blame)
+    elif left > 0 and (remedies := _remedies(job, blame)):
+        is_repeated = budget.loops() or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
+        is_urgent = streak.count > 1 and left <= len(remedies)
+        if is_urgent or (is_repeated and _has_outlasted(job, cause, remedies[0].after_s)):
+            remedies[0].apply(job, blame)
+    elif budget.loops() and not _may_progress_unseen(job):
+        is_setup = cause.step < 0 and not quarantine.follows_restore(job.round, cause)
+        if left <= 0 or _has_outlasted(job, cause, SETUP_OUTAGE_S if is_setup else OUTAGE_S):
+            return _end_loop(job, blame)
+    return end_if_out_of_restarts(job, blame)
+
+
+def end_if_out_of_restarts(job: JobState, blame: Blame) -> bool:
+    """End the job if `num_in_job_restarts` is exceeded. Return whether it ends."""
+    text = job.budget.out_of_restarts(job.settings)
+    return bool(text) and job.end(ExitCode.NO_PROGRESS, text, retry=not _is_script_error(job, blame))
+
+
+def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
+    """Whether the failure does not look like an outage, or has lasted for longer than one of `outage_s`.
+
+    A job without a checkpoint that always fails at its furthest step has nothing to lose, so it reports its error soon.
+    """
+    furthest = job.budget.furthest_step
+    has_passed_before = cause.step < 0 <= furthest or cause.step + 1 < furthest  # another rank may be one step ahead
+    has_worked = job.round.resumes_from is not None or job.completed > 0 or has_passed_before
+    may_be_outage = has_worked and cause.kind in (FaultKind.EXCEPTION, FaultKind.EXIT)
+    return not may_be_outage or job.budget.streak.lasted_s >= outage_s
+
+
+# ---- the remedies ---------------------------------------------------------------------------------------------
+
+
+def _remedies(job: JobState, blame: Blame) -> list[_Remedy]:
+    """Return the remedies that are left for the round's failure, in order."""
+    streak, cause = job.budget.streak, blame.cause.fault
+    remedies = [_Remedy(RETRY_S, _renew_processes)] if _may_need_new_processes(job) else []
+    if quarantine.is_unreadable(job, cause):
+        return [*remedies, _Remedy(OUTAGE_S, _skip_unreadable)]
+    record = None if cause.of_job else job.round.seats.get(blame.cause.rank)
+    if record is not None and not record.suspect and streak.same_slot and job.has_spare_for(record):
+        remedies.append(_Remedy(OUTAGE_S, _exclude_slot))
+    if quarantine.is_suspect(job, cause):
+        remedies += [_Remedy(OUTAGE_S, _fall_back)] * quarantine.count_fallbacks(job)
+    return remedies
+
+
+def _may_need_new_processes(job: JobState) -> bool:
+    """Whether the processes can be replaced, and new ones have not had this failure yet."""
+    round, streak, settings = job.round, job.budget.streak, job.settings
+    if not settings.respawn or round.is_plain or job.budget.recovery.restarts_processes(settings):
+        return False
+    if job.completed and round.resumes_from is None:
+        return False  # the results of the earlier functions may exist only in the memory of these processes
+    repeats_first_round = streak.first_round == 0 and streak.same_step and round.resumes_from is None
+    return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
+
+
+def _renew_processes(job: JobState, _: Blame) -> None:
+    job.budget.recovery.renew_after(job.round.index)
+    times = counted(job.budget.streak.count, "time")
+    job.log(RestartModeEvent(f"the same failure {times} in a row: restarting all processes once", level="warning"))
+
+
+def _exclude_slot(job: JobState, blame: Blame) -> None:
+    streak, record = job.budget.streak, job.round.seats[blame.cause.rank]
+    why = f"{counted(streak.count, 'identical failure')} in {record.slot} without progress"
+    job.leave_out(job.excluded_with(record), why)
+    streak.count = 0
+    job.budget.skip_backoff()
+
+
+def _fall_back(job: JobState, blame: Blame) -> None:
+    if job.budget.streak.after_restore > 1:
+        quarantine.fall_back(job, blame.cause.fault)
+        job.budget.skip_backoff()  # an outage that ended during a backoff would seem to confirm the quarantine
+
+
+def _skip_unreadable(job: JobState, blame: Blame) -> None:
+    quarantine.skip_unreadable(job, blame.cause.fault)
+    job.budget.refund()
+
+
+# ---- the end --------------------------------------------------------------------------------------------------
+
+
+def _may_progress_unseen(job: JobState) -> bool:
+    """Whether an unmodified script gets all the restarts that the user has set, as under torchrun."""
+    is_limit_set = "num_in_job_restarts" in job.sources and job.settings.num_in_job_restarts is not None
+    return job.round.is_plain and job.budget.furthest_step < 0 and is_limit_set
+
+
+def _end_loop(job: JobState, blame: Blame) -> bool:
+    step = job.budget.furthest_step
+    no_steps = "" if job.round.is_plain else " without any step (round.ping)"
+    progress = f" without progress beyond step {step}" if step >= 0 else no_steps
+    text = f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {_describe(blame)}"
+    return job.end(ExitCode.NO_PROGRESS, text, retry=_may_be_one_node(job, blame))
+
+
+def _may_be_one_node(job: JobState, blame: Blame) -> bool:
+    """Whether a faulty node may explain a repeated failure. If several slots fail, the program is the cause."""
+    return job.budget.streak.same_slot and not blame.companions and not _is_script_error(job, blame)
+
+
+def _is_script_error(job: JobState, blame: Blame) -> bool:
+    """Whether the failure would recur on other nodes, by its type or because it recurs at one step or on many ranks."""
+    streak, cause = job.budget.streak, blame.cause.fault
+    if script_errors.is_bug(cause, repeated=job.budget.has_recurred(cause)):
+        return True
+    if streak.count < 2 or cause.kind is not FaultKind.EXCEPTION or cause.peer_error:
+        return False
+    is_reproduced = bool(blame.companions) or (streak.same_step and streak.after_restore > 0)
+    return is_reproduced and not script_errors.may_come_from_node(cause)
+
+
+def _describe(blame: Blame) -> str:
+    return wording.describe(blame.cause.fault, blame.cause.rank)

@@ -1,0 +1,59 @@
+"""Recognises the faults that are errors in the user's script, which no restart or requeue can fix."""
+
+from ....protocol.faults import NO_RESTORE, Fault, FaultKind
+
+_IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
+"""These also occur on a node that lacks a mount or a library."""
+
+_CODE_ERRORS = frozenset(
+    {
+        "SyntaxError", "IndentationError", "TabError", "NameError", "TypeError", "AttributeError", "ArgumentError",
+        "ConfigurationError", "UnknownSection",
+    }
+)  # fmt: skip
+
+_LOGIC_ERRORS = frozenset({"KeyError", "IndexError", "ZeroDivisionError", "NotImplementedError", "UnboundLocalError"})
+"""Bugs that may depend on the data or on timing."""
+
+_GENERAL_ERRORS = frozenset({"RuntimeError", "ValueError", "AssertionError"})
+"""Exceptions that usually, but not always, indicate a bug: a faulty device may fail a script's check for NaN."""
+
+_NODE_ERRORS = ("CUDA", "cuDNN", "NCCL", "[Errno", "OSError", "AcceleratorError", "DistNetwork", "DistBackend")
+"""Parts of the messages of errors from devices, files and networks."""
+
+
+def cannot_restore(cause: Fault) -> bool:
+    """Whether the fault shows that this trainer cannot restore any of the existing checkpoints."""
+    return cause.kind is FaultKind.EXCEPTION and cause.error in NO_RESTORE
+
+
+def is_deterministic_error(cause: Fault) -> bool:
+    """Whether the fault is a bug that a retry cannot fix. Valid only for a job that has never worked."""
+    if cause.kind is FaultKind.EXCEPTION:
+        return cause.error in _CODE_ERRORS | _IMPORT_ERRORS
+    return cause.kind is FaultKind.EXIT and not cause.entered and cause.code != 0
+
+
+def is_likely_bug(cause: Fault) -> bool:
+    """Whether the fault is an exception that usually, but not always, indicates a bug."""
+    return _is_one_of(cause, _LOGIC_ERRORS | _GENERAL_ERRORS)
+
+
+def is_bug(cause: Fault, *, repeated: bool) -> bool:
+    """Whether the type of an exception shows that the script is at fault. repeated: a retry has raised it again."""
+    return _is_one_of(cause, _CODE_ERRORS | _LOGIC_ERRORS if repeated else _CODE_ERRORS)
+
+
+def may_come_from_node(cause: Fault) -> bool:
+    """Whether the fault names a device, a file system or a network, so that other nodes may not have it."""
+    return cause.kind is FaultKind.HEALTH_CHECK or any(part in cause.message for part in _NODE_ERRORS)
+
+
+def is_bug_at_start(stderr: str, *, everywhere: bool) -> bool:
+    """Whether the stderr of a process that could not start ends with a bug. everywhere: no process could start."""
+    error = stderr.strip().rpartition("\n")[2].partition(":")[0]
+    return error in _CODE_ERRORS | _LOGIC_ERRORS or (everywhere and error in _IMPORT_ERRORS)
+
+
+def _is_one_of(cause: Fault, errors: frozenset[str]) -> bool:
+    return cause.kind is FaultKind.EXCEPTION and cause.error in errors and not cause.peer_error
