@@ -90,15 +90,15 @@ def test_alternating_failures_without_progress_end_the_job(launch: Callable[...,
         """,
         nproc=2,
         respawn=False,
-        num_in_job_restarts=5,
+        num_in_job_restarts=4,
     )
     assert job.wait_end() == 93
-    job.assert_rounds(6)
-    why = "5 restarts without a step beyond 5 or a new checkpoint (num_in_job_restarts=5)"
-    assert job.reason().startswith(f"{why}: 3x ValueError: odd"), job.reason()
+    job.assert_rounds(5)
+    why = "4 restarts without a step beyond 5 or a new checkpoint (num_in_job_restarts=4)"
+    assert job.reason().startswith(f"{why}: 2x ValueError: odd"), job.reason()
     assert "2x RuntimeError: even" in job.reason()
     ran_s = run_times_s(job)
-    for index, (line, apart_ms) in enumerate(zip(job.log("recovered"), (0, 0, 250, 500, 1000), strict=True)):
+    for index, (line, apart_ms) in enumerate(zip(job.log("recovered"), (0, 0, 250, 1000), strict=True)):
         due_ms = (
             apart_ms - 1000 * ran_s[index] - line["phases"]["respawn_ms"]
         )  # a slow round counts towards the backoff

@@ -199,9 +199,9 @@ def test_a_checkpoint_that_crashes_the_trainer_is_quarantined(launch: Callable[.
             raise ValueError("this state is no good")
     train_and_save(on_restored=crash)
     """
-    job = train(launch, saves, dedent(source))
-    job.wait_event("resumed", LONG_S, round=2)
-    assert resumed_steps(job) == [50, 50, 40]
+    job = train(launch, saves, dedent(source), num_in_job_restarts=3)
+    job.wait_event("resumed", LONG_S, round=3)
+    assert resumed_steps(job) == [50, 50, 50, 40]
     assert_good(job)
     assert "step 50" in job.wait_log("struck")["text"]
     wait_replaced(job, saves, 50)

@@ -312,7 +312,7 @@ def restored(round, start):
 def fault(round, step):
     if round.index == 0 and step == 27 and stand(round, step):
         raise ValueError("told to fail")
-    if round.index and step == begun["at"] + 3 and (round.resume.local or ALWAYS):
+    if round.index and step == begun["at"] + 3 and (begun["at"] == 25 or ALWAYS):
         raise FloatingPointError("the loss is NaN")
 
 train_and_save(fault, on_restored=restored, due=True)
@@ -320,31 +320,27 @@ train_and_save(fault, on_restored=restored, due=True)
 
 
 @pytest.mark.parametrize("always", [False, True])
-def test_checkpoints_that_repeatedly_crash_training_are_quarantined_by_tier(
+def test_a_local_checkpoint_stays_quarantined_only_if_an_older_one_trains(
     launch: Callable[..., Job], tmp_path: Path, always: bool
 ) -> None:
-    """The same error occurs three steps after each local restore or, with `always`, after every restore."""
+    """The same error occurs three steps after restoring step 25 or, with `always`, after every restore."""
     source = POISONED.replace("ALWAYS", str(always))
-    job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, max_iterations=12)
+    job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, num_in_job_restarts=2, respawn=False)
     first = job.wait_round(0)
     wait_committed(job, DURABLE_EVERY)
     wait_replicated(job, FIRST)
     job.set_flag("go-0")
     if always:
-        assert job.wait_end() == 95, job.reason()
-        assert (
-            "every reachable checkpoint is damaged, or quarantined because resuming from it failed: steps 20, 25"
-            in job.reason()
-        )
+        assert job.wait_end() == 93, job.reason()
+        assert "the checkpoint is not the cause" in job.reason()
     else:
-        last = job.wait_round(6)
-        assert_resumed(job, 6, DURABLE_EVERY, local=False)
+        last = job.wait_round(3)
+        assert_resumed(job, 3, DURABLE_EVERY, local=True)
         assert job.survivors(first, last) == 1, "the rank must keep its process"
         assert job.finish() == 0
     reported = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
-    spent = [(FIRST, True)] * 3 + [(DURABLE_EVERY, True)] * 2  # round 1 reaches a new step
-    assert reported == spent + [(DURABLE_EVERY, False)] * (2 if always else 1)
-    assert len(job.log("struck")) == (3 if always else 2)
+    assert reported == [(FIRST, True)] * 2 + [(DURABLE_EVERY, True)]
+    assert (len(job.log("struck")), len(job.log("quarantine_lifted"))) == (1, always)
     assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "quarantine must not delete a checkpoint"
 
 

@@ -134,7 +134,7 @@ def test_a_trainer_that_notices_nan_after_its_update_goes_back_to_the_last_check
 
 
 def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
-    job = start("ddp", [], "change=lambda training, step: 1 / (step < 3), steps=9")
+    job = start("ddp", [], "change=lambda training, step: 1 / (step < 3), steps=9", num_in_job_restarts=3)
     assert job.wait_end() == 93
     assert [each["step"] for each in job.log("rescue")] == [3]
     assert [each["step"] for each in job.log("struck")] == [3]

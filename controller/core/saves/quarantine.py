@@ -111,13 +111,20 @@ def _plan_of(job: JobState) -> ResumePlan:
 def count_fallbacks(job: JobState) -> int:
     """Return how many of these exist: another tier of the round's checkpoint, and another checkpoint."""
     resume = _plan_of(job).resume
-    return (resume.local and resume.durable) + has_other(job, resume.save)
+    return (resume.local and resume.durable) + _has_older_state(job)
+
+
+def _has_older_state(job: JobState) -> bool:
+    """Whether another checkpoint is usable, or the job would have started from scratch but for its rescues."""
+    records = (record for record in job.saves.records.values() if record.function == job.completed)
+    saved = [record for record in records if record.local.complete or record.durable.complete or record.spent]
+    return has_other(job, _plan_of(job).resume.save) or all(record.is_rescue for record in saved)
 
 
 def fall_back(job: JobState, cause: Fault) -> None:
     """Quarantine the round's checkpoint on the tier that it used, or on both if one restart is left for another one."""
     plan = _plan_of(job)
-    is_last = job.budget.restarts_left(job.settings) <= 1 and has_other(job, plan.resume.save)
+    is_last = job.budget.restarts_left(job.settings) <= 1 and _has_older_state(job)
     why = f"{job.budget.streak.after_restore} rounds that restored it failed in the same way"
     _note_suspicion(job, cause, is_unreadable=False)
     quarantine_checkpoint(job, plan, tuple(Tier) if is_last else (plan.tier,), why, cause)

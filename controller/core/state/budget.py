@@ -190,7 +190,7 @@ class Budget:
         if cause.kind in _LOST and agent not in self._lost:
             self._lost.add(agent)
         else:
-            is_catching_up = round.checkpoints.saved_step > streak.step >= 0
+            is_catching_up = round.checkpoints.saved_step >= 0 and step > streak.step >= 0
             if progressed or is_long or is_catching_up or not streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
@@ -286,4 +286,4 @@ def _in_ranks(ranks: list[int | None]) -> str:
 def _is_like(cause: Fault, last: Fault) -> bool:
     if is_bare_death(cause) or is_bare_death(last):
         return cause.kind in _DEATHS and last.kind in _DEATHS  # one signal or exit code is not known
-    return cause.signature == last.signature
+    return cause.signature == last.signature and cause.peer_error == last.peer_error

@@ -54,7 +54,7 @@ def outcome(core: CoreHarness) -> dict[str, object]:
     }
     if job.phase is JobPhase.ABORTING:
         core.settle()
-        seen["next"] = (job.phase, core.seats, job.budget.rank_faults, job.budget.same_failures)
+        seen["next"] = (job.phase, core.seats, job.budget.rank_faults, job.budget.streak.count)
     return seen
 
 

@@ -1,8 +1,9 @@
-"""If a checkpoint makes training fail, the job tries its other tier, then an older one, and then ends."""
+"""Whether a checkpoint, a slot or a node is blamed. `policies/test_escalation.py` tests the order of remedies."""
 
 import msgspec
 import pytest
 
+from perdure.controller.core.policies.escalation import OUTAGE_S
 from perdure.controller.core.saves.quarantine import MAX_EXCLUSIONS
 from perdure.controller.core.state.events import OperatorAsked
 from perdure.protocol.checkpoints import SaveEvent
@@ -27,29 +28,24 @@ def saved() -> SavingHarness:
 
 def fail(core: SavingHarness, times: int, slot: str = "n0/1", error: str = "NaN", **fault: object) -> None:
     for _ in range(times):
+        core.now += OUTAGE_S
         core.again(slot, error, **fault)
 
 
-def test_two_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() -> None:
+def test_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() -> None:
     core = saved()
-    fail(core, 1)
+    fail(core, 2)
     assert core.resumed == (100, "local")
     fail(core, 1)
     assert core.resumed == (100, "durable")
     assert (
-        "step 100 (round 0), local tier, is quarantined, not deleted: two rounds that resumed from it failed"
+        "step 100 (round 0), local tier, is quarantined, not deleted: 3 rounds that restored it failed"
         in core.logged("struck")[0]
     )
-    fail(core, 2)
+    fail(core, 1)
     assert core.resumed == (50, "durable")
     assert core.pruned("n0", DURABLE) == []
     assert core.pruned("n0", LOCAL) == []
-
-
-def test_the_job_ends_with_a_dedicated_code_when_all_checkpoints_are_quarantined() -> None:
-    core = saved()
-    fail(core, 6)
-    assert core.ending[0] == ExitCode.CHECKPOINTS_SPENT
 
 
 def test_the_quarantine_stays_when_an_older_step_trains() -> None:
@@ -58,26 +54,6 @@ def test_the_quarantine_stays_when_an_older_step_trains() -> None:
     core.published(60)
     core.restart()
     assert core.resumed == (60, "durable"), "step 100 stays quarantined"
-
-
-def test_the_same_failure_at_the_same_step_from_another_checkpoint_is_attributed_to_the_script() -> None:
-    core = saved()
-    fail(core, 4, step=103)
-    assert core.resumed == (50, "durable")
-    fail(core, 2, step=103)
-    assert core.resumed == (50, "durable")
-    fail(core, 1, step=103)
-    assert core.ending[0] == ExitCode.NO_PROGRESS
-
-
-def test_the_same_failure_after_new_checkpoints_is_attributed_to_the_script() -> None:
-    core = saved()
-    fail(core, 4)
-    for step in (60, 70, 80):
-        core.written(step, LOCAL)
-        fail(core, 1)
-    assert core.ending[0] == ExitCode.NO_PROGRESS
-    assert len(core.logged("struck")) == 2
 
 
 @pytest.mark.parametrize(
@@ -100,18 +76,10 @@ def test_progress_clears_the_checkpoint_of_suspicion() -> None:
     assert core.logged("struck") == []
 
 
-def test_a_round_that_reaches_a_new_step_is_not_one_of_the_two_failures() -> None:
-    core = saved()
-    core.report("n0/0", step=104)
-    fail(core, 2, step=104)
-    assert core.logged("struck") == []
-    fail(core, 1, step=104)
-    assert core.resumed == (100, "durable")
-
-
 @pytest.mark.parametrize(("code", "struck"), [(-9, False), (-11, True)])
 def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, struck: bool) -> None:
     core = SavingHarness((1, 1, 1, 1)).open()
+    core.published(50)
     core.published(100)
     for slot in ("n3/0", "n2/0", "n1/0"):
         core.gone(slot, code)
@@ -121,11 +89,13 @@ def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, s
     assert bool(core.logged("struck")) is struck
 
 
-def test_a_restore_error_immediately_quarantines_every_tier_tried() -> None:
+def test_a_restore_error_with_damage_on_every_tier_falls_back_at_once_and_is_not_counted() -> None:
     core = saved()
     save = core.save(100, 0)
     core.report_saves("n0", core.save_report(save, SaveEvent.BAD, LOCAL, 0, "host0", why="a flipped bit"))
+    core.bad(save, DURABLE, 0)
     fail(core, 1, error="RestoreError")
+    assert core.state.budget.restarts == 1
     assert core.resumed == (50, "durable")
 
 
@@ -150,7 +120,7 @@ def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(dr
     assert len(core.logged("suspect")) == 1
     assert core.logged("struck") == []
     assert core.resumed == (100, "durable")
-    fail(core, 1, slot="n0/0")
+    fail(core, 3, slot="n0/0")
     assert core.resumed == (50, "durable"), "another slot fails in the same way"
 
 
@@ -164,7 +134,7 @@ def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
     core.open()
     for _ in range(3):  # the first round reaches a new step
         core.report("n0/1", step=101)
-        core.again("n0/1", "NaN")
+        fail(core, 1)
     assert core.resumed == (50, "durable")
 
 
@@ -179,10 +149,15 @@ def with_spare(*steps: int, layout: tuple[int, ...] = (2, 2, 2), active: int = 4
 
 
 def unreadable(core: SavingHarness, *slots: str) -> None:
-    """Fail the restore on these slots because of their file system, without reporting any damage."""
-    for slot in slots:
-        core.fault(slot, error="RestoreError")
-    core.settle()
+    """Fail the restore on these slots, without reporting any damage, until the job does more than retry."""
+    before = core.logged("struck"), core.logged("suspect")
+    for _ in range(10):
+        for slot in slots:
+            core.fault(slot, error="RestoreError")
+        core.settle()
+        if (core.logged("struck"), core.logged("suspect")) != before:
+            return
+    raise AssertionError("the job only retries")
 
 
 def test_a_node_that_reads_no_checkpoint_is_excluded_and_the_quarantine_lifted() -> None:

@@ -255,7 +255,7 @@ def test_the_backoff_grows_without_progress() -> None:
         before = core.now
         fail(core, place)
         waits.append(round(core.now - before, 1))
-    assert waits == [0.0, 0.3, 0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0]
+    assert waits == [0.0, 0.3, 1.0, 4.0, 10.0, 10.0, 10.0, 10.0, 10.0]
     assert ", backoff 9999.0, enter 2.0)" in core.logged("recovered")[-1]
 
 
