@@ -44,7 +44,6 @@ from .invariants import may_be_killed
 from .network import Connection
 from .programs import SimProgram
 from .ranks import Hang, SimRank
-from .storage import SimDepot
 
 if TYPE_CHECKING:
     from .world import World
@@ -79,7 +78,7 @@ class SimAgent:
         self._other: list[bytes] = []
         self._machine_alarm = Alarm(self.clock, self._tick)
         self._link_alarm = Alarm(self.clock, self._poke)
-        self._depot = SimDepot(world.storage, self) if world.storage is not None else None
+        self._depot = world.new_daemon(self)
         self._do(self.machine.start(self.clock.now))
         self.clock.after(RECONNECT_S, self._connect)
         self.clock.after(world.settings.heartbeat_interval, self._beat)
@@ -124,7 +123,7 @@ class SimAgent:
             self._starting[action.slot] = action
             self.clock.after(0.01, lambda: self._start_program(action))
             return
-        self.ranks[action.slot] = SimRank(self, action.slot, action.generation)
+        self.ranks[action.slot] = self.world.new_rank(self, action.slot, action.generation)
         self.clock.say(self, f"spawns {action.slot}.{action.generation}")
         self.clock.after(0.01, lambda: self._spawned(action))
 
@@ -174,14 +173,16 @@ class SimAgent:
     def rank_said(self, rank: SimRank, message: FromRank, step: int) -> None:
         if self.alive:
             self.clock.say(rank, str(message))
+            self.machine.note_before_restore(rank.slot, rank.generation, rank.is_before_restore)
             self._do(self.machine.rank_message(rank.slot, rank.generation, message, step, self.clock.now))
 
     def rank_died(self, rank: SimRank, code: int) -> None:
         if not self.alive:
             return
+        self.machine.note_before_restore(rank.slot, rank.generation, rank.is_before_restore)
         if self.clock.chance.random() < 0.5:
             self._do(self.machine.dying(rank.slot, rank.generation, rank.step))
-            self.clock.after(self.clock.chance.uniform(0.0, 0.5), lambda: self._buried(rank, code))
+            self.clock.after(self.clock.chance.uniform(0.0, self.world.exit_delay_s), lambda: self._buried(rank, code))
         else:
             self._buried(rank, code)
 
@@ -298,6 +299,7 @@ class SimAgent:
             for body in others:
                 self._queue.push(body, self.clock.now)
             self._do(self.machine.welcomed(message.incarnation, message.settings))
+            self.world.welcomed(self)
         elif not self.welcomed:
             return
         self._queue.acknowledge(envelope.ack)

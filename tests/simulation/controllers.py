@@ -24,7 +24,6 @@ from perdure.protocol.messages.codec import decode_from_agent, encode_body, pack
 from perdure.protocol.messages.controller_agent import Acknowledge, Hello, Refused, Welcome
 
 from .clockwork import Alarm
-from .invariants import check_job
 from .network import Connection
 from .snapshots import assert_same_state
 
@@ -81,8 +80,8 @@ class SimController:
         self._behind = {}
         incarnation = self.job.state.incarnation + 1
         self.clock.say("controller", f"incarnation {incarnation}")
-        wall = 1_000_000.0 + self.clock.now
         world = self.world
+        wall = world.started_at + self.clock.now
         self.decide(Opened("job", 1, incarnation, world.expected, world.settings, wall, past=world.past))
         self._look_for_silence(incarnation)
 
@@ -114,7 +113,7 @@ class SimController:
             commands += self._take(Tick())
             deadline = self.job.deadline()
             assert deadline is None or deadline > self.now, f"a timer fires for ever: {self.job.state.timers}"
-        check_job(self.world)
+        self.world.check(commands)
         if self.clock.chance.random() < self.world.crash_chance:
             # Between the journal and the deeds: the worst moment to die.
             self.crash()

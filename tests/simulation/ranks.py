@@ -74,6 +74,7 @@ class SimRank:
         self.hang: Hang | None = None
         self.hung_at = 0.0
         self.sick = False
+        self.is_before_restore = False
         self.slow_s = 0.002
         self.stderr = ""
         self.functions = agent.world.functions
@@ -264,7 +265,7 @@ class SimRank:
         index = self._left = self.round
         fault = Fault(
             self.slot, self.generation, index, FaultKind.EXCEPTION, f"{error}: boom", error=error, place="train.py:1",
-            step=self.step, peer_error=peer_error,
+            step=self.step, peer_error=peer_error, before_restore=self.is_before_restore,
         )  # fmt: skip
         self.say(Raised(fault))
         self.clock.after(self.slow_s, lambda: self._unwound(index, fault))

@@ -8,18 +8,19 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from perdure.controller.core.state.commands import Command
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import Past
-from perdure.protocol.names import AgentName
+from perdure.protocol.names import AgentName, Slot
 from perdure.protocol.settings import Settings
 
 from .agents import SimAgent
 from .clockwork import Clockwork
 from .controllers import SimController
-from .invariants import check_entered, check_stopped
+from .invariants import check_entered, check_job, check_stopped
 from .network import Weather
 from .ranks import Place, SimRank
-from .storage import Storage
+from .storage import SimDepot, Storage
 
 if TYPE_CHECKING:
     from .wrong_results import WrongResult
@@ -43,6 +44,11 @@ SETTINGS = Settings(
 
 class World:
     """One job. `layout` has the slot count of agents n0, n1, ..., and each node hosts `per_node` agents."""
+
+    started_at = 1_000_000.0
+    """The Unix time at which the job starts."""
+    exit_delay_s = 0.5
+    """The longest time from a process's death until its signal or exit code is known."""
 
     def __init__(
         self,
@@ -83,7 +89,7 @@ class World:
         self.rank_faults = 0
         self.stops: dict[int, int] = {}
         """By round, the step after which the ranks left in a graceful stop."""
-        self.storage = Storage(self, seed) if settings.save is not None else None
+        self.storage = self.new_storage(seed)
         self.agents: list[SimAgent] = []
         self._function_s = function_s
         self._processes = 0
@@ -97,6 +103,22 @@ class World:
     @property
     def over(self) -> bool:
         return self.controller.job.state.phase in (JobPhase.STOPPING, JobPhase.ENDED)
+
+    def new_storage(self, seed: int) -> Storage | None:
+        return Storage(self, seed) if self.settings.save is not None else None
+
+    def new_daemon(self, agent: SimAgent) -> SimDepot | None:
+        return SimDepot(self.storage, agent) if self.storage is not None else None
+
+    def new_rank(self, agent: SimAgent, slot: Slot, generation: int) -> SimRank:
+        return SimRank(agent, slot, generation)
+
+    def welcomed(self, agent: SimAgent) -> None:
+        """Called when a controller has accepted `agent`."""
+
+    def check(self, commands: list[Command]) -> None:
+        """Check the invariants after the controller has answered an event with `commands`."""
+        check_job(self)
 
     def function_s(self, index: int) -> float:
         return self._function_s + 0.01 * (index % 7) + self.clock.chance.uniform(0.0, 0.1)

@@ -1,0 +1,34 @@
+"""Prints the trace of one seed, or runs a range of seeds and lists those that fail.
+
+python -m tests.simulation.trainings 17
+python -m tests.simulation.trainings 0 1000
+"""
+
+import sys
+import time
+
+from .scenario import Scenario
+
+
+def main() -> int:
+    numbers = [int(text) for text in sys.argv[1:]]
+    if len(numbers) == 1:
+        scenario = Scenario(numbers[0], tracing=True)
+        try:
+            scenario.run()
+        finally:
+            print(*(attempt.script() for attempt in scenario.attempts), sep="\n", flush=True)
+        return 0
+    seeds, failed = range(*numbers), 0
+    for seed in seeds:
+        try:
+            Scenario(seed).run()
+        except Exception as error:
+            failed += 1
+            print(f"seed {seed}: {error!r:.300}", flush=True)
+    print(f"{len(seeds)} seeds, {time.process_time():.1f} s, {failed} failed")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,126 @@
+"""One attempt of a training: a simulated job that records what really happens, for `rules.py` to check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from perdure.controller.core.state.commands import Command, Finished, Log
+from perdure.controller.core.state.roster import Standing
+from perdure.protocol.checkpoints import SaveId, Tier
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.names import Slot
+
+from ..agents import SimAgent
+from ..world import World
+from . import rules
+from .daemon import Daemon
+from .disks import FULL, Checkpoint, Directory
+from .trainer import Trainer, TrueRound
+from .training import Training
+
+
+class Attempt(World):
+    """One job of `training`, which starts at the Unix time `started_at`. `others` have used the same nodes."""
+
+    write_s = 0.2
+    """The longest time that a durable shard takes."""
+    is_old_release = False
+    """Whether the job stores no identity, like the releases before that existed."""
+
+    def __init__(
+        self,
+        seed: int,
+        layout: Sequence[int],
+        training: Training,
+        others: Sequence[Training],
+        started_at: float,
+        *,
+        tracing: bool,
+    ) -> None:
+        self.training, self.others, self.started_at = training, others, started_at
+        self.rounds: list[TrueRound] = []
+        self.idle_rounds = 0
+        """The failed rounds since the training last reached a new highest step."""
+        self.covered: set[str] = set()
+        """The situations that have occurred; see `scenario.SITUATIONS`."""
+        self.stop_codes: set[int] = set()
+        """The exit codes that stop requests have asked for."""
+        self.had_storage_fault = False
+        self.on_step: Callable[[], None] = lambda: None
+        self._daemons: dict[SimAgent, Daemon] = {}
+        super().__init__(seed, layout, training.settings, past=training.past, tracing=tracing)
+
+    @property
+    def wall(self) -> float:
+        return self.started_at + self.clock.now
+
+    def covers(self, situation: str) -> None:
+        self.covered.add(situation)
+
+    # ---- the parts of the world ---------------------------------------------------------------------------------
+
+    def new_storage(self, seed: int) -> None:
+        """Return nothing, because the training has the disks."""
+
+    def new_daemon(self, agent: SimAgent) -> Daemon:
+        return self._daemons.setdefault(agent, Daemon(self, agent))
+
+    def new_rank(self, agent: SimAgent, slot: Slot, generation: int) -> Trainer:
+        return Trainer(self, agent, slot, generation)
+
+    def welcomed(self, agent: SimAgent) -> None:
+        self._daemons[agent].begin_session()
+
+    # ---- events -------------------------------------------------------------------------------------------------
+
+    def check(self, commands: list[Command]) -> None:
+        super().check(commands)
+        rules.check_bounds(self)
+        for command in commands:
+            if isinstance(command, Log) and command.event == "struck":
+                rules.check_quarantine(self, command.fields["step"])
+                self.covers("quarantine")
+                self.training.quarantined.add(self.rounds[-1].resume.save)
+            elif isinstance(command, Finished):
+                rules.check_end(self, command)
+        if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[Standing.DYING]:
+            self.covers("late exit signal")
+
+    def round_of(self, order: Enter) -> TrueRound:
+        """Return the round that a rank enters. The first rank begins it."""
+        for round in reversed(self.rounds):
+            if round.index == order.round:
+                return round
+        resume = None if order.resume is None else self.training.disks.checkpoints[order.resume.save]
+        round = TrueRound(order.round, order.world_size, resume, self.clock.now, resume.step if resume else 0)
+        rules.check_resume(self, round)
+        self.idle_rounds += bool(self.rounds and self.rounds[-1].faults)
+        if self.rounds and not self.rounds[-1].has_failed:
+            self.covers("planned round")
+        self.rounds.append(round)
+        return round
+
+    def reached(self, step: int) -> None:
+        training = self.training
+        if step > training.furthest_step:
+            training.furthest_step, training.idle_attempts, self.idle_rounds = step, 0, 0
+        self.on_step()
+
+    def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
+        save, training = SaveId(rank.truth.step, rank.order.epoch, rank.round), self.training
+        checkpoint = Checkpoint(save, rank.truth.size, training.name, training.branch, self.is_old_release)
+        training.disks.checkpoints.setdefault(save, checkpoint)
+        if is_rescue:
+            self.covers("rescue")
+        return save
+
+    def write(self, save: SaveId, rank: int, tier: Tier, node: str) -> str:
+        """Write a shard. Return the error, or an empty string."""
+        directory = self.training.disks.local[node] if tier is Tier.LOCAL else self.training.directory
+        if error := directory.write(save, rank):
+            self.covers(f"{'full' if error == FULL else 'failing'} {tier.value} tier")
+        return error
+
+    def delete(self, directory: Directory, save: SaveId) -> None:
+        rules.check_deletion(self, directory, self.training.disks.checkpoints[save])
+        directory.delete(save)

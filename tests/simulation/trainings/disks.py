@@ -1,0 +1,95 @@
+"""The true contents of the disks, which outlast the jobs that write them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from perdure.protocol.checkpoints import SaveId
+from perdure.protocol.training import TrainingRecord
+
+
+@dataclass
+class Checkpoint:
+    """What a checkpoint really holds. perdure sees only `save` and `world_size`.
+
+    training: the name of the training that computed the weights.
+    branch: the number of rollbacks that the user had asked for by then.
+    is_poisoned: the checkpoint can be read, but training fails after restoring it.
+    is_damaged: no rank can read the checkpoint.
+    is_old_format: a release that stored no identity has written it.
+    """
+
+    save: SaveId
+    world_size: int
+    training: str
+    branch: int
+    is_old_format: bool
+    is_poisoned: bool = False
+    is_damaged: bool = False
+
+    @property
+    def step(self) -> int:
+        return self.save.step
+
+    @property
+    def is_intact(self) -> bool:
+        return not (self.is_poisoned or self.is_damaged)
+
+
+@dataclass
+class Directory:
+    """A `save` directory, or one node's directory on the local tier.
+
+    shards: the ranks whose shards exist, for each local or uncommitted checkpoint.
+    committed: the `iter_N` directories by step.
+    replaced: the `iter_N.bad-*` directories.
+    marked: those of `replaced` that are marked as quarantined.
+    records: the training records, by ID on a node, and under IN_HOME in `save`.
+    confirmed: the IDs of the trainings that have completed a local checkpoint.
+    capacity: the number of checkpoints that fit.
+    is_failing: every write fails.
+    """
+
+    path: str
+    shards: dict[SaveId, set[int]] = field(default_factory=dict)
+    committed: dict[int, SaveId] = field(default_factory=dict)
+    replaced: list[SaveId] = field(default_factory=list)
+    marked: list[SaveId] = field(default_factory=list)
+    records: dict[int, TrainingRecord] = field(default_factory=dict)
+    confirmed: set[int] = field(default_factory=set)
+    capacity: int | None = None
+    is_failing: bool = False
+
+    def write(self, save: SaveId, rank: int) -> str:
+        """Write a shard. Return the error, or an empty string."""
+        if self.is_failing:
+            return FAILING
+        used = len(self.shards.keys() - {save}) + len(self.committed) + len(self.replaced)
+        if self.capacity is not None and used >= self.capacity:
+            return FULL
+        self.shards.setdefault(save, set()).add(rank)
+        return ""
+
+    def delete(self, save: SaveId) -> None:
+        self.shards.pop(save, None)
+        if save in self.replaced:
+            self.replaced.remove(save)
+        if self.committed.get(save.step) == save:
+            del self.committed[save.step]
+
+
+IN_HOME = -1
+FAILING, FULL = "EACCES: Permission denied", "ENOSPC: No space left on device"
+
+
+class Disks:
+    """The local directories by node, the `save` directories by path, and every checkpoint that was ever begun."""
+
+    def __init__(self, nodes: int) -> None:
+        self.local = {f"host{number}": Directory(f"/local/host{number}") for number in range(nodes)}
+        self.durable: dict[str, Directory] = {}
+        self.checkpoints: dict[SaveId, Checkpoint] = {}
+
+    def is_complete_locally(self, save: SaveId, nodes: set[str] | None = None) -> bool:
+        ranks = {rank for node in nodes or self.local for rank in self.local[node].shards.get(save, ())}
+        return len(ranks) == self.checkpoints[save].world_size

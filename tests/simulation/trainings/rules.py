@@ -1,0 +1,143 @@
+"""The six rules that protect a user's work (docs/design.md), checked against what really happened.
+
+The checks read the disks, the ranks and the controller's outputs, and never the state of the core.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from perdure.controller.core.state.commands import Finished
+from perdure.protocol.exit_codes import ExitCode
+
+from .disks import Checkpoint, Directory
+from .trainer import TrueRound
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
+
+UNCOUNTED_ROUNDS = 3
+"""Allows for failed rounds that `num_in_job_restarts` does not count, such as the first loss of a node."""
+QUARANTINED_LIMIT = 2
+
+
+class Rule(Enum):
+    OWN_TRAINING = "a job resumes only its own training"
+    EVIDENCE = "a checkpoint is blamed only on evidence"
+    ENDS = "every failing job ends"
+    PLANNED = "a planned action loses no step"
+    ROLLBACK = "a rollback happens once"
+    STORED = "exit code 0 means that the work is stored"
+
+
+class Violation(AssertionError):
+    def __init__(self, rule: Rule, text: str) -> None:
+        super().__init__(f"{rule.value}: {text}")
+        self.rule = rule
+
+
+def require(condition: object, rule: Rule, text: str) -> None:
+    if not condition:
+        raise Violation(rule, text)
+
+
+def check_bounds(attempt: Attempt) -> None:
+    """Check that neither failures without a new highest step nor quarantined checkpoints accumulate."""
+    training, settings = attempt.training, attempt.settings
+    rounds, attempts = attempt.idle_rounds, training.idle_attempts
+    require(rounds <= settings.num_in_job_restarts + UNCOUNTED_ROUNDS, Rule.ENDS, f"{rounds} restarts without progress")
+    require(attempts <= settings.num_job_retries_on_failure + 1, Rule.ENDS, f"{attempts} requeues without progress")
+    if training.directory is not None and len(training.directory.replaced) > QUARANTINED_LIMIT:
+        kept = set(training.directory.replaced) & training.quarantined
+        require(len(kept) <= QUARANTINED_LIMIT, Rule.ENDS, f"{len(kept)} quarantined directories")
+
+
+def check_resume(attempt: Attempt, round: TrueRound) -> None:
+    """Check the checkpoint from which a new round resumes."""
+    training, resume, best = attempt.training, round.resume, attempt.training.best()
+    require(resume is None or training.owns(resume), Rule.OWN_TRAINING, f"{training.name} resumes from {resume}")
+    if attempt.rounds and not (before := attempt.rounds[-1]).has_failed:
+        require(round.step >= before.step, Rule.PLANNED, f"back from step {before.step} to step {round.step}")
+    wanted = attempt.settings.ckpt_step
+    if wanted is not None and resume is not None and resume.branch < training.branch:
+        require(resume.step <= wanted, Rule.ROLLBACK, f"resumes from the abandoned {resume}")
+    if best is None or round.step >= best.step:
+        return
+    text = f"round {round.index} resumes from step {round.step} instead of {best}"
+    nodes = {agent.node for agent in attempt.agents}
+    if training.directory is None and (attempt.rounds or not training.disks.is_complete_locally(best.save, nodes)):
+        return  # a shard may be on a node that the job has lost
+    require(attempt.rounds, Rule.OWN_TRAINING if wanted is None else Rule.ROLLBACK, text)
+    require(_failures_after_restoring(attempt, best.step), Rule.EVIDENCE, text)
+
+
+def _failures_after_restoring(attempt: Attempt, step: int) -> list[TrueRound]:
+    restored = (each for each in attempt.rounds if each.was_restored and each.resume and each.resume.step == step)
+    return [each for each in restored if each.faults or each.was_unreadable]
+
+
+def check_quarantine(attempt: Attempt, step: int) -> None:
+    """Check that a checkpoint is quarantined only if it is unreadable, or after a retry and new processes."""
+    failures = _failures_after_restoring(attempt, step)
+    require(failures, Rule.EVIDENCE, f"step {step} is quarantined, and no round has failed after restoring it")
+    if any(each.was_unreadable for each in failures):
+        return
+    require(len(failures) > 1, Rule.EVIDENCE, f"step {step} is quarantined without a retry")
+    is_renewed = not all(each.reuses_processes for each in failures)
+    require(is_renewed, Rule.EVIDENCE, f"step {step} is quarantined before new processes have tried it")
+    faults = failures[-1].faults
+    if attempt.idle_rounds < attempt.settings.num_in_job_restarts // 2:  # the last restarts are not spent on retries
+        is_cured = all(each.needs_reuse or (each.error and not each.is_repeatable) for each in faults)
+        require(not is_cured, Rule.EVIDENCE, f"step {step} is blamed for {faults}")
+
+
+def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoint) -> None:
+    """Check a deletion that is about to happen."""
+    training = attempt.training
+    if directory is training.directory and checkpoint is training.best():
+        has_later = any(each.step > checkpoint.step and each.branch == training.branch for each in training.stored())
+        require(has_later, Rule.EVIDENCE, f"the best checkpoint is deleted: {checkpoint}")
+    if directory is training.directory or checkpoint.training == training.name:
+        return
+    owner = next(each for each in attempt.others if each.name == checkpoint.training)
+    require(owner.has_ended, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and its training has not ended")
+    if checkpoint.branch == owner.branch and checkpoint.is_intact and owner.disks.is_complete_locally(checkpoint.save):
+        has_copy = owner.directory is not None and any(each.step >= checkpoint.step for each in owner.stored())
+        require(has_copy, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and is the only copy")
+
+
+def check_end(attempt: Attempt, end: Finished) -> None:
+    """Check the job's exit code and the step that it reports as safe."""
+    training, best = attempt.training, attempt.training.best()
+    text = f"exit code {end.code} ({end.reason})"
+    if training.directory is not None and best is not None:
+        require(end.code != ExitCode.CHECKPOINTS_SPENT, Rule.EVIDENCE, f"{text}, although {best} is intact")
+        if end.code == ExitCode.NO_PROGRESS:
+            require(end.safe_step >= best.step, Rule.EVIDENCE, f"step {end.safe_step} is reported instead of {best}")
+        require(attempt.rounds or end.code != ExitCode.FAILED or training.has_syntax_error, Rule.ROLLBACK, text)
+    if attempt.rounds:
+        _check_script_errors(attempt, end.code, text)
+        _check_stored(attempt, end.code, text)
+
+
+def _check_script_errors(attempt: Attempt, code: int, text: str) -> None:
+    if attempt.stop_codes or code in (ExitCode.COMPLETED, ExitCode.NOT_STORED):
+        return
+    require(attempt.rounds[-1].has_failed, Rule.PLANNED, f"a healthy job ends with {text}")
+    if code == ExitCode.REQUEUE and all(agent.alive or agent.left for agent in attempt.agents):
+        errors = [{fault.error for fault in each.faults} for each in attempt.rounds[-2:] if not each.is_disturbed]
+        require(errors != [{"KeyError"}] * 2, Rule.PLANNED, f"a bug is requeued: {text}")
+        cannot_start = all(rank.stderr for agent in attempt.agents for rank in agent.ranks.values())
+        require(not cannot_start, Rule.PLANNED, f"a syntax error is requeued: {text}")
+
+
+def _check_stored(attempt: Attempt, code: int, text: str) -> None:
+    last = attempt.rounds[-1]
+    is_stored = last.step == 0 or any(each.step == last.step for each in attempt.training.stored())
+    if code == ExitCode.COMPLETED:
+        require(is_stored, Rule.STORED, f"{text}, and step {last.step} is not stored")
+    elif code == ExitCode.NOT_STORED and not last.has_failed:
+        require(not is_stored, Rule.STORED, f"{text}, although step {last.step} is stored")
+        require(attempt.had_storage_fault, Rule.STORED, f"{text}, although the storage works")
+        require(attempt.stop_codes != {ExitCode.REQUEUE}, Rule.STORED, f"{text} instead of a requeue")

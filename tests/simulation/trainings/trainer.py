@@ -1,0 +1,392 @@
+"""Simulated ranks that train in lock step, and restore, save, rescue and stop as the worker runtime does.
+
+They run this script:
+
+    setup()
+    for step in range(restore() + 1, steps + 1):
+        compute(step)  # a collective: it ends on all ranks or on none
+        if due(step) or step == steps:
+            save(step, last=step == steps)
+        if should_stop(step):
+            break
+
+With `Training.saves_after_loop`, the call with `last=True` follows the loop instead.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from perdure.protocol.checkpoints import (
+    BUSY,
+    GIVEN_UP,
+    SKIPPED,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    SaveReports,
+    Tier,
+    due_tiers,
+)
+from perdure.protocol.faults import Fault
+from perdure.protocol.messages.agent_rank import (
+    AwaitsSave,
+    CancelSaves,
+    Enter,
+    Entered,
+    HoldSteps,
+    Passed,
+    Returned,
+    SaveVerdict,
+    StopAt,
+    ToRank,
+    TrainOn,
+)
+from perdure.protocol.names import NO_ROUND, Slot
+from perdure.protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
+
+from ..agents import SimAgent
+from ..ranks import Place, SimRank
+from ..saving import BUFFERS
+from ..storage import digest_of
+from .disks import FAILING, Checkpoint
+from .training import ScriptFault, Where
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
+
+STEP_S = 0.1
+POISON = ScriptFault(Where.STEP, "FloatingPointError", None)
+"""The failure in the first step after restoring a poisoned checkpoint."""
+
+
+@dataclass(eq=False)
+class TrueRound:
+    """What really happened in one round.
+
+    resume: the checkpoint that the ranks were assigned.
+    step: the last finished step.
+    computing: the ranks that wait in the next step's collective.
+    faults: the faults of the script that occurred.
+    was_restored: a rank has begun to read `resume`.
+    was_unreadable: a rank could not read `resume`.
+    reuses_processes: a rank's process had run an earlier round.
+    is_disturbed: a process or a node was lost during the round, or before the next one.
+    """
+
+    index: int
+    size: int
+    resume: Checkpoint | None
+    began_at: float
+    step: int
+    computing: list[Trainer] = field(default_factory=list)
+    faults: set[ScriptFault] = field(default_factory=set)
+    was_restored: bool = False
+    was_unreadable: bool = False
+    reuses_processes: bool = False
+    is_disturbed: bool = False
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self.faults) or self.was_unreadable or self.is_disturbed
+
+    def run_step(self) -> None:
+        ranks, self.computing = self.computing, []
+        if not all(rank.runs(self) for rank in ranks) or sum(rank.fails(Where.STEP) for rank in ranks):
+            return
+        self.step += 1
+        ranks[0].attempt.reached(self.step)
+        for rank in ranks:
+            rank.finish_step()
+
+
+class Trainer(SimRank):
+    """One rank process."""
+
+    order: Enter
+    truth: TrueRound
+
+    def __init__(self, attempt: Attempt, agent: SimAgent, slot: Slot, generation: int) -> None:
+        super().__init__(agent, slot, generation)
+        self.attempt, self.training = attempt, attempt.training
+        self._is_reused = False
+        self._reset()
+
+    def _reset(self) -> None:
+        self.step = self._last_passed = -1
+        self._left = self._passed = None
+        self._stop_order: StopAt | None = None
+        self._rescue_order: RescueOrder | None = None
+        self._verdict: SaveVerdict | None = None
+        self._called_off = 0
+        self._saved: dict[int, list[Tier]] = {}
+        self._writing: dict[tuple[SaveId, int], list[Tier]] = {}
+        """The tiers that are still to be written, by checkpoint and shard."""
+        self._cancelled: set[SaveId] = set()
+        self._blocked: tuple[Callable[[], object], Callable[[], None]] | None = None
+
+    # ---- the main thread ----------------------------------------------------------------------------------------
+
+    def runs(self, round: TrueRound) -> bool:
+        return self.place is Place.INSIDE and self.truth is round and self._left is None and self.hang is None
+
+    def _in_function(self, action: Callable[[], None]) -> Callable[[], None]:
+        """Return `action` as a callback that does nothing once the rank has left the current round."""
+        round = self.truth
+        return lambda: action() if self.runs(round) else None
+
+    def _wait(self, condition: Callable[[], object], then: Callable[[], None]) -> None:
+        self._blocked = condition, then
+        self._wake()
+
+    def _wake(self) -> None:
+        if self.alive and self._blocked is not None and self._blocked[0]():
+            then, self._blocked = self._blocked[1], None
+            then()
+
+    def _obey(self, message: ToRank) -> None:
+        match message:
+            case RescueOrder(round=self.round):
+                self._rescue_order = message
+            case SaveVerdict(round=self.round):
+                self._verdict = message
+            case StopAt(round=self.round):
+                self._stop_order = message
+            case TrainOn(round=self.round):
+                self._passed = self._stop_order = None
+                self._called_off = message.called_off
+                self.attempt.covers("call-off")
+            case HoldSteps(round=self.round) if self.alive:
+                self._answer_hold(message)
+            case _:
+                super()._obey(message)
+        self._wake()
+
+    def walk(self) -> None:
+        """Do nothing, because `finish_step` advances the step."""
+
+    # ---- the script ---------------------------------------------------------------------------------------------
+
+    def _started(self) -> None:
+        if self.training.has_syntax_error:
+            self.stderr = '  File "/me/train.py", line 7\n    def train(\n             ^\nSyntaxError: invalid syntax'
+            self.die(1)
+        super()._started()
+
+    def _enter(self, order: Enter) -> None:
+        assert self.place is Place.GATE, f"{self} is to enter round {order.round} while {self.place.value}"
+        self._reset()
+        self._is_reused = self.round != NO_ROUND
+        self.order, self.place, self.round, self.rank = order, Place.INSIDE, order.round, order.rank
+        self.truth = self.attempt.round_of(order)
+        self.truth.reuses_processes |= self._is_reused
+        self.is_before_restore = order.resume is not None
+        self.say(Entered(order.round))
+        self.attempt.entered(self)
+        self.clock.after(self.clock.chance.uniform(0.02, 0.05), self._in_function(self._restore))
+
+    def _restore(self) -> None:
+        if self.fails(Where.SETUP):
+            return
+        self.truth.was_restored, self.is_before_restore = True, False
+        if self.truth.resume is not None and not self._read(self.truth.resume):
+            self.truth.was_unreadable = True
+            self.raise_error("RestoreError")
+        elif not self.fails(Where.RESTORED):
+            self._next_step()
+
+    def _read(self, checkpoint: Checkpoint) -> bool:
+        save, resume, directory = checkpoint.save, self.order.resume, self.training.directory
+        assert resume is not None
+        if checkpoint.is_damaged:
+            tiers = [Tier.LOCAL] * resume.local + [Tier.DURABLE] * resume.durable
+            self.say(SaveReports(tuple(SaveReport(save, SaveEvent.BAD, tier, why="a flipped bit") for tier in tiers)))
+            return False
+        if resume.local and self.training.disks.is_complete_locally(save):
+            return True
+        return resume.durable and directory is not None and directory.committed.get(save.step) == save
+
+    def fails(self, where: Where) -> bool:
+        """Run the script's code at `where`, and return whether it has failed."""
+        round = self.truth
+        fault = next((each for each in self.training.faults if each.where is where and self._meets(each)), None)
+        if where is Where.STEP and round.resume is not None and round.resume.is_poisoned:
+            fault = POISON
+        elif fault is not None:
+            fault.began_at = min(fault.began_at, self.attempt.wall)
+            self.attempt.covers(f"{'repeatable' if fault.is_repeatable else 'passing'} fault {_SIDES[where]}")
+        else:
+            return False
+        round.faults.add(fault)
+        if fault.error:
+            self.raise_error(fault.error)
+        else:
+            self.die(-signal.SIGSEGV)
+        return True
+
+    def _meets(self, fault: ScriptFault) -> bool:
+        return (
+            (fault.rank is None or fault.rank % self.truth.size == self.rank)
+            and (fault.where is not Where.STEP or fault.step == self.truth.step + 1)
+            and (self._is_reused or not fault.needs_reuse)
+            and self.attempt.wall < fault.began_at + fault.lasts_s
+        )
+
+    def _next_step(self) -> None:
+        round = self.truth
+        if round.step >= self.training.steps:
+            self._end_loop()
+            return
+        round.computing.append(self)
+        if len(round.computing) == round.size:
+            self.clock.after(STEP_S, round.run_step)
+
+    def finish_step(self) -> None:
+        if self.training.marks_updates and self.rank == 0 and self.step < 0:
+            self.say(CanRescue(self.round))
+        self.step = self.truth.step
+        self._wait(lambda: self._passed is None or self._stop_order, self._in_function(self._save_if_due))
+
+    def _save_if_due(self) -> None:
+        step, settings = self.step, self.order.settings
+        stops = self._stop_order is not None and step >= self._stop_order.step
+        tiers, self._last_passed = self._tiers, step
+        if stops or (step == self.training.steps and not self.training.saves_after_loop):
+            self._save(tiers, waits=True)
+        elif due := due_tiers(step, settings.non_persistent_save_interval, settings.save_interval):
+            self._save(tiers if Tier.DURABLE in due else due, waits=False)
+        if stops:
+            self._confirm_stop()
+        else:
+            self._next_step()
+
+    def _end_loop(self) -> None:
+        def ask() -> None:
+            self.say(AwaitsSave(self.round, self.step, again=True))
+            self._wait(lambda: self._verdict, self._in_function(repeat))
+
+        def repeat() -> None:
+            if self._verdict.again:
+                self.attempt.covers("repeated last save")
+                self._cancelled.clear()
+                self._save(self._tiers[-1:], waits=True)
+            self._leave_loop(left=False)
+
+        if self.training.saves_after_loop and self.step in self._saved:
+            self._wait(lambda: all(save.step != self.step for save, _ in self._writing), self._in_function(ask))
+            return
+        if self.training.saves_after_loop:
+            self._save(self._tiers, waits=True)
+        self._leave_loop(left=False)
+
+    def _leave_loop(self, *, left: bool) -> None:
+        def returned() -> None:
+            self.place = Place.RETURNED
+            self.say(Returned(self.round, left=left))
+
+        self._wait(lambda: self._stop_order is None or not self._writing, self._in_function(returned))
+
+    def _finish(self, code: int) -> None:
+        self._wait(lambda: self.place is not Place.RETURNED or not self._writing, partial(super()._finish, code))
+
+    # ---- an orderly stop ----------------------------------------------------------------------------------------
+
+    def _answer_hold(self, order: HoldSteps) -> None:
+        """Report the last passed step. A full directory passes the test write, as with an exceeded quota."""
+        self._passed = self._last_passed if self._passed is None else self._passed
+        directory = self.training.directory or self.training.disks.local[self.agent.node]
+        answer = Passed(
+            self.round,
+            self._passed,
+            called_off=self._called_off,
+            unwritable=FAILING if order.tentative and directory.is_failing else "",
+            uncompilable="SyntaxError" if order.tentative and self.training.has_syntax_error else "",
+        )
+        self.say(answer)
+
+    def _confirm_stop(self) -> None:
+        if self._stop_order.tentative:
+            self.say(AwaitsSave(self.round, self.step))
+        self._wait(
+            lambda: self._stop_order is None or not self._stop_order.tentative,
+            self._in_function(lambda: self._leave_loop(left=True) if self._stop_order else self._next_step()),
+        )
+
+    # ---- saving -------------------------------------------------------------------------------------------------
+
+    @property
+    def _tiers(self) -> list[Tier]:
+        settings = self.order.settings
+        return [Tier.LOCAL] * bool(settings.non_persistent_local_ckpt_dir) + [Tier.DURABLE] * bool(settings.save)
+
+    def _save(self, tiers: list[Tier], *, waits: bool) -> None:
+        save = self.attempt.begin_checkpoint(self, is_rescue=False)
+        self._saved[save.step] = tiers
+        if save in self._cancelled or (len(self._writing) >= BUFFERS and not waits):
+            for tier in tiers:
+                self._report(save, self.rank, tier, GIVEN_UP if save in self._cancelled else SKIPPED + BUSY[0])
+        else:
+            self._write(save, self.rank, tiers)
+
+    def _write(self, save: SaveId, rank: int, tiers: list[Tier]) -> None:
+        seconds = 0.0
+        for tier in tiers:
+            self._writing.setdefault((save, rank), []).append(tier)
+            seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
+            self.clock.after(seconds, partial(self._written, save, rank, tier))
+
+    def _written(self, save: SaveId, rank: int, tier: Tier) -> None:
+        left = self._writing.get((save, rank), [])
+        if not self.alive or tier not in left:
+            return
+        left.remove(tier)
+        if not left:
+            del self._writing[save, rank]
+        error = self.attempt.write(save, rank, tier, self.agent.node)
+        if not error or (rank == self.rank and tier in self._saved.get(save.step, ())):  # a rescue only logs errors
+            self._report(save, rank, tier, error)
+        self._wake()
+
+    def _report(self, save: SaveId, rank: int, tier: Tier, error: str) -> None:
+        event, node = SaveEvent.FAILED if error else SaveEvent.WRITTEN, self.agent.node if tier is Tier.LOCAL else ""
+        alone, digest = len(self._saved.get(save.step, ())) == 1, digest_of(save, rank)
+        report = SaveReport(save, event, tier, rank, node, self.truth.size, 1000, digest, why=error, alone=alone)
+        self.say(SaveReports((report,)))
+
+    def _drop(self, order: CancelSaves) -> None:
+        self._cancelled.update(order.saves)
+        for save in order.saves:
+            for tier in self._writing.pop((save, self.rank), ()):
+                self._report(save, self.rank, tier, GIVEN_UP)
+
+    # ---- the rescue ---------------------------------------------------------------------------------------------
+
+    def _come_back(self, fault: Fault | None) -> None:
+        come_back = partial(super()._come_back, fault)
+        if not self.training.marks_updates or self.step < 0:
+            come_back()
+            return
+        capsules = tuple((rank, self.step) for rank in range(self.truth.size) if rank != self.rank)
+        self.say(RescueOffer(self.round, self.step, capsules=capsules, saving=self.step in self._saved))
+        self._wait(lambda: self._rescue_order, partial(self._rescue, come_back))
+
+    def _rescue(self, come_back: Callable[[], None]) -> None:
+        order = self._rescue_order
+        assert order is not None
+        if order.step < 0 or self.rank in order.absent:
+            come_back()
+            return
+        assert order.step == self.step, f"{self} has step {self.step}, and is to rescue step {order.step}"
+        save = self.attempt.begin_checkpoint(self, is_rescue=True)
+        self._write(save, self.rank, [tier for tier in order.tiers if tier not in self._saved.get(self.step, ())])
+        for absent, replica in order.stand_ins:
+            if replica == self.rank:
+                self._write(save, absent, list(order.tiers))
+        self._wait(lambda: all(each != save for each, _ in self._writing), come_back)
+
+
+_SIDES = {Where.SETUP: "before the restore", Where.RESTORED: "after the restore", Where.STEP: "after the restore"}
