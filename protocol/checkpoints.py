@@ -147,6 +147,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     why: str = ""
     function: int = 0
     alone: bool = False
+    last: bool = False
+    """The trainer has passed `last=True`. Set only for written shards."""
     drop_in: bool = False
     """The whole checkpoint was written by a drop-in function, to a path of the script's choice."""
     unconfirmed: bool = False

@@ -261,9 +261,9 @@ def test_a_checkpoint_saved_only_by_rank_0_is_logged_and_removed(launch: Callabl
     said = job.wait_log("save_passed", "went past this step without saving", 90)
     assert "rank 1 went past this step without saving; every rank must call save()" in said["text"]
     assert said["level"] == "warning"
-    assert job.finish(60) == 0
+    assert job.finish(60) == 99
     (ended,) = job.log("ended")
-    assert ended["level"] == "warning"
+    assert ended["level"] == "error"
     assert "; 0 of " in ended["text"]
     assert [path.name for path in save.iterdir()] == [".perdure-training.json"]
 
