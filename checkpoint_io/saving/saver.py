@@ -326,6 +326,7 @@ class Saver:
             seal=seal,
             node=self._settings.node,
             function=asked.context.function,
+            last=asked.last,
             max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
         )
 

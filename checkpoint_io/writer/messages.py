@@ -82,6 +82,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     seal: whether any value needs the reader's trust.
     node: the name of this node.
     function: see `Sidecar`.
+    last: see `SaveReport`.
     max_tries: how often the durable write is tried; 0 means until the deadline.
     """
 
@@ -100,6 +101,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     node: str = ""
     function: int = 0
     max_tries: int = 0
+    last: bool = False
 
     @property
     def tiers(self) -> tuple[Tier, ...]:

@@ -265,6 +265,7 @@ class ShardWriter:
             digest=written.digest,
             seconds=written.seconds,
             alone=len(order.tiers) == 1,
+            last=order.last,
         )
         try:
             self._agent.send(msgspec.msgpack.encode(SaveReports((report,))), socket.MSG_DONTWAIT)

@@ -67,7 +67,7 @@ def train_and_save(
             if round.checkpointer.due(step) if due else step % INTERVAL == 0:
                 if not due:
                     await_committed(round, step - INTERVAL, patience_s)
-                saving = round.checkpointer.save(step, state, last=is_last)
+                saving = round.checkpointer.save(step, state)
                 if saving is not None:
                     emit("saved", round, step=step)
             if is_last:

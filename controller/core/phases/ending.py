@@ -45,7 +45,8 @@ def finish(job: JobState) -> None:
         tally = tallies[tier]
         if tally.tried_count:
             step = tally.missing_last_step if tally.saved_count else None
-            missing = "" if step is None else f" (not the newest, step {step})"
+            fix = "; last=True waits for a busy buffer" if step == outcomes.current(job).skipped[1] else ""
+            missing = "" if step is None else f" (not the newest, step {step}{fix})"
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = "warning" if job.level == "info" and (job.smallest or has_missed) else job.level

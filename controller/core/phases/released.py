@@ -64,7 +64,6 @@ def start_next_function(job: JobState) -> bool:
     if job.stop.request is not None:
         return stopping.end(job)
     job.timers.pop(Timer.REGATHER, None)
-    outcomes.conclude_function(job)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
     return True

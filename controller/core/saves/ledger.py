@@ -141,9 +141,7 @@ def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveRepor
     """Record that a rank of the current round has reported on its own shard."""
     job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
     if not report.alone or report.tier is outcomes.storing_tier(job):
-        rescue = job.round.rescue.order
-        if rescue is None or rescue.step != record.step or outcomes.storing_tier(job) in rescue.tiers:
-            outcomes.note_begun(job, record.save)
+        outcomes.note_begun(job, record.save, last=report.last)
     if report.alone:
         record.alone = report.tier
     if record.reported_at is None:

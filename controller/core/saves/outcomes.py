@@ -4,9 +4,8 @@ Rules:
 1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
    interrupted, or that `on_busy=skip` has left out, has not failed.
-3. The checkpoint of a function's last step must be stored if the trainer has begun it, whatever has prevented that. So
-   must the checkpoint of a stop, unless the trainer saves by other means.
-4. Otherwise the job ends with NOT_STORED. That code replaces only 0.
+3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer saves by other means.
+4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
 """
 
 from ....protocol.checkpoints import BUSY, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
@@ -37,9 +36,11 @@ def current(job: JobState) -> SaveOutcomes:
     return _of(job, SaveId(0, job.epoch, job.round.index))
 
 
-def note_begun(job: JobState, save: SaveId) -> None:
+def note_begun(job: JobState, save: SaveId, *, last: bool = False) -> None:
     outcomes = _of(job, save)
     outcomes.begun = max(outcomes.begun, (save.round, save.step))
+    if last:
+        outcomes.required = max(outcomes.required, (save.round, save.step))
 
 
 def note_stored(job: JobState, save: SaveId) -> None:
@@ -83,6 +84,13 @@ def note_repeated(job: JobState, save: SaveId) -> None:
         outcomes.failed = NO_SAVE
 
 
+def note_returned(job: JobState) -> None:
+    """Require the step after which `exit_interval` has stopped the ranks, now that all of them have returned."""
+    step, every = max(record.state.step for record in job.round.seats.values()), job.settings.exit_interval
+    if every is not None and step % every == 0:
+        _require_stop(job, step)
+
+
 def error_of(job: JobState, step: int) -> str:
     """Return why the current round's checkpoint of `step` cannot be stored any more, or an empty string."""
     return _error(current(job), (job.round.index, step))
@@ -107,26 +115,25 @@ def uses_checkpointer(job: JobState) -> bool:
     return current(job).begun != NO_SAVE or round.resumes_from is not None or bool(round.checkpoints.shard_steps)
 
 
-def note_returned(job: JobState) -> None:
-    """Record the step at which the ranks have returned from the training function."""
-    current(job).last_step = max(record.state.step for record in job.round.seats.values())
+def _require_stop(job: JobState, step: int) -> None:
+    outcomes, round = current(job), job.round
+    resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
+    may_have_its_own = job.settings.save is None and not round.to_return
+    if step > max(resumed, resumable.last_step(job)) and uses_checkpointer(job) and not may_have_its_own:
+        outcomes.required = max(outcomes.required, (round.index, step))
 
 
-def conclude_function(job: JobState) -> None:
-    """Determine which checkpoint the latest round owes, now that its ranks report on no further ones."""
-    outcomes, round, every = current(job), job.round, job.settings.exit_interval
-    resumed = round.resumes_from.resume.step if round.resumes_from is not None else -1
-    reached = job.budget.reached if outcomes.last_step is None else outcomes.last_step
-    begun_round, begun_step = outcomes.begun
-    if begun_step >= reached and (begun_round == round.index or begun_step == resumed):
-        outcomes.required = max(outcomes.required, outcomes.begun)
-    stop_step = job.stop.step if any(record.state.left for record in round.seats.values()) or round.to_return else -1
-    if job.stop.request is None:
-        stop_step = reached if every is not None and reached % every == 0 else -1
-    if round.to_return and round.rescue.step >= 0:
-        stop_step = round.rescue.step
-    if stop_step > max(resumed, 0, resumable.last_step(job)) and uses_checkpointer(job):
-        outcomes.required = max(outcomes.required, (round.index, stop_step))
+def _conclude(job: JobState) -> None:
+    """Account for the checkpoints of the last round, now that the job waits for none of them."""
+    outcomes, round = current(job), job.round
+    if job.stop.request is not None and (round.to_return or any(r.state.left for r in round.seats.values())):
+        _require_stop(job, round.rescue.step if round.rescue.step >= 0 else job.stop.step)
+    if (
+        not round.to_return
+        and outcomes.begun[0] == round.index
+        and outcomes.skipped != outcomes.begun > outcomes.stored
+    ):
+        note_failed(job, SaveId(outcomes.begun[1], job.epoch, round.index), "it was unfinished when the job ended")
 
 
 def unstored(job: JobState) -> str:
@@ -135,13 +142,14 @@ def unstored(job: JobState) -> str:
         if outcomes.required > outcomes.stored:
             why = _error(outcomes, outcomes.required)
             return f"the checkpoint of the last step, {outcomes.required[1]}, is missing{f': {why}' if why else ''}"
-    saving = [each for each in job.outcomes.values() if max(each.stored, each.failed) > NO_SAVE or each.drop_in_error]
-    return saving[-1].failure if saving else ""
+        if outcomes.failure:  # another function's checkpoints do not contain this one's work
+            return outcomes.failure
+    return ""
 
 
 def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     """Return the exit code and reason of a job that would end with code 0 for `reason`."""
-    conclude_function(job)
+    _conclude(job)
     if job.settings.require_stored and (why := unstored(job)):
         return ExitCode.NOT_STORED, f"the work is not stored{'' if reason == 'completed' else f' ({reason})'}: {why}"
     return ExitCode.COMPLETED, reason

@@ -18,7 +18,7 @@ def decide(job: JobState) -> bool:
     """Send the verdict to the waiting ranks, once it is known."""
     checkpoints = job.round.checkpoints
     save = SaveId(checkpoints.repeated_step, job.epoch, job.round.index)
-    outcomes.note_begun(job, save)
+    outcomes.note_begun(job, save, last=True)
     if job.phase is not JobPhase.RUNNING or outcomes.is_stored(job, save.step):
         _answer(job, again=False)
     elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):

@@ -22,10 +22,8 @@ class SaveOutcomes:
     """The newest checkpoint that `on_busy=skip` has left out."""
     drop_in_errors: dict[int, str] = field(default_factory=dict[int, str])
     """Why a process group's latest save by a drop-in function has failed, by the group's first rank."""
-    last_step: int | None = None
-    """The last ping of the round that has completed the function, or -1 without a ping; None until then."""
     required: RoundAndStep = NO_SAVE
-    """Once the function has completed, the checkpoint of its last step, if there has to be one."""
+    """The checkpoint of `last=True` or of a stop."""
 
     @property
     def drop_in_error(self) -> str:

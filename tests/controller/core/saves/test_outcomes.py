@@ -30,12 +30,21 @@ def code_after(core, step, left=False):
     return core.finished.code
 
 
-@pytest.mark.parametrize(("why", "last_step", "code"), [("ENOSPC", 25, 99), (BUSY, 20, 99), (BUSY, 25, 0)])
-def test_a_failure_counts_and_a_skip_only_at_the_last_step(why, last_step, code):
+@pytest.mark.parametrize(("why", "code"), [("ENOSPC", 99), ("skipped: no memory", 99), (BUSY, 0)])
+def test_busy_buffers_are_no_failure_and_hide_none(why, code):
     core = running()
     core.published(10)
     fail(core, 20, why)
-    assert code_after(core, last_step) == code
+    fail(core, 30, BUSY)
+    assert code_after(core, 30) == code
+    assert "step 30; last=True" in core.finished.saves
+
+
+@pytest.mark.parametrize(("saved", "code"), [(10, 99), (20, 0)])
+def test_exit_interval_requires_its_step(saved, code):
+    core = running(exit_interval=20)
+    core.published(saved)
+    assert code_after(core, 20) == code
 
 
 @pytest.mark.parametrize(("saves_again", "code"), [(False, 99), (True, 0)])
@@ -49,17 +58,21 @@ def test_a_failure_outlives_its_round_until_a_checkpoint_is_stored(saves_again, 
     assert ("ENOSPC" in core.finished.reason) == bool(code)
 
 
-def test_a_checkpoint_that_a_fault_interrupted_has_not_failed():
+@pytest.mark.parametrize(("last", "code"), [(False, 0), (True, 99)])
+def test_a_checkpoint_that_a_fault_interrupted_counts_only_if_it_was_the_last(last, code):
     core = running()
-    core.written(20, DURABLE, [0])
+    save = core.written(20, LOCAL)
+    core.report_saves("n0", core.save_report(save, SaveEvent.WRITTEN, DURABLE, 0, last=last))
     core.restart()
-    assert code_after(core, 25) == 0
+    assert code_after(core, -1) == code
 
 
 @pytest.mark.parametrize(("settings", "code"), [({}, 0), ({"save": None}, 99)])
 def test_the_local_tier_counts_only_if_it_is_the_only_one(settings, code):
     core = running(**settings)
     fail(core, 20, tier=LOCAL)
+    if core.settings.save:
+        core.published(20)
     assert code_after(core, 25) == code
 
 
