@@ -58,7 +58,7 @@ class FrameworkRound:
         self.phases = TrainingPhases(round)
         self.saves = settings.save is not None or settings.non_persistent_local_ckpt_dir is not None
         self.framework_saved = False
-        self.step = self._first_step = 0
+        self.step = self._stored_step = 0
         self._framework, self._call, self._initial = framework, call, initial
         self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
@@ -114,7 +114,9 @@ class FrameworkRound:
         model: the model, if the script has created it.
         """
         self._updates.abandon()
-        self.step = self._first_step = finished_steps()
+        self.step, resume = finished_steps(), self.round.resume
+        is_only_local = resume is not None and not resume.durable and self.round.settings.save is not None
+        self._stored_step = -1 if is_only_local else self.step
         if model is not None and not self.step:
             self._initial.check(model)
         self.patches.replace(self.phases, "before_long_work", lambda: self._report_early(finished_steps()))
@@ -160,9 +162,8 @@ class FrameworkRound:
         self._updates.end(step)
         self.phases.end_step()
         self.round.ping(step)
-        resume = self.round.resume
-        is_only_local = resume is not None and not resume.durable and self.round.settings.save is not None
-        if self.saves and (step != self._first_step or is_only_local):
+        if self.saves and step != self._stored_step:
+            self._stored_step = step
             self._save(source, last=True)
         self.phases.end_training()
 
