@@ -100,7 +100,7 @@ def identify(job: JobState) -> None:
     for agent, reports in state.held.items():
         if job.roster.agents.get(agent.name) is agent:
             ledger.take(job, agent, tuple(each for each in reports if record.owns(each.save.epoch)), stock=True)
-    _log_ignored(job, {save for save in local if not record.owns(save.epoch)})
+    _log_ignored(job, scan, {save for save in local if not record.owns(save.epoch)})
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
     state.held, state.on_nodes = {}, set()
 
@@ -155,13 +155,17 @@ def _has_no_home(save: SaveId) -> bool:
     return training_id_of(save.epoch) in (NO_ID, LOCAL_ONLY)
 
 
-def _log_ignored(job: JobState, ignored: set[SaveId]) -> None:
+def _log_ignored(job: JobState, scan: TrainingScan, ignored: set[SaveId]) -> None:
     if not ignored:
         return
     newest = max(ignored, key=lambda save: (save.epoch, save.step))
     homes = sorted(each.directory for each in job.training.on_nodes if each.directory and each.owns(newest.epoch))
     where = job.settings.non_persistent_local_ckpt_dir
     text = f"ignoring the local checkpoints of other trainings in {where}; the newest is step {newest.step}"
+    if scan.stored is None and scan.directory in homes:
+        fix = "if that directory was not deleted on purpose, stop the job and check its mount"
+        job.log(TrainingEvent(f"{text}, of a training that {scan.home} no longer holds; {fix}", level="warning"))
+        return
     if homes or not _has_no_home(newest):
         job.log(TrainingEvent(f"{text}, of a job that saved to {homes[0] if homes else 'another directory'}"))
         return

@@ -166,6 +166,12 @@ def test_eviction_needs_an_ended_training_and_a_durable_copy(code, is_damaged, l
     assert local_steps() == left
 
 
+def test_a_directory_that_has_lost_its_training_is_logged():
+    Attempt("a").train(5)
+    shutil.move("a", "unmounted")
+    assert "check its mount" in Attempt("a").logged("training")[0]
+
+
 def test_finished_trainings_leave_nothing_on_the_node():
     for name in "abc":
         Attempt(name).train(5, 10).exit_with(0)
