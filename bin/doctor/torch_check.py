@@ -58,13 +58,20 @@ def check() -> None:
     print(f"\n{json.dumps(list(dict.fromkeys(problems)))}")
 
 
+def _megatron_declarations() -> list[Internals]:
+    """Return the declarations in the loaded parts of the adapters, except those for a framework that is absent."""
+    absent = tuple(name for name in MEGATRON_ADAPTERS if source_of(name) is None)
+    parts = [part for name, part in list(sys.modules.items()) if name.startswith("perdure.integrations.megatron.")]
+    found = [each for part in parts for each in vars(part).values() if isinstance(each, Internals)]
+    return [each for each in found if not any(module.startswith(absent) for module in each.names)]
+
+
 def _megatron_problems() -> Iterator[str]:
     for framework, adapter in MEGATRON_ADAPTERS.items():
         if source_of(framework) is None:
             continue
         try:
-            for each in list(vars(import_module(adapter)).values()):
-                if isinstance(each, Internals) and (missing := each.missing()):
-                    yield each.describe(missing)
+            import_module(adapter)
+            yield from (each.describe(missing) for each in _megatron_declarations() if (missing := each.missing()))
         except Exception as error:  # Megatron's import fails in many ways on a node without GPUs
             yield f"perdure's patches of {framework} were not checked: {type(error).__name__}: {error}"

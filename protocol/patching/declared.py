@@ -223,6 +223,7 @@ OPTIONAL_INTERNALS = (
     *("_allgather_base", "_reduce_scatter_base", "_dump_fr_trace_json", "_dump_nccl_trace_json", "_functorch"),
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
     *("_release_process_group_references", "_unregister_all_process_groups"),
+    *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue"),
     # A local function's name and a marker, which no module has as an attribute.
     *("_distributed_excepthook", "_torchdynamo_disable"),
 )

@@ -241,6 +241,9 @@ def _fail(level: str, text: str) -> None:
 def test_a_missing_cache_is_logged_once_and_the_others_are_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("megatron", "megatron.core", "megatron.core.parallel_state"):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))
+    state = sys.modules["megatron.core.parallel_state"]
+    for name in ("destroy_model_parallel", "destroy_global_memory_buffer"):
+        setattr(state, name, lambda name=name: getattr(state, f"state_of_{name}"))
     cdb = ModuleType("deepspeed.comm.comm")
     cdb.cdb = object()  # pyright: ignore[reportAttributeAccessIssue]
     monkeypatch.setitem(sys.modules, "deepspeed.comm.comm", cdb)
