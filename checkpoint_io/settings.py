@@ -30,6 +30,7 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     async_save: bool = DEFAULTS.async_save
     on_busy: str = DEFAULTS.on_busy
     save_timeout: float = DEFAULTS.save_timeout
+    trainer_save_dir: str | None = DEFAULTS.trainer_save_dir
 
     @property
     def keeps(self) -> bool:

@@ -25,6 +25,7 @@ from ...protocol.errors import PerdureError
 from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_directory, write_atomic
 from ..format.bundle import new_bundle
 from ..format.dcp_metadata import write_metadata
+from ..format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER, read_extra_files, write_extra_files
 from ..format.names import (
     DCP_METADATA,
     MANIFEST,
@@ -197,6 +198,7 @@ def _complete(publishing: _Publishing) -> Manifest:
                 f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
             )
         entries, differing, names = index.entries(), index.checksums.differing(), index.file_names()
+        write_extra_files(ours, read_extra_files(ours, (each.item for each in entries)))
         entries = _write_common(ours, entries, names)
         metadata = new_digest()
         # The disk writes the rest of the bundle meanwhile.
@@ -276,10 +278,23 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None, guard: Callable
     for _ in range(10):
         named = read_tracker(save_dir)
         newest = newest_usable(save_dir, good=good, named=named)
-        if newest is None or named == newest:
+        if newest is None or (not copy_train_state(save_dir, newest, guard) and named == newest):
             return
         write_atomic(tracker, str(newest).encode(), guard=guard)
         sync_directory(save_dir)
+
+
+def copy_train_state(save_dir: Path, step: int, guard: Callable[[], None] = unguarded) -> bool:
+    """Point Megatron Bridge's own tracker file at `step`, if Bridge has saved that step. Return whether it changed."""
+    tracker = save_dir / TRAIN_STATE_TRACKER
+    try:
+        content = (save_dir / committed_name(step) / TRAIN_STATE).read_bytes()
+    except FileNotFoundError:
+        return False
+    if tracker.exists() and tracker.read_bytes() == content:
+        return False
+    write_atomic(tracker, content, guard=guard)
+    return True
 
 
 def read_tracker(save_dir: Path) -> int | None:

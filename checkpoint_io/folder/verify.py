@@ -17,6 +17,7 @@ import xxhash
 
 from ..format.bundle import Bundle, NoBundle
 from ..format.checksums import Checksums
+from ..format.extra_files import read_extra_files
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
 from ..format.pieces import COMMON
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
@@ -88,6 +89,11 @@ def _verify_folder(folder: Path, manifest: Manifest, first: list[Sidecar]) -> li
     common = [
         (COMMON, item.digest.hex()) for each in first for item in each.items if (item.fqn, item.file) == (COMMON, 1)
     ]
+    try:
+        extra = read_extra_files(folder, (item for each in first for item in each.items))
+        common += [(name, digest_of(content).hex()) for name, content in extra.items()]
+    except (OSError, BadFormat) as error:
+        problems.append(str(error))
     for name, wanted in ((DCP_METADATA, manifest.metadata), (MCORE_METADATA, digest_of(MCORE).hex()), *common):
         try:
             if digest_of((folder / name).read_bytes()).hex() != wanted:

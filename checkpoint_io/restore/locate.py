@@ -52,6 +52,7 @@ class Where:
     named: the checkpoint's directory, if the user chose it instead of the job. The digest then comes from that
         directory, so it does not prove authorship. Bad shards in it are not marked.
     locate: asks the locator at an address which nodes have a rank's shard. Raises OSError.
+    trainer_save: the directory of the trainer's own checkpoints, which may have been `save` in an earlier job.
     """
 
     save: Path | None = None
@@ -63,6 +64,7 @@ class Where:
     world_size: int = 0
     named: Path | None = None
     locate: Callable[[SaveId, int, str], tuple[ShardPlace, ...]] | None = None
+    trainer_save: Path | None = None
 
 
 class BadShard(Exception):
@@ -417,12 +419,15 @@ class Shards:
     @cached_property
     def _keys(self) -> tuple[bytes, ...]:
         """The keys that authenticate the checkpoint's pickles. Read lazily, because the durable tier may hang."""
-        home = self._where.named.parent if self._where.named else self._where.save or self._where.local
-        try:
-            return read_keys(home) if home is not None else ()
-        except NoKey as error:
-            self.no_key = str(error)
-            return ()
+        where, keys = self._where, list[bytes]()
+        # A job seals with the key in `save` if it has one, and the jobs of one training may differ in that.
+        homes = [where.named.parent] if where.named else [where.save, where.local, where.trainer_save]
+        for number, home in enumerate(each for each in homes if each is not None):
+            try:
+                keys += read_keys(home)
+            except NoKey as error:
+                self.no_key = self.no_key if number else str(error)
+        return tuple(keys)
 
     def _digest(self) -> bytes:
         """Return the combined digest of all shards, or empty bytes if one is missing."""

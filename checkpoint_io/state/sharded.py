@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from ..format.extra_files import EXTRA_FILES
 from ..format.pieces import COMMON, CONTAINERS, PIECES, PiecePlace, piece_name
 from .dtensors import is_dtensor
 from .flatten import MEGATRON, Flat, OneValue, flatten, is_one_value
@@ -123,7 +124,7 @@ class ShardedState:
                 pieces.setdefault(piece.key, {})[str(_place_of(piece))] = _view_of(piece)
         values = {name: OneValue([each.data]) for name, each in self.objects.items()}  # Megatron reads a list
         if rank == 0:
-            values[COMMON] = OneValue(_without_dtensors(rest))
+            values[COMMON] = OneValue(_without_dtensors({key: rest[key] for key in rest if key != EXTRA_FILES}))
         return flatten({**rest, **values, PIECES: pieces, CONTAINERS: self.containers})
 
     # ---- restoring ----------------------------------------------------------------------------------------------

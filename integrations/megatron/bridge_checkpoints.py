@@ -1,167 +1,133 @@
-"""Makes Bridge's checkpoints survive a fault in a save.
+"""Connects the checkpoints of Megatron Bridge to the job. See docs/megatron-checkpoints.md.
 
-Durable checkpoints stay in Bridge's format and are written by Bridge, so that its export and conversion tools read
-them. But Bridge has three windows in which a fault destroys the only checkpoint that it would load:
-
-1. It overwrites its tracker files in place, and before the checkpoint's run_config.yaml exists. Here it writes them
-   under temporary names, and `_commit` renames them last.
-2. With `most_recent_k`, it can delete older checkpoints before the new one is complete. Here that follows the commit.
-3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
-
-Local checkpoints are perdure's, with its replication, and the controller chooses the one to resume from.
+Each round has a `BridgeLoad` that decides what Bridge loads, a `BridgeSaves` that commits what Bridge writes, and, if
+the configuration names perdure's `CheckpointManager`, a `PerdureWriter` that saves in Bridge's place.
 """
 
 import os
-import shutil
-import threading
-from collections.abc import Callable
-from functools import partial
-from pathlib import Path
+from collections.abc import Generator
+from contextlib import contextmanager
+from importlib import import_module
 from typing import Any, ClassVar
 
 from ... import Round
-from ..nvrx.local_checkpoints import MegatronLocalCheckpoints
-from .save_workers import schedule_async_save, tracking_workers
-from .seams import argument, replace
-from .settings import is_url
+from ...protocol.patching.internals import Internals, parts_of
+from ...protocol.patching.patches import Patches
+from .checkpoint_loads import BridgeLoad
+from .checkpoint_option import CHECKPOINTING, MANAGER, RoundManager
+from .checkpoint_origin import Origin, first_load_options, is_same_directory
+from .checkpoint_saves import BridgeSaves
+from .checkpoint_search import omitted_state
+from .checkpoint_writer import WRITER_INTERNALS, PerdureWriter, log_delegation
+from .settings import is_url, warn_once
 
-CHECKPOINT_SEAMS = (
-    "save_checkpoint(state, non_persistent_ckpt)",
+TRAIN = "megatron.bridge.training.train"
+LOAD_SEAMS = ("init_checkpointing_context(checkpoint_config)", "load_checkpoint(state, model, checkpointing_context)")
+SAVE_SEAMS = (
+    "save_checkpoint(state, model, optimizer, non_persistent_ckpt)",
     "schedule_async_save(global_state, async_request)",
-    "init_checkpointing_context(checkpoint_config)",
     "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
     "get_checkpoint_train_state_filename(checkpoints_path, prefix)",
     "get_checkpoint_tracker_filename",
 )
-UNCOMMITTED = ".uncommitted"
-RUN_CONFIG = "run_config.yaml"
-"""A file that Bridge writes after all shards of a checkpoint."""
+CHECKPOINT_INTERNALS = Internals(
+    "perdure.megatron with checkpoint.save",
+    "Megatron Bridge",
+    {CHECKPOINTING: (*LOAD_SEAMS, *SAVE_SEAMS)},
+    "Use a version that perdure is tested with (0.3.1 or 0.8.0)",
+)
 
 
-class BridgeSaves:
-    """Bridge's saves in one round. As a context manager, it is the instance that the replaced functions use."""
+class BridgeCheckpoints:
+    """The checkpoints of one call of `pretrain()`, which is a *stage* of the script."""
 
-    current: "ClassVar[BridgeSaves | None]" = None
+    _stages: ClassVar[list[object]] = []
+    """The `save` of each stage so far."""
+    _job_save: ClassVar[str | None] = None
+    """The directory that the first stage has given to perdure's writer. A running job cannot change it."""
 
-    def __init__(self, round: Round) -> None:
-        self._round = round
-        self._saved_step: int | None = None
-        """The step of the newest checkpoint in `save` that this round has written or loaded."""
-        self._trackers: list[str] | None = None
-        """The tracker files of the save in progress; None outside `save_checkpoint`, and empty except on rank 0."""
-        self._keep: dict[Path, int] = {}
-        """How many checkpoints to keep, by directory."""
+    def __init__(self, config: Any) -> None:
+        checkpoint = self._checkpoint = config.checkpoint
+        self._save, self._load, self._earlier = checkpoint.save, checkpoint.load, list(self._stages)
+        self._wants_writer = getattr(checkpoint, "custom_manager_class", None) == MANAGER
+        self._missing = WRITER_INTERNALS.missing() if self._wants_writer else []
+        self._stages.append(self._save)
+        if self._wants_writer and not self._earlier and self._save and not is_url(self._save) and not self._missing:
+            BridgeCheckpoints._job_save = os.path.abspath(self._save)
 
-    def __enter__(self) -> None:
-        BridgeSaves.current = self
+    def settings(self) -> dict[str, Any]:
+        """Return this stage's additions to the argument of `perdure.configure`."""
+        checkpoint, settings = self._checkpoint, dict[str, Any]()
+        local_interval = checkpoint.non_persistent_ckpt_type == "local" and checkpoint.non_persistent_save_interval
+        if self._save and local_interval:  # the controller cannot fall back to what Bridge has written
+            settings["on_partial_checkpoint"] = "start_over"
+        if self._job_save is not None:
+            settings["save"] = self._job_save.replace("$", "$$")
+        if self._wants_writer and is_same_directory(self._save, self._job_save):
+            if checkpoint.async_save:
+                settings["on_busy"] = "wait"  # Bridge never skips a checkpoint
+            if (checkpoint.save_interval or 0) > (local_interval or 0):
+                settings["save_interval"] = checkpoint.save_interval
+            if (checkpoint.most_recent_k or 0) > 0:
+                settings["most_recent_k"] = checkpoint.most_recent_k
+        return settings
 
-    def __exit__(self, *error: object) -> None:
-        BridgeSaves.current = None
+    @contextmanager
+    def in_round(self, round: Round, state: Any, callbacks: Any) -> Generator[None]:
+        """Manage the checkpoints of a round, whose configuration has adopted the job's settings.
 
-    def init_checkpointing_context(self, original: object, checkpoint_config: Any) -> dict[str, Any]:
-        is_local = checkpoint_config.non_persistent_ckpt_type == "local"
-        return {"local_checkpoint_manager": MegatronLocalCheckpoints(self._round)} if is_local else {}
+        state, callbacks: the round's own `GlobalState` and `CallbackManager`. Raises UnsupportedVersion.
+        """
+        checkpoint = self._checkpoint
+        if is_same_directory(round.settings.save, self._job_save):  # that setting is not the launcher's
+            checkpoint.save, checkpoint.load = self._save, self._load
+        with Patches() as patches:
+            if checkpoint.save or checkpoint.non_persistent_ckpt_type == "local":
+                CHECKPOINT_INTERNALS.require()
+                self._attach(round, state, callbacks, patches)
+            yield
 
-    def on_checkpoint_loaded(self, original: object, is_local_chkpt: bool, global_state: Any) -> None:
-        config = global_state.cfg.checkpoint
-        if not is_local_chkpt and config.load == config.save and config.non_persistent_ckpt_type != "global":
-            self._saved_step = global_state.train_state.step
+    def _attach(self, round: Round, state: Any, callbacks: Any, patches: Patches) -> None:
+        checkpoint, is_restart = self._checkpoint, round.index > len(self._earlier)
+        stage = sum(is_same_directory(each, self._save) for each in self._earlier)
+        origin = Origin(first_load_options(checkpoint, stage, getattr(round.settings, "rollback_id", None)))
+        load, saves = BridgeLoad(round, state, origin, is_restart=is_restart), BridgeSaves(round, origin)
+        for handler, seams in ((load, LOAD_SEAMS), (saves, SAVE_SEAMS)):
+            for name, _ in map(parts_of, seams):
+                importers = () if name.startswith("get_") else ("megatron", "__main__")
+                patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
+        writer = self._writer(round, state, origin, patches) if self._wants_writer else None
+        for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
+            text = "no exact resume is possible, so a fault after the first save ends the job"
+            warn_once(round, f"checkpoint.save_{part} = False: {text}; set it to True, or use local checkpoints")
 
-    def save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        state = argument(original, "state", args, kwargs)
-        is_persistent = not argument(original, "non_persistent_ckpt", args, kwargs)
-        config, step = state.cfg.checkpoint, state.train_state.step
-        if is_persistent and step == self._saved_step:
-            return
-        is_local = not is_persistent and config.non_persistent_ckpt_type == "local"
-        trackers: list[str] = []
-        self._trackers = None if is_local or is_url(config.save) else trackers
-        try:
-            tracking_workers(original, *args, **kwargs)
-        finally:
-            self._trackers = None
-        if not config.async_save:
-            self._commit(trackers, step, in_background=False)
-        if is_persistent:
-            self._saved_step = step
+        def on_train_start(context: Any) -> None:
+            load.on_train_start(context)
+            if (chosen := load.chosen) and (
+                chosen.root == str(checkpoint.save) or (not chosen.root and round.resume and round.resume.durable)
+            ):
+                saves.saved_step = chosen.step
+            if writer is not None:
+                writer.saved_step = saves.saved_step
+                writer.on_train_start(context, callbacks)
 
-    def schedule_async_save(self, original: Callable[..., Any], global_state: Any, async_request: Any) -> None:
-        if self._trackers:
-            step = global_state.train_state.step
-            async_request.add_finalize_fn(partial(self._commit, self._trackers, step, in_background=True))
-        schedule_async_save(original, global_state, async_request)
+        callbacks.register("on_train_start", on_train_start)
 
-    def get_checkpoint_train_state_filename(
-        self, original: Callable[..., str], checkpoints_path: str, prefix: str | None = None
-    ) -> str:
-        path = original(checkpoints_path, prefix)
-        return path if prefix is None else self._uncommitted(path)
-
-    def get_checkpoint_tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
-        return self._uncommitted(original(*args, **kwargs))
-
-    def _uncommitted(self, tracker: str) -> str:
-        if self._trackers is None:
-            return tracker
-        self._trackers.append(tracker)
-        return tracker + UNCOMMITTED
-
-    def cleanup_old_non_persistent_checkpoint(
-        self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
-    ) -> None:
-        if is_url(save_dir):
-            original(save_dir, leave_ckpt_num, *args, **kwargs)
+    def _writer(self, round: Round, state: Any, origin: Origin, patches: Patches) -> PerdureWriter | None:
+        save = self._checkpoint.save
+        if self._missing:
+            why = WRITER_INTERNALS.describe(self._missing[:1])
+        elif not save or is_url(save):
+            why = f"checkpoint.save = {save} is not a directory"
+        elif self._earlier:
+            why = "perdure's writer serves only the script's first call of pretrain()"
+        elif not is_same_directory(save, round.settings.save):
+            why = "the launcher has turned save off"
         else:
-            self._keep[Path(save_dir)] = leave_ckpt_num
-
-    def _commit(self, trackers: list[str], step: int, *, in_background: bool) -> None:
-        """Make the complete checkpoint of `step` the one that Bridge loads, and then delete older ones."""
-        if not trackers:
-            return
-        folder = Path(trackers[0]).parent
-        checkpoint = folder / f"iter_{step:07d}"
-        for path in (*(each for each in checkpoint.iterdir() if each.suffix != ".distcp"), checkpoint):
-            _sync(path)  # the shards were synced by their writers
-        for tracker in trackers:
-            written = Path(tracker + UNCOMMITTED)
-            if tracker.endswith(".txt"):
-                written.write_text(str(step))  # after an asynchronous save, Bridge 0.3 writes the current step instead
-            _sync(written)
-            written.replace(tracker)
-        _sync(folder)
-        if old := _superseded(folder, step, self._keep.get(folder, 0)):
-            threading.Thread(target=_delete, args=(old,)).start() if in_background else _delete(old)
-
-
-def _superseded(folder: Path, step: int, keep: int) -> list[Path]:
-    """Return the checkpoints that are older than the newest `keep` complete ones up to `step`."""
-    numbered = sorted((int(each.name[5:]), each) for each in folder.glob("iter_*") if each.name[5:].isdigit())
-    complete = [number for number, each in numbered if number <= step and (each / RUN_CONFIG).exists()]
-    return [each for number, each in numbered if number < complete[-keep]] if 0 < keep <= len(complete) else []
-
-
-def _delete(checkpoints: list[Path]) -> None:
-    for each in checkpoints:
-        (each / RUN_CONFIG).unlink(missing_ok=True)  # first, so that a partly deleted checkpoint counts as incomplete
-        shutil.rmtree(each, ignore_errors=True)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def install_saves(checkpointing: Any, fault_tolerance: Any) -> None:
-    """Route these two modules of Bridge through `BridgeSaves.current`."""
-    for seam in CHECKPOINT_SEAMS:
-        name = seam.partition("(")[0]
-        replace(checkpointing, name, partial(_through_current, name), everywhere=not name.startswith("get_"))
-    replace(fault_tolerance, "on_checkpoint_loaded", partial(_through_current, "on_checkpoint_loaded"))
-
-
-def _through_current(name: str, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    saves = BridgeSaves.current
-    return original(*args, **kwargs) if saves is None else getattr(saves, name)(original, *args, **kwargs)
+            writer = PerdureWriter(round, state, origin)
+            patches.replace(RoundManager, "create", writer.around)
+            patches.before(import_module(TRAIN), "checkpoint_and_decide_exit", writer.at_step_boundary)
+            patches.callback(writer.close)
+            return writer
+        log_delegation(round, why)
+        return None

@@ -139,7 +139,7 @@ class LocalCheckpointManager:
             _refuse_sharded(tensors)
             specs = tuple((tensor.shape, tensor.dtype) for tensor in tensors)
             named = _named(self._round.rank, tensors, (specs, _Pickled(state_dict, self._round.rank)))
-            saving = self._round.checkpointer.save(iteration, named)
+            saving = self._round.checkpointer.save(iteration, named | self._extra_entries())
         finally:
             state_dict.insert_tensors(tensors)
         if is_async:
@@ -149,6 +149,10 @@ class LocalCheckpointManager:
             with self._round.section("checkpointing"):
                 saving.wait(WAIT_LIMIT_S)
         return None
+
+    def _extra_entries(self) -> dict[str, Any]:
+        """Return the top-level entries that a subclass saves beside the TensorAwareStateDict."""
+        return {}
 
     def _refuse_foreign(self) -> int:
         """Return the step to load, or raise if this rank cannot use the checkpoint."""
@@ -171,6 +175,17 @@ class MegatronLocalCheckpoints(LocalCheckpointManager):
         resume = self._round.resume
         is_usable = resume is not None and resume.local and resume.world_size == self._round.world_size
         return super().find_latest() if is_usable else -1
+
+
+class LabelledCheckpoints(LocalCheckpointManager):
+    """A manager that saves the entries of `labels` beside each state, where they can be read without it."""
+
+    def __init__(self, round: Round, labels: dict[str, Any]) -> None:
+        super().__init__(round)
+        self._labels = labels
+
+    def _extra_entries(self) -> dict[str, Any]:
+        return self._labels
 
 
 class _Pickled:

@@ -23,3 +23,16 @@ class RestartRequest(msgspec.Struct, frozen=True, tag="restart_request"):
 
     ends_job: bool
     reason: str
+
+
+class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint"):
+    """The script's framework has committed or loaded a durable checkpoint that perdure did not write.
+
+    round: The round of the rank that reports it.
+    seconds: The time from the start of the save to the commit; None for a checkpoint that was loaded.
+    """
+
+    step: int
+    round: int
+    nbytes: int = 0
+    seconds: float | None = None

@@ -4,11 +4,12 @@ import os
 import select
 from collections.abc import Mapping
 from contextlib import suppress
+from operator import index
 
 from ...protocol.config.bridge import map_bridge
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
-from ...protocol.control.script_requests import RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.codec import encode_rank
 from ..rank.supervision import NotSupervised, supervision
@@ -81,7 +82,33 @@ def forbid_restart(reason: str) -> None:
     _send(RestartRequest(ends_job=True, reason=shortened(reason, USER_TEXT_LIMIT)))
 
 
-def _send(message: ScriptSettings | RestartRequest) -> None:
+def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 0) -> None:
+    """Report a complete durable checkpoint that perdure did not write, for the log, the status and the metrics.
+
+    Call this on one rank. perdure neither loads nor deletes it. Without `perdure run`, nothing is reported.
+
+    Args:
+        step: The step of the checkpoint.
+        seconds: How long the save took. None means that the checkpoint existed before this round.
+        nbytes: Its size, if known.
+
+    Raises:
+        TypeError: If `step` or `nbytes` is not an integer.
+
+    Example:
+        ```python
+        began = time.monotonic()
+        trainer.save_checkpoint()
+        if round.rank == 0:
+            perdure.report_checkpoint(step, seconds=time.monotonic() - began)
+        ```
+    """
+    round, duration = int(os.environ.get("PERDURE_ROUND", 0)), None if seconds is None else float(seconds)
+    with suppress(NotSupervised):
+        _send(FrameworkCheckpoint(index(step), round, index(nbytes), duration))
+
+
+def _send(message: ScriptSettings | RestartRequest | FrameworkCheckpoint) -> None:
     """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
     descriptor = supervision().socket_fd
     waiter = select.poll()

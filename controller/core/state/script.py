@@ -16,3 +16,7 @@ class ScriptState:
     replaced rather than modified."""
     forbids_restart: str = ""
     """Why the job must end instead of restarting; empty if it may restart."""
+    framework_step: int = -1
+    """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
+    framework_function: int = -1
+    """The index of the resilient function that `framework_step` belongs to."""

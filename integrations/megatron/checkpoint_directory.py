@@ -1,0 +1,166 @@
+"""Inspects and maintains a directory of Megatron Bridge's durable checkpoints.
+
+Only a missing file or wrong contents count as damage. Any other file system error is raised, because it may pass.
+"""
+
+import io
+import os
+import pickle
+import shutil
+import zipfile
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ...checkpoint_io.folder.catalog import inspect_committed, read_manifest
+from ...checkpoint_io.folder.publish import copy_train_state, read_tracker
+from ...checkpoint_io.folder.verify import verify_shard
+from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
+from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, TRACKER, committed_name, committed_steps
+from ...protocol.host.files import sync_directory, write_atomic
+from ..common.files import remove
+from .checkpoint_origin import ORIGIN_FILE, Origin, decode_origin
+
+RUN_CONFIG = "run_config.yaml"
+"""A file that Bridge writes after all shards of a checkpoint."""
+LOAD_FAILED = ".perdure-load-failed"
+"""Marks a checkpoint whose contents are verified before it is loaded again."""
+SUPERSEDED = "superseded"
+
+
+def steps_in(root: Path) -> list[int]:
+    """Return the steps of the complete and incomplete checkpoints in `root`, highest first."""
+    try:
+        return sorted(committed_steps(os.listdir(root)), reverse=True)
+    except FileNotFoundError:
+        return []
+
+
+def tracked_step(root: Path) -> int:
+    """Return the step that Bridge would load, the highest step if the tracker files are damaged, or else -1."""
+    tracker = root / TRAIN_STATE_TRACKER
+    if not tracker.exists():
+        return read_tracker(root) or -1
+    content = tracker.read_bytes()
+    with suppress(Exception):  # torch raises many kinds for a damaged file
+        return int(torch.load(io.BytesIO(content), weights_only=True)["step"])
+    return read_tracker(root) or max(steps_in(root), default=-1)
+
+
+def point_trackers(root: Path, step: int) -> None:
+    if not copy_train_state(root, step) and not (root / committed_name(step) / TRAIN_STATE).exists():
+        (root / TRAIN_STATE_TRACKER).unlink(missing_ok=True)  # Megatron-LM has written that checkpoint
+    write_atomic(root / TRACKER, str(step).encode())
+    sync_directory(root)
+
+
+def is_perdures(checkpoint: Path) -> bool:
+    return (checkpoint / MANIFEST).exists()
+
+
+def read_origin(checkpoint: Path) -> Origin | None:
+    """Raises ValueError if the file is damaged."""
+    try:
+        return decode_origin((checkpoint / ORIGIN_FILE).read_bytes())
+    except FileNotFoundError:
+        return None
+
+
+def size_of(checkpoint: Path) -> int:
+    return sum(each.stat().st_size for each in checkpoint.iterdir())
+
+
+# ---- damage -----------------------------------------------------------------------------------------------------
+
+
+def visible_damage(checkpoint: Path) -> str:
+    """Describe a file of a checkpoint that is missing or truncated, or return an empty string. Reads no shard."""
+    try:
+        read_origin(checkpoint)
+        is_bridges = (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or is_perdures(checkpoint)
+        required = [checkpoint / RUN_CONFIG, checkpoint / TRAIN_STATE] if is_bridges else []
+        for path in {*required, *checkpoint.glob("common.pt"), *checkpoint.glob("metadata.json")}:
+            if not (content := path.read_bytes()) or (path.suffix == ".pt" and not _is_intact_archive(content)):
+                return f"{path.name} is truncated or corrupt"
+        if is_perdures(checkpoint) and (found := inspect_committed(checkpoint)) is not None:
+            if found.unsure and not found.bad:
+                raise OSError(f"{checkpoint} cannot be read now: {found.why}")
+            return "" if found.usable else found.why
+        for name, records in _records_by_file(checkpoint).items():
+            if (size := (checkpoint / name).stat().st_size) < (needed := max(map(sum, records))):
+                return f"{name} has {size} of {needed} bytes"
+    except FileNotFoundError as error:
+        return f"{Path(error.filename).name} is missing"
+    except ValueError as error:
+        return f"its metadata is corrupt: {error}"
+    return ""
+
+
+def content_damage(checkpoint: Path, rank: int, world_size: int) -> str:
+    """Read one rank's share of the shards. Describe one that fails its checksum, or return an empty string."""
+    if is_perdures(checkpoint):
+        shards = range(rank, read_manifest(checkpoint).world_size, world_size)
+        return next((problem for shard in shards for problem in verify_shard(checkpoint, shard)), "")
+    for name, records in sorted(_records_by_file(checkpoint).items())[rank::world_size]:
+        with open(checkpoint / name, "rb") as file:
+            for offset, length in sorted(records):
+                file.seek(offset)
+                if not _is_intact_archive(file.read(length)):
+                    return f"{name} is corrupt in bytes {offset} to {offset + length}"
+    return ""
+
+
+def _records_by_file(checkpoint: Path) -> dict[str, list[tuple[int, int]]]:
+    """Return the offset and length of each record in each shard. Bridge is about to unpickle the same file."""
+    content = (checkpoint / DCP_METADATA).read_bytes()
+    try:
+        places: list[Any] = list(pickle.loads(content).storage_data.values())
+    except (pickle.UnpicklingError, EOFError) as error:
+        raise ValueError(f"{DCP_METADATA}: {error}") from error
+    records = defaultdict[str, list[tuple[int, int]]](list)
+    for place in places:
+        records[place.relative_path].append((place.offset, place.length))
+    return records
+
+
+def _is_intact_archive(content: bytes) -> bool:
+    """Check the CRCs in the output of `torch.save`, unless torch was set to omit them."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(content)) as archive:
+            return not any(each.CRC for each in archive.infolist()) or archive.testzip() is None
+    except (zipfile.BadZipFile, ValueError, EOFError, RuntimeError):
+        return False
+
+
+# ---- making room ------------------------------------------------------------------------------------------------
+
+
+def beyond_most_recent(root: Path, step: int, keep: int) -> list[Path]:
+    """Return the checkpoints that are older than the newest `keep` complete ones up to `step`."""
+    paths = {each: root / committed_name(each) for each in steps_in(root)}
+    complete = [each for each, path in paths.items() if each <= step and (path / RUN_CONFIG).exists()]
+    return [path for each, path in paths.items() if each < complete[keep - 1]] if 0 < keep <= len(complete) else []
+
+
+def delete_checkpoints(checkpoints: list[Path]) -> None:
+    """Delete checkpoints. Like Bridge, leave those that are symbolic links."""
+    for each in checkpoints:
+        if not each.is_symlink():
+            (each / RUN_CONFIG).unlink(missing_ok=True)  # first, so that a partly deleted one counts as incomplete
+            shutil.rmtree(each, ignore_errors=True)
+
+
+def bridges_steps_after(root: Path, step: int) -> list[int]:
+    """Return the later steps that Bridge has written or begun. perdure's writer could not commit these steps."""
+    return [each for each in steps_in(root) if each > step and not is_perdures(root / committed_name(each))]
+
+
+def set_aside(root: Path, step: int) -> Path:
+    """Move a checkpoint that Bridge would overwrite into a subdirectory, and return its new path."""
+    target = root / SUPERSEDED / committed_name(step)
+    target.parent.mkdir(exist_ok=True)
+    remove(target)
+    return (root / target.name).rename(target)

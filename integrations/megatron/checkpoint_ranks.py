@@ -1,0 +1,38 @@
+"""What all ranks of Megatron Bridge do together around a checkpoint."""
+
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, TypeVar
+
+import torch
+
+from .checkpoint_option import CHECKPOINTING
+
+_T = TypeVar("_T")
+distributed: Any = torch.distributed
+
+
+def from_rank_zero(function: Callable[[], _T]) -> _T:
+    """Call `function` on rank 0, and return its result on all ranks. Nodes may see a shared directory differently."""
+    result: list[Any] = [function() if distributed.get_rank() == 0 else None]
+    distributed.broadcast_object_list(result, src=0)
+    return result[0]
+
+
+def gathered(value: _T, group: object = None) -> list[_T]:
+    values = [value] * int(distributed.get_world_size(group))
+    distributed.all_gather_object(values, value, group=group)
+    return values
+
+
+def first_of_any_rank(text: str) -> str:
+    """Return the lowest rank's `text` that is not empty, or an empty string."""
+    return next((each for each in gathered(text) if each), "")
+
+
+def fire_saved(callbacks: Any, state: Any, model: Any, optimizer: Any) -> None:
+    """Run the `on_checkpoint_save` callbacks of Bridge's `CallbackManager`, which may be None."""
+    if callbacks is not None:
+        bridge: Any = import_module(CHECKPOINTING)
+        fields = {"state": state, "model": bridge.unwrap_model(model), "optimizer": optimizer}
+        callbacks.fire("on_checkpoint_save", bridge.CallbackContext(user_state=callbacks.user_state, **fields))

@@ -1,0 +1,182 @@
+"""Makes the checkpoints that Megatron Bridge writes itself survive a fault in a save.
+
+Bridge has three windows in which a fault destroys the only checkpoint that it would load:
+
+1. It overwrites its tracker files in place, in some versions before the checkpoint is complete. Here it writes them
+   under temporary names, and `_commit` renames them last.
+2. It can delete older checkpoints before the new one is complete. Here deletions and callbacks follow the commit.
+3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
+"""
+
+import inspect
+import os
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from ... import Round, report_checkpoint
+from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ...checkpoint_io.format.names import TRACKER, committed_name
+from . import checkpoint_directory as directory
+from .checkpoint_origin import ORIGIN_FILE, Origin
+from .checkpoint_ranks import distributed, fire_saved
+from .checkpoint_search import non_persistent_root, omitted_state
+from .save_workers import schedule_async_save, tracking_workers
+from .settings import is_url
+
+UNCOMMITTED = ".uncommitted"
+
+
+@dataclass(slots=True)
+class _DurableSave:
+    """One durable save of Bridge.
+
+    root: None for a URL, where Bridge commits by itself.
+    origin: the contents of `ORIGIN_FILE`.
+    retain_interval: `save_retain_interval`, if it applies.
+    fire: runs the user's callbacks.
+    """
+
+    step: int
+    root: Path | None
+    origin: str
+    retain_interval: int | None
+    fire: Callable[[], None]
+    began: float = field(default_factory=monotonic)
+
+
+class BridgeSaves:
+    """Bridge's saves in one round. The public methods replace Bridge's functions of the same names.
+
+    Attributes:
+        saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
+    """
+
+    def __init__(self, round: Round, origin: Origin) -> None:
+        self._round, self._origin = round, origin
+        self.saved_step: int | None = None
+        self._save: _DurableSave | None = None
+        """Set inside `save_checkpoint`."""
+        self._keep: dict[Path, int] = {}
+        """How many checkpoints to keep, by directory."""
+        self._has_warned = False
+
+    def save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        state, is_persistent = given["state"], not given.get("non_persistent_ckpt")
+        config, step = state.cfg.checkpoint, state.train_state.step
+        if is_persistent and step == self.saved_step:
+            return
+        if not is_persistent and config.non_persistent_ckpt_type == "local":
+            self._save_locally(partial(original, **given), config, given["optimizer"])
+            return
+        root = config.save if is_persistent else non_persistent_root(config)
+        save = self._save = _DurableSave(
+            step,
+            None if is_url(root) else Path(root),
+            self._origin.stamped(lacks=omitted_state(config)),
+            getattr(config, "save_retain_interval", None) if is_persistent else None,
+            partial(fire_saved, given.pop("callback_manager", None), state, given["model"], given["optimizer"]),
+        )
+        try:
+            with self._round.section("checkpointing"):
+                self._clear_leftovers(save)
+            tracking_workers(original, **given)
+        finally:
+            self._save = None
+        if not config.async_save:
+            with self._round.section("checkpointing"):
+                self._finish(save, in_background=False)
+        if is_persistent:
+            self.saved_step = step
+
+    def _save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
+        """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""
+        if hasattr(optimizer, "save_state_dict_to_file"):
+            if self._round.rank == 0 and not self._has_warned:
+                why = f"this version of {type(optimizer).__name__} writes its state outside of them"
+                self._round.log(f"no local checkpoints are saved, because {why}; upgrade megatron-core", "warning")
+            self._has_warned = True
+            return
+        before = config.save_optim, config.save_rng
+        config.save_optim = config.save_rng = True
+        try:
+            tracking_workers(save)
+        finally:
+            config.save_optim, config.save_rng = before
+
+    def _clear_leftovers(self, save: _DurableSave) -> None:
+        """Bridge writes in place, and would later read stale files of an earlier checkpoint of the same step."""
+        if self._round.rank == 0 and save.root is not None:
+            (save.root / (TRACKER + UNCOMMITTED)).unlink(missing_ok=True)
+            checkpoint = save.root / committed_name(save.step)
+            if directory.is_perdures(checkpoint):
+                directory.delete_checkpoints([checkpoint])
+            for name in (directory.RUN_CONFIG, ORIGIN_FILE):
+                (checkpoint / name).unlink(missing_ok=True)
+        distributed.barrier()
+
+    def schedule_async_save(self, original: Callable[..., Any], global_state: Any, async_request: Any) -> None:
+        if self._save is not None:
+            async_request.add_finalize_fn(partial(self._finish, self._save, in_background=True))
+        schedule_async_save(original, global_state, async_request)
+
+    def get_checkpoint_train_state_filename(
+        self, original: Callable[..., str], checkpoints_path: str, prefix: str | None = None
+    ) -> str:
+        path = original(checkpoints_path, prefix)
+        return path if prefix is None else self._uncommitted(path)
+
+    def get_checkpoint_tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
+        return self._uncommitted(original(*args, **kwargs))
+
+    def _uncommitted(self, tracker: str) -> str:
+        return tracker if self._save is None or self._save.root is None else tracker + UNCOMMITTED
+
+    def cleanup_old_non_persistent_checkpoint(
+        self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
+    ) -> None:
+        if is_url(save_dir):
+            original(save_dir, leave_ckpt_num, *args, **kwargs)
+        else:
+            self._keep[Path(save_dir)] = leave_ckpt_num
+
+    def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
+        if self._round.rank == 0:
+            nbytes = 0 if save.root is None else self._commit(save, save.root, in_background=in_background)
+            report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+        distributed.barrier()
+        save.fire()
+
+    def _commit(self, save: _DurableSave, root: Path, *, in_background: bool) -> int:
+        """Make a complete checkpoint the one that Bridge loads, and then delete older ones. Return its size."""
+        checkpoint, previous = root / committed_name(save.step), directory.tracked_step(root)
+        (checkpoint / ORIGIN_FILE).write_text(save.origin)
+        for path in (*(each for each in checkpoint.iterdir() if each.suffix != ".distcp"), checkpoint):
+            _sync(path)  # the shards were synced by their writers
+        # After an asynchronous save, Bridge 0.3 writes the current step instead.
+        (root / (TRACKER + UNCOMMITTED)).write_text(str(save.step))
+        for name in (TRAIN_STATE_TRACKER, TRACKER):
+            _sync(root / (name + UNCOMMITTED))
+            (root / (name + UNCOMMITTED)).replace(root / name)
+        _sync(root)
+        old = directory.beyond_most_recent(root, save.step, self._keep.get(root, 0))
+        if save.retain_interval and 0 < previous < save.step and previous % save.retain_interval:
+            old.append(root / committed_name(previous))
+        if old and in_background:
+            threading.Thread(target=directory.delete_checkpoints, args=(old,)).start()
+        else:
+            directory.delete_checkpoints(old)
+        return directory.size_of(checkpoint)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,223 @@
+"""The checkpoint manager that saves Megatron Bridge's checkpoints with perdure's writer, and marks its updates.
+
+The update block runs from the optimizer's step to the step boundary, where Bridge decides whether to save. Loads
+go through Bridge's default manager (`checkpoint_loads.py`), and so do the saves that perdure's writer does not cover.
+"""
+
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from importlib import import_module
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ... import Round, Saving
+from ...checkpoint_io.folder.publish import read_tracker
+from ...checkpoint_io.format.names import committed_name, saving_name
+from ...protocol.checkpoints import Tier
+from ...protocol.patching.internals import Internals
+from ..common.updates import MarkedUpdates
+from . import checkpoint_directory as directory
+from .checkpoint_option import CHECKPOINTING, uncovered_field
+from .checkpoint_origin import Origin
+from .checkpoint_ranks import distributed, fire_saved, from_rank_zero
+from .checkpoint_state import STATE_SEAMS, BridgeState
+from .settings import warn_once
+
+WRITER_INTERNALS = Internals(
+    "perdure's writer",
+    "Megatron Bridge",
+    {CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils")},
+    "It is tested with 0.8.0",
+)
+POLL_S = 0.02
+
+
+class _CommitState(IntEnum):
+    """What a rank knows of a checkpoint. The lowest value of all ranks counts."""
+
+    FAILED = 0
+    PENDING = 1
+    DONE = 2
+
+
+@dataclass(slots=True)
+class _AwaitedCommit:
+    """A durable checkpoint whose callbacks have yet to run.
+
+    saving: None if this rank has skipped it.
+    deadline: the monotonic time by which it must be committed, counted from when rank 0's shard is written.
+    """
+
+    step: int
+    saving: Saving | None
+    deadline: float = inf
+
+
+def log_delegation(round: Round, why: str) -> None:
+    text = "Bridge's own manager writes the checkpoints, and a fault loses the steps since the last one"
+    warn_once(round, f"{text}, because {why}")
+
+
+class PerdureWriter:
+    """Implements Bridge's `CheckpointManager` protocol for one round."""
+
+    def __init__(self, round: Round, state: Any, origin: Origin) -> None:
+        self._round, self._state, self._origin = round, state, origin
+        self._config = state.cfg.checkpoint
+        self._is_async, self._config.async_save = self._config.async_save, False  # Bridge would start its workers
+        self._default: Any = None
+        self._context: Any = None
+        self._callbacks: Any = None
+        self._source: BridgeState | None = None
+        """None as long as Bridge's default manager saves."""
+        self._updates = MarkedUpdates(round)
+        self._awaited = deque[_AwaitedCommit]()
+        self._is_prepared = False
+        self.saved_step: int | None = None
+        """The step of the newest durable checkpoint that this round has written or loaded."""
+
+    def around(self, default: Any) -> "PerdureWriter":
+        self._default, self._config.async_save = default, self._is_async
+        return self
+
+    def on_train_start(self, context: Any, callbacks: Any) -> None:
+        if not (why := uncovered_field(self._state.cfg)):
+            source = BridgeState(context, self._origin, self._round.rank)
+            if not (why := source.objection() or from_rank_zero(self._make_room)):
+                self._source, self._context, self._callbacks = source, context, callbacks
+                self._round.resumed_after(self._state.train_state.step)
+                self._mark_updates(context.optimizer, source)
+                return
+        log_delegation(self._round, why)
+        self._state.initialize_async_checkpoint_worker()
+
+    def close(self) -> None:
+        self._updates.abandon()
+
+    def _make_room(self) -> str:
+        """Move Bridge's unfinished, damaged and abandoned checkpoints of later steps, or return why they must stay."""
+        root, step = Path(self._config.save), self._state.train_state.step
+        later, tracked = directory.bridges_steps_after(root, step), directory.tracked_step(root)
+        if kept := [each for each in later if each <= tracked]:  # the next round's first load may need them
+            return f"this round starts at step {step}, and only Bridge can replace its checkpoint of step {kept[0]}"
+        for each in later:
+            self._round.log(f"moved Bridge's unused checkpoint of step {each} to {directory.set_aside(root, each)}")
+        return ""
+
+    def _mark_updates(self, optimizer: Any, source: BridgeState) -> None:
+        update = optimizer.step_with_ready_grads
+
+        def marked_update() -> bool:
+            self._updates.begin(self._state.train_state.step + 1, source)
+            return update()
+
+        optimizer.step_with_ready_grads = marked_update
+
+    def at_step_boundary(self) -> None:
+        """End the update. Save the step of a stop now, because a planned restart is called off if that fails."""
+        source, step = self._source, self._state.train_state.step
+        if source is None:
+            return
+        self._updates.end(step)
+        if self._round.must_save(step):
+            self._save(source, is_persistent=True)
+        elif not self._is_prepared and source.has_optimizer_state():
+            self._is_prepared = True
+            self._round.checkpointer.prepare(source.assemble(source.parts()))
+
+    def _save(self, source: BridgeState, *, is_persistent: bool) -> None:
+        round, step = self._round, self._state.train_state.step
+        if step == self.saved_step:
+            return
+        with round.section("checkpointing"):
+            state = source.assemble(source.parts())
+        every = round.settings.save_interval
+        is_due = isinstance(every, int) and step % every == 0
+        saving = round.checkpointer.save(step, state, last=is_persistent and not is_due)
+        with round.section("checkpointing"):
+            if not is_persistent:
+                fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
+                return
+            self.saved_step = step
+            self._awaited.append(_AwaitedCommit(step, saving))
+            if not self._is_async:
+                self._finalize(blocking=True)
+
+    # ---- Bridge's protocol ----------------------------------------------------------------------------------------
+
+    @property
+    def checkpointing_context(self) -> dict[str, Any]:
+        return self._default.checkpointing_context
+
+    def load(self, ctx: Any) -> tuple[int, int]:
+        return self._default.load(ctx)
+
+    def save(self, ctx: Any, callback_manager: Any) -> None:
+        if self._source is None:
+            self._default.save(ctx, callback_manager)
+        else:
+            self._save(self._source, is_persistent=not ctx.non_persistent_ckpt)
+
+    def finalize_async_saves(self, state: Any, blocking: bool = False, terminate: bool = False) -> None:
+        """Bridge calls this before each step, and with `blocking` at the end."""
+        if self._source is None:
+            self._default.finalize_async_saves(state, blocking, terminate)
+        else:
+            self._finalize(blocking=blocking)
+
+    # ---- after the commit -----------------------------------------------------------------------------------------
+
+    def _finalize(self, *, blocking: bool) -> None:
+        """Run the callbacks of committed checkpoints, at the same step on all ranks. The controller logs failures."""
+        while self._awaited:
+            commit = self._awaited[0]
+            outcome = self._agree(commit)
+            if outcome is _CommitState.PENDING and not blocking:
+                return
+            with self._round.pause(max=2 * self._round.settings.save_timeout):
+                while outcome is _CommitState.PENDING:
+                    time.sleep(POLL_S)
+                    outcome = self._agree(commit)
+            self._awaited.popleft()
+            if outcome is _CommitState.DONE:
+                self._notify_loggers(commit.step)
+                fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
+
+    def _agree(self, commit: _AwaitedCommit) -> _CommitState:
+        lowest = torch.tensor(int(self._own_view(commit)), device=next(self._context.model[0].parameters()).device)
+        distributed.all_reduce(lowest, op=distributed.ReduceOp.MIN)
+        return _CommitState(int(lowest))
+
+    def _own_view(self, commit: _AwaitedCommit) -> _CommitState:
+        saving, root = commit.saving, Path(self._config.save)
+        if saving is None:
+            return _CommitState.FAILED
+        if not saving.done:  # the writer gives up after `save_timeout`
+            return _CommitState.PENDING
+        if Tier.DURABLE in saving.failures:
+            return _CommitState.FAILED
+        if self._round.rank:
+            return _CommitState.DONE
+        commit.deadline = min(commit.deadline, time.monotonic() + self._round.settings.save_timeout)
+        with suppress(OSError):
+            if not (root / saving_name(saving.save)).exists() and (read_tracker(root) or 0) >= commit.step:
+                return _CommitState.DONE
+        return _CommitState.PENDING if time.monotonic() < commit.deadline else _CommitState.FAILED
+
+    def _notify_loggers(self, step: int) -> None:
+        bridge: Any = import_module(CHECKPOINTING)
+        state, root = self._state, self._config.save
+        if self._round.rank == 0 and state.cfg.logger.log_progress and self._is_async:
+            bridge.append_to_progress_log(root, f"Saved async checkpoint\tIteration: {step}", barrier=False)
+        path = Path(root, committed_name(step))
+        if self._round.rank == self._round.world_size - 1 and path.exists():
+            bridge.wandb_utils.on_save_checkpoint_success(str(path), root, step, wandb_writer=state.wandb_logger)
+            if state.cfg.logger.mlflow_log_artifacts:
+                bridge.mlflow_utils.on_save_checkpoint_success(str(path), root, step, mlflow_logger=state.mlflow_logger)
+            bridge.comet_utils.on_save_checkpoint_success(str(path), root, step, comet_logger=state.comet_logger)

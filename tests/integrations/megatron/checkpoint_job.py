@@ -1,0 +1,51 @@
+"""tiny_bridge.py with faults and reports that concern checkpoints. `stages` lists the options of several trainings."""
+
+import json
+import sys
+from pathlib import Path
+
+import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.tests.integrations.megatron import tiny_bridge
+
+# isort: split
+import torch
+from megatron.bridge.training.callbacks import Callback
+
+
+def fail(*arguments):
+    raise RuntimeError("on purpose")
+
+
+class Checkpoints(Callback):
+    def __init__(self, faults):
+        self.is_due = tiny_bridge.Faults(faults).is_due
+
+    def report(self, word, **facts):
+        with open("reports.jsonl", "a") as file:
+            file.write(json.dumps({"word": word, "rank": torch.distributed.get_rank(), **facts}) + "\n")
+
+    def on_checkpoint_save(self, context):
+        tracker = Path(context.state.cfg.checkpoint.save, "latest_checkpointed_iteration.txt")
+        self.report("saved", tracked=int(tracker.read_text()) if tracker.exists() else None)
+
+    def on_train_end(self, context):
+        counters = {name: float(each) for name, each in context.state.train_state.state_dict().items()}
+        buffers = [each.tolist() for name, each in context.model[0].named_buffers() if name.endswith("expert_bias")]
+        self.report("rest", counters=counters, buffers=buffers)
+
+    def on_train_step_start(self, context):
+        step = context.state.train_state.step + 1
+        if self.is_due("raise_in_first_layer", step):
+            layer = next(each for name, each in context.model[0].named_modules() if name.endswith("layers.0"))
+            layer.register_forward_hook(fail)
+        if self.is_due("raise_after_backward", step):
+            context.optimizer.step = fail
+        if self.is_due("raise_once_saved", step):
+            tiny_bridge.wait_for_local_save(step - 1)
+            fail()
+
+
+if __name__ == "__main__":
+    given = json.loads(sys.argv[1])
+    for stage in given.pop("stages", [{}]):
+        tiny_bridge.main(given | stage, [Checkpoints((given | stage)["faults"])])

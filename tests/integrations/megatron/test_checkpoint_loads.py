@@ -1,0 +1,113 @@
+"""What a Bridge job loads after a fault or a requeue, with either writer."""
+
+import os
+import signal
+
+import pytest
+import torch
+
+from .jobs import logged, options, resumed_from, tracked_step, weights
+from .test_checkpoint_writer import LOCAL, SCRIPT, WRITER, lines, release, run, steps
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+
+def variants(*usual):
+    """Run a test with the current Bridge, with Bridge 0.3.1, and with perdure's writer."""
+    kinds = {"current": (False, {}), "old": (True, {}), "writer": (False, WRITER)}
+    cases = [pytest.param(*kind, id=name, marks=() if name in usual else release) for name, kind in kinds.items()]
+    return pytest.mark.parametrize(("old", "writer"), cases)
+
+
+def base_model(plain, old):
+    return str(plain(options(train={"exit_interval": 8}), nproc=1, home="base", old=old).home / "checkpoints")
+
+
+@variants("current", "old")
+def test_options_for_the_first_load_apply_once(pretrain, plain, old, writer):
+    first = {"pretrained_checkpoint": base_model(plain, old), "load": None, "load_optim": False, "load_rng": False}
+    faults = ("raise:0:1", "raise_once_saved:0:4", "raise:0:9", "preempt:0:17")
+    given = options("dp", faults, checkpoint={**first, **LOCAL, **writer, "finetune": True})
+    job = run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)
+    assert logged(job, "stopped") == ["step 17 is committed: a later attempt resumes from it"]
+    assert [line["step"] for line in job.log("checkpoint")] == [4, 8, 12, 16, 17]
+    job = run(pretrain, given, nproc=1, old=old)
+    assert resumed_from(job) == [0, 0, 3, 8, 17]
+    assert lines(job, "To start over")
+    assert weights(job) == weights(plain(options(checkpoint={**first, "save": None}), nproc=1, old=old))
+
+
+@variants("current")
+def test_lora_resumes_from_local_and_durable_checkpoints(pretrain, plain, old, writer):
+    first = {"pretrained_checkpoint": base_model(plain, old)}
+    given = options("dp", ("raise_once_saved:0:4", "raise:0:9", "raise:0:15"), checkpoint=first | LOCAL | writer)
+    job = run(pretrain, given | {"lora": True}, old=old)
+    assert resumed_from(job) == [0, 3, 8, 14 if writer else 12]
+    assert weights(job) == weights(plain(options(checkpoint=first) | {"lora": True}, old=old))
+
+
+@variants("current")
+def test_ckpt_step_rolls_back_once(pretrain, undisturbed, old, writer):
+    run(pretrain, options(checkpoint=LOCAL | writer), nproc=1, old=old)
+    given = options("dp", ("raise:0:5", "raise:0:9", "preempt:0:13"), checkpoint={**LOCAL, **writer, "ckpt_step": 4})
+    assert tracked_step(run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)) == 13
+    job = run(pretrain, given, nproc=1, old=old)
+    assert (resumed_from(job), weights(job)) == ([0, 4, 4, 8, 13], undisturbed(nproc=1, old=old))
+
+
+def largest_shard(job, step):
+    return max((job.home / f"checkpoints/iter_{step:07d}").glob("*.distcp"), key=os.path.getsize)
+
+
+@variants("current")
+def test_damaged_checkpoints_of_bridge_fall_back(pretrain, plain, undisturbed, old, writer):
+    job = plain(options(train={"exit_interval": 16}), home="home", old=old)
+    os.truncate(largest_shard(job, 16), 1000)
+    (job.home / "checkpoints/iter_0000012/train_state.pt").unlink()
+    largest_shard(job, 8).write_bytes(bytes(largest_shard(job, 8).stat().st_size))
+    (job.home / "checkpoints/iter_0000004/.perdure-load-failed").touch()
+    job = run(pretrain, options(checkpoint=writer), old=old)
+    assert (resumed_from(job), weights(job), tracked_step(job)) == ([0, 4], undisturbed(old=old), 20)
+    assert [line["step"] for line in job.log("framework_checkpoint")][-1] == 4
+
+    for step in steps(job):
+        os.truncate(largest_shard(job, step), 1000)
+    job = run(pretrain, options(), 1, old=old)
+    assert "every checkpoint of this training is damaged" in job.reason()
+
+
+def test_a_load_that_ends_at_another_step_is_refused(pretrain, plain):
+    path = plain(options(train={"exit_interval": 4}), nproc=1, home="home").home / "checkpoints/iter_0000004"
+    torch.save(torch.load(path / "train_state.pt") | {"step": torch.tensor(3)}, path / "train_state.pt")
+    job = run(pretrain, options(), None, nproc=1, max_iterations=1)
+    assert lines(job, "rank 0 is at step 3 after Bridge's load")
+
+
+def test_without_the_optimizer_only_local_checkpoints_resume(pretrain, undisturbed):
+    job = run(pretrain, options("dp", ("raise:0:6",), checkpoint={"save_optim": False}), 1, nproc=1, home="durable")
+    assert "step 4 was saved with save_optim=False" in job.reason()
+    job = run(pretrain, options("dp", ("raise:0:6",), checkpoint={**LOCAL, "save_optim": False}), nproc=1)
+    assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed(nproc=1))
+
+
+@release
+@pytest.mark.parametrize("old", [False, True])
+def test_global_non_persistent_checkpoints_resume(pretrain, undisturbed, old):
+    checkpoint = {"non_persistent_ckpt_type": "global", "non_persistent_save_interval": 3, "load": None}
+    job = run(pretrain, options("dp", ("raise:0:8", "raise:0:9"), checkpoint=checkpoint), nproc=1, old=old)
+    assert (resumed_from(job), weights(job)) == ([0, 6, 8], undisturbed(nproc=1, old=old))
+
+
+@variants("writer")
+def test_two_stages_resume_from_their_own_checkpoints(pretrain, plain, old, writer):
+    def stages(writer, *faults):
+        second = {**writer, "pretrained_checkpoint": "checkpoints", "save": "tuned", "load": "tuned"}
+        first = options(checkpoint={**writer, "async_save": True}, train={"train_iters": 6})
+        return {"stages": [first, options("dp", faults, checkpoint=second)]}
+
+    given = stages(writer, "raise:0:2", "kill:0:10", "preempt:0:14")
+    run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)
+    job = run(pretrain, given, nproc=1, old=old)
+    assert [each for each in resumed_from(job) if each != 6] == [0, 0, 0, 8, 14]
+    assert (steps(job), steps(job, "tuned")) == ([4, 6], [4, 8, 12, 14, 16, 20])
+    assert weights(job) == weights(plain(stages({}), nproc=1, old=old, script=SCRIPT))

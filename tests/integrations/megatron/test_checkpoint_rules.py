@@ -1,0 +1,98 @@
+"""The parts of Bridge's checkpoints that need no Megatron."""
+
+import itertools
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from perdure.checkpoint_io.format.extra_files import EXTRA_FILES, pack_files, read_extra_files, write_extra_files
+from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
+from perdure.checkpoint_io.state.values import dump
+from perdure.integrations.megatron.checkpoint_origin import (
+    FULL_LOAD,
+    Origin,
+    ResumeCandidate,
+    choose_candidate,
+    decode_origin,
+    first_load_options,
+)
+from perdure.integrations.megatron.checkpoint_saves import BridgeSaves
+from perdure.integrations.megatron.checkpoint_weights import blocks_of
+
+STORED_ORIGIN = (
+    '{"options":{"ckpt_step":4},"created":2.5,"lacks":["rng"],"layout":"","checkpoint_version":0.0,"format":1}'
+)
+STORED_FILES = {"tokenizer/vocab.json": "eJyrrgUAAXUA+Q=="}
+
+
+@pytest.mark.parametrize("shape", [(), (5,), (3, 4), (4, 1), (2, 3, 4)])
+def test_blocks_hold_exactly_their_range(shape):
+    numbers = torch.arange(torch.Size(shape).numel()).reshape(shape)
+    for start, end in itertools.combinations_with_replacement(range(numbers.numel() + 1), 2):
+        blocks = [numbers[tuple(slice(*each) for each in block)] for block in blocks_of(shape, start, end)]
+        assert [each for block in blocks for each in block.flatten().tolist()] == list(range(start, end))
+        assert len(blocks) <= max(2 * len(shape) - 1, 1)
+
+
+def options(stage=0, rollback_id=None, **fields):
+    given = {**FULL_LOAD, "save": "run", "load": "./run/", "pretrained_checkpoint": None, **fields}
+    return first_load_options(SimpleNamespace(**given), stage, rollback_id)
+
+
+def test_changed_options_for_the_first_load_apply_again():
+    different = [
+        *(options(load=each) for each in (None, "other")),
+        options(load=None, pretrained_checkpoint="base"),
+        options(load=None, stage=1),
+        *(options(**{name: not FULL_LOAD[name]}) for name in ("finetune", "load_optim", "load_rng")),
+        *(options(ckpt_step=4, rollback_id=each) for each in (None, "again")),
+    ]
+    for written, current in itertools.product(different, repeat=2):
+        saved = ResumeCandidate(8, decode_origin(Origin(written).stamped()), "run")
+        assert choose_candidate([saved], current) == (saved if written is current else None)
+        assert choose_candidate([saved], options(pretrained_checkpoint="base")) == saved
+
+
+def test_checkpoints_without_an_origin_load_as_in_plain_bridge():
+    durable, local = ResumeCandidate(8, None, "run"), ResumeCandidate(6, None)
+    chosen = [choose_candidate([local, durable], options(**each)) for each in ({}, {"load": None}, {"ckpt_step": 4})]
+    assert chosen == [durable, local, None]
+
+
+def test_a_step_from_before_a_rollback_is_not_resumed():
+    abandoned, later = ResumeCandidate(18, Origin({}, 1.0)), ResumeCandidate(8, Origin({"ckpt_step": 4}, 2.0), "run")
+    assert choose_candidate([abandoned, later], {}) == later
+
+
+def saved_files(directory, value):
+    data, _ = dump(value)
+    (directory / "__0_1.distcp").write_bytes(data)
+    return read_extra_files(
+        directory, [SimpleNamespace(fqn=EXTRA_FILES, file=1, at=0, length=len(data), digest=digest_of(data))]
+    )
+
+
+def test_the_stored_formats_open(tmp_path):
+    assert decode_origin(STORED_ORIGIN) == Origin({"ckpt_step": 4}, 2.5, ("rng",))
+    write_extra_files(tmp_path, saved_files(tmp_path, STORED_FILES))
+    assert (tmp_path / "tokenizer/vocab.json").read_text() == "{}"
+
+
+@pytest.mark.parametrize("value", [pack_files({"../outside": b""}), {"name": SimpleNamespace()}, 7])
+def test_extra_files_are_only_files_inside_the_checkpoint(tmp_path, value):
+    with pytest.raises(BadFormat):
+        saved_files(tmp_path, value)
+
+
+def test_an_optimizer_that_writes_its_own_file_gets_no_local_checkpoint():
+    def save_checkpoint(state, optimizer, non_persistent_ckpt):
+        pytest.fail("its file would not belong to the checkpoint's step")
+
+    logged = []
+    saves = BridgeSaves(SimpleNamespace(rank=0, log=lambda text, level: logged.append(text)), Origin())
+    config = SimpleNamespace(checkpoint=SimpleNamespace(non_persistent_ckpt_type="local"))
+    for step in (3, 6):
+        state = SimpleNamespace(cfg=config, train_state=SimpleNamespace(step=step))
+        saves.save_checkpoint(save_checkpoint, state, SimpleNamespace(save_state_dict_to_file=print), True)
+    assert [text.partition(",")[0] for text in logged] == ["no local checkpoints are saved"]

@@ -1,0 +1,140 @@
+"""perdure's writer and the rescue behind Bridge, through the real `pretrain()`."""
+
+import shutil
+import signal
+
+import pytest
+
+from perdure.bin.checkpoints.copying import PublishedSource, copy
+from perdure.checkpoint_io.folder.verify import verify_save
+
+from .jobs import DEADLINE_S, LAYOUTS, options, reports, resumed_from, size_of, tracked_step, weights
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+release = pytest.mark.release
+
+SCRIPT = "checkpoint_job.py"
+WRITER = {"custom_manager_class": "perdure.megatron.CheckpointManager"}
+LOCAL = {
+    "non_persistent_ckpt_type": "local",
+    "non_persistent_local_ckpt_dir": "local",
+    "non_persistent_save_interval": 3,
+}
+
+
+def run(pretrain, given, code=0, **arguments):
+    job = pretrain(given, script=SCRIPT, **arguments)
+    ended = job.wait_end(DEADLINE_S)
+    assert ended != 0 if code is None else ended == code, job.output()[-6000:]
+    return job
+
+
+def lines(job, text):
+    return [line["text"] for line in job.log() if text in line["text"]]
+
+
+def steps(job, root="checkpoints", having="run_config.yaml"):
+    return sorted(int(each.parent.name[5:]) for each in (job.home / root).glob(f"iter_???????/{having}"))
+
+
+def tracked_in_callbacks(job):
+    return [each["tracked"] for each in reports(job, "saved") if each["rank"] == 0]
+
+
+def problems(checkpoint):
+    return [each.problem for each in verify_save(checkpoint) if each.problem]
+
+
+def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, tmp_path):
+    faults = ("raise_in_first_layer:1:3", "hang:0:8", "kill:1:14", "preempt:0:18")
+    given = options("dp", faults, checkpoint={**WRITER, "load": None, "most_recent_k": 2})
+    job = run(pretrain, given, 128 + signal.SIGTERM, soft_timeout=10)
+    assert resumed_from(job) == [0, 2, 7, 12]
+    assert tracked_in_callbacks(job) == [4, 8, 12, 16, 18]
+    assert steps(job, having="manifest.json") == [16, 18]
+
+    copied = copy(PublishedSource(job.home / "checkpoints/iter_0000016"), tmp_path / "copy", lambda nbytes: None)
+    assert not problems(copied)
+    continued = plain(options(checkpoint={"load": str(copied), "dist_ckpt_strictness": "raise_all"}), home="periodic")
+    assert (resumed_from(continued), weights(continued)) == ([16], undisturbed())
+    (copied / "run_config.yaml").write_text("changed")
+    assert problems(copied) == ["run_config.yaml is corrupt: its digest differs"]
+
+    continued = plain(options(checkpoint=WRITER) | {"stages": [{"enable": True}]}, home="home", script=SCRIPT)
+    assert (resumed_from(continued)[-1], weights(continued)) == (18, undisturbed())
+
+
+def test_plain_bridge_reads_a_rescue_also_in_other_layouts(pretrain, plain, undisturbed):
+    given = options("dp", ("raise:1:7",), checkpoint={**WRITER, "async_save": True})
+    job = run(pretrain, given, None, max_iterations=1)
+    assert tracked_step(job) == 6
+    control = plain(options(train={"exit_interval": 6}), home="control")
+
+    def continued(source, layout, nproc, **checkpoint):
+        given = options(layout, checkpoint={"load": str(source.home / "checkpoints"), "save": None, **checkpoint})
+        result = plain(given, nproc=nproc, home=f"{source.home.name}-{layout}{nproc}")
+        assert resumed_from(result) == [6]
+        return weights(result)
+
+    assert continued(job, "dp", 2) == undisturbed()
+    assert continued(job, "tp", 2, load_optim=False) == continued(control, "tp", 2, load_optim=False)
+    smaller = continued(control, "dp", 1)
+    assert continued(job, "dp", 1) == smaller
+    job = run(pretrain, given, nproc=1)
+    assert (resumed_from(job), weights(job), tracked_step(job)) == ([0, 6], smaller, 20)
+
+
+def test_switching_the_writer_between_jobs_loses_nothing(pretrain, plain, undisturbed):
+    first = plain(options(train={"exit_interval": 4}), home="home")
+    unfinished = first.home / "checkpoints/iter_0000008"
+    shutil.copytree(first.home / "checkpoints/iter_0000004", unfinished, ignore=shutil.ignore_patterns(".metadata"))
+    for writer, fault in ((WRITER, "raise:1:11"), ({}, "raise_once_saved:0:16")):
+        run(pretrain, options("dp", (fault,), checkpoint=LOCAL | writer), None, max_iterations=1)
+    job = run(pretrain, options(checkpoint=LOCAL | WRITER))
+    assert (resumed_from(job), weights(job)) == ([0, 4, 10, 15], undisturbed())
+    assert {8, 16, 20} <= set(steps(job, having="manifest.json"))
+
+
+@pytest.mark.parametrize(
+    "layout", ["ep", *(pytest.param(each, marks=release) for each in ("tp", "pp", "tp-dp", "pp-dp"))]
+)
+def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
+    model = {**LAYOUTS[layout], "gated_linear_unit": True}
+    if layout == "ep":
+        model |= {"moe_router_enable_expert_bias": True, "moe_router_score_function": "sigmoid"}
+    blocks, size = {"model": model, "train": {"train_iters": 15}, "ddp": {"bucket_size": 5000}}, size_of(layout)
+    checkpoint = {**WRITER, **LOCAL, "async_save": True, "save_rng_state_per_dp_rank": True}
+    faults = ("raise_after_backward:1:6", "raise_in_first_layer:0:11")
+    job = run(pretrain, options(layout, faults, checkpoint=checkpoint, **blocks), nproc=size)
+    assert (resumed_from(job), tracked_step(job)) == ([0, 5, 10], 15)
+    periodic = str(job.home / "checkpoints/iter_0000012")
+    for home, load in (("control", None), ("continued", periodic)):
+        given = options(layout, checkpoint={"save": None, "load": load}, **blocks)
+        other = plain(given, nproc=size, home=home, script=SCRIPT)
+        assert weights(other) == weights(job)
+        assert sorted(map(str, reports(other, "rest"))) == sorted(map(str, reports(job, "rest")))
+
+
+@release
+@pytest.mark.parametrize(
+    "blocks",
+    [
+        {"ddp": {"overlap_param_gather": False, "overlap_grad_reduce": False}},
+        {"dataset": {"dataloader_type": "cyclic"}},
+        {"dataset": {"dataloader_type": "batch"}},
+        {"train": {"iterations_to_skip": [5]}},
+    ],
+    ids=["no-overlap", "cyclic", "batch", "skipped-step"],
+)
+def test_rescues_are_exact_in_other_configurations(pretrain, undisturbed, blocks):
+    job = run(pretrain, options("dp", ("raise_after_backward:1:7",), checkpoint=WRITER, **blocks))
+    assert (resumed_from(job), weights(job)) == ([0, 6], undisturbed(**blocks))
+
+
+def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
+    checkpoint = {**WRITER, "save_retain_interval": 12, "async_save": True}
+    job = run(pretrain, options(checkpoint=checkpoint), nproc=1)
+    [line] = lines(job, "Bridge's own manager")
+    assert "checkpoint.save_retain_interval = 12" in line
+    assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])
+    assert tracked_in_callbacks(job) == [4, 8, 12, 16, 20]
