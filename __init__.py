@@ -55,6 +55,7 @@ __all__ = [
     "configure",
     "exclude_node",
     "forbid_restart",
+    "report_checkpoint",
     "require",
     "resilient",
     "update_rms",
@@ -96,6 +97,7 @@ _MODULES = {
     "configure": "worker_runtime.trainers.job_requests",
     "exclude_node": "worker_runtime.trainers.job_requests",
     "forbid_restart": "worker_runtime.trainers.job_requests",
+    "report_checkpoint": "worker_runtime.trainers.job_requests",
     "require": "worker_runtime",
     "resilient": "worker_runtime",
     "update_rms": "worker_runtime",
@@ -134,7 +136,7 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.results.samples import RepeatedSample
     from perdure.worker_runtime.results.step_snapshot import CannotReplay
     from perdure.worker_runtime.results.steps import ResultRejected
-    from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart
+    from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart, report_checkpoint
     from perdure.worker_runtime.trainers.step_checker import StepChecker
 
     from . import huggingface as huggingface  # pyright: ignore[reportMissingModuleSource]

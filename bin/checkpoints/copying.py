@@ -11,9 +11,10 @@ from pathlib import Path
 
 import xxhash
 
-from ...checkpoint_io.folder.catalog import FoundKind, inspect_committed, read_all, read_manifest
+from ...checkpoint_io.folder.catalog import FoundKind, inspect_committed, read_all, read_manifest, read_sidecar
 from ...checkpoint_io.format import names
 from ...checkpoint_io.format.bundle import NoBundle, write_bundle
+from ...checkpoint_io.format.extra_files import read_extra_files, write_extra_files
 from ...checkpoint_io.format.folder_key import NoKey, add_keys, read_keys
 from ...checkpoint_io.format.pieces import COMMON
 from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, checkpoint_digest, digest_of
@@ -92,7 +93,7 @@ def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
         fill(source, unfinished, progress)
         sync_directory(unfinished)
         rename_durably(unfinished, final)
-    except (OSError, NoBundle) as error:
+    except (OSError, NoBundle, BadFormat) as error:
         raise CopyError(f"the copy failed and was deleted: {error}") from error
     finally:
         delete_tree(unfinished)
@@ -126,6 +127,7 @@ def fill(source: PublishedSource, folder: Path, progress: Progress) -> None:
         copy_data(source.folder / name, folder / name, file, progress)
     for name, content in source.small_files():
         write_atomic(folder / name, content)
+    write_extra_files(folder, read_extra_files(folder, read_sidecar(folder, 0).sidecar.items))
     write_bundle(folder, source.digests)
 
 

@@ -15,8 +15,9 @@ from ..restore.plan import StateMismatch
 from ..restore.restore import Where, fill
 from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
-from ..state.flatten import Uninitialized
+from ..state.flatten import Flat, Uninitialized
 from ..state.round_context import RoundContext
+from ..state.sharded import Wrappers
 from . import interface
 
 
@@ -82,6 +83,24 @@ class Checkpointer(Saver):
             with suppress(Uninitialized):  # the first save lays out the buffers instead
                 self.prepare(state)
             return None
+        flat = self._read(state, trust=trust, wrappers=self._wrappers)
+        if self._wrappers:
+            self.prepare(state)
+        elif self._keeps:
+            self._buffers.prepare(flat, context)
+        return resume.step
+
+    def _read(
+        self,
+        state: MutableMapping[str, Any],
+        *,
+        trust: bool = False,
+        partial: bool = False,
+        wrappers: Wrappers | None = None,
+    ) -> Flat:
+        context = self._current_context()
+        resume = context.resume
+        assert resume is not None
         settings, self._has_restored = self._settings, True
         self._end_fetching()
         if resume.local:
@@ -95,18 +114,15 @@ class Checkpointer(Saver):
             on_bad=self._send_report,
             rank=context.rank,
             world_size=context.world_size,
+            trainer_save=Path(settings.trainer_save_dir) if settings.trainer_save_dir else None,
         )
         try:
-            restored, flat = fill(state, resume, where, trust=trust, wrappers=self._wrappers)
+            restored, flat = fill(state, resume, where, trust=trust, partial=partial, wrappers=wrappers)
         finally:
             self._end_fetching()
-        for text in restored.notes if context.rank == 0 else ():  # the other ranks would repeat them
+        for text in restored.notes if context.rank == 0 and not partial else ():  # the other ranks would repeat them
             self._log("warning", f"restore: {text}")
-        if self._wrappers:
-            self.prepare(state)
-        elif self._keeps:
-            self._buffers.prepare(flat, context)
-        return restored.save.step
+        return flat
 
     def keep(self, names: Iterable[str]) -> None:
         """Do nothing; kept for compatibility. Tensors that differ between ranks are always saved for each rank."""
@@ -133,3 +149,11 @@ class Checkpointer(Saver):
         if self._fetching is not None:
             self._fetching.close()
             self._fetching = None
+
+
+def read_resumed(checkpointer: Checkpointer, state: MutableMapping[str, Any], *, partial: bool = False) -> None:
+    """Like `restore` in a round that resumes, but neither prepare staging buffers for `state` nor keep a reference.
+
+    partial: keep the entries that were not saved.
+    """
+    checkpointer._read(state, partial=partial)  # pyright: ignore[reportPrivateUsage]

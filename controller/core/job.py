@@ -45,7 +45,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import copies, folders, passing, repeating, rescue, training
+from .saves import copies, folders, framework, passing, repeating, rescue, training
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -96,6 +96,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StopAsked: evictions.on_stop_request,
     ScriptConfigured: script_requests.on_settings,
     RestartRestricted: script_requests.on_restriction,
+    framework.FrameworkCheckpoint: framework.on_checkpoint,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""

@@ -86,6 +86,9 @@ def _checkpoints(attempts: Sequence[AttemptHistory]) -> tuple[tuple[SavedStep, .
                 usable[tier].setdefault(resume.step, SavedStep(None, resume.step, tier, number))
         for line in round.lines:
             fields = line.fields
+            if line.event == "framework_checkpoint":  # any later one is damaged, or was rolled back from
+                found = SavedStep(None, fields["step"], "durable", number)
+                usable["durable"] = {found.step: usable["durable"].get(found.step, found)}
             if line.event in ("checkpoint", "local_save"):
                 tier = "durable" if line.event == "checkpoint" else "local"
                 saved.append(

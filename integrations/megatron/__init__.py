@@ -9,8 +9,9 @@ import sys
 from ... import NotSupervised, require
 from ...protocol.patching.internals import UnsupportedVersion
 from ...protocol.patching.patches import PERMANENT
+from .checkpoint_option import CheckpointManager, allow_manager
 
-__all__ = ["UnsupportedVersion", "enable"]
+__all__ = ["CheckpointManager", "UnsupportedVersion", "enable"]
 
 
 def enable() -> None:
@@ -31,6 +32,7 @@ def enable() -> None:
         pretrain(config, forward_step)
         ```
     """
+    allow_manager()
     try:
         require()
     except NotSupervised as error:

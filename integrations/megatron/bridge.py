@@ -20,7 +20,7 @@ from typing import Any, cast
 from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
-from .bridge_checkpoints import BridgeSaves, install_saves
+from .bridge_checkpoints import BridgeCheckpoints
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
@@ -67,7 +67,6 @@ def install() -> None:
     pretrain = _module("pretrain")
     PERMANENT.wrap(pretrain, "_pretrain", functools.partial(_run_resiliently, pretrain.runtime_config_update))
     PERMANENT.wrap(pretrain, "runtime_config_update", _defer_update)
-    install_saves(_module("checkpointing"), _module("fault_tolerance"))
 
 
 def _defer_update(original: object, config: Any) -> None:
@@ -113,7 +112,8 @@ def _run_resiliently(
     config = state.cfg
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
-    configure(script_settings(blocks) | sizes)
+    checkpoints = BridgeCheckpoints(config)
+    configure(script_settings(blocks) | sizes | checkpoints.settings())
     snapshot = ConfigSnapshot(config)
 
     def forget_round() -> None:
@@ -137,7 +137,7 @@ def _run_resiliently(
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             latest.cfg, latest.start_time = config, state.start_time
-            with BridgeSaves(round):
+            with checkpoints.in_round(round, latest, callbacks):
                 finalize_config(config)
                 original(**given | {"state": latest, "callback_manager": callbacks})
 

@@ -26,6 +26,13 @@ class CheckpointEvent(LogEvent, tag="checkpoint", frozen=True, kw_only=True):
     """The digest of its contents."""
 
 
+class FrameworkCheckpointEvent(LogEvent, tag="framework_checkpoint", frozen=True, kw_only=True):
+    """A round has found a durable checkpoint that the script's framework, such as Megatron Bridge, wrote by itself."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
 class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
     """A checkpoint is complete on the local tier. The level is `debug`."""
 

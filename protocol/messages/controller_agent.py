@@ -30,7 +30,7 @@ from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
-from ..control.script_requests import RestartRequest, ScriptSettings
+from ..control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
@@ -488,6 +488,7 @@ Delivered = (
     | StepFaultReport
     | ScriptSettings
     | RestartRequest
+    | FrameworkCheckpoint
 )
 """The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge

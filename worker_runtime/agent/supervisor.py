@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from ...protocol.control.chaos import StepFaultReport
-from ...protocol.control.script_requests import RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -314,7 +314,7 @@ class RankSupervisor:
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
-            case StepFaultReport() | RestartRequest() | ScriptSettings():
+            case StepFaultReport() | RestartRequest() | ScriptSettings() | FrameworkCheckpoint():
                 self._deliver(message)
             case Signalled():
                 if not machine.table.kill_reason(process.slot, process.generation):
@@ -331,7 +331,7 @@ class RankSupervisor:
         self._machine.note_before_restore(process.slot, process.generation, is_before)
         return process.beats.read().step
 
-    def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings) -> None:
+    def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings | FrameworkCheckpoint) -> None:
         """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
         if message != self._script_settings:
             self._context.link.deliver(message)

@@ -59,7 +59,7 @@ def finish(job: JobState) -> None:
 
 def _log_resume_step(job: JobState, safe_step: int) -> None:
     """Log which checkpoint a later attempt will resume from."""
-    if not job.keeps_saves:
+    if not job.keeps_saves and safe_step < 0:
         return
     step = job.stop.step
     text = (
@@ -70,7 +70,7 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     if safe_step < 0 and not job.round.seats and not job.roster.durable_scanned:
         text = "stopped before any rank had run: the checkpoints are unchanged"
     kept, local = safe_step, job.saves.last_local
-    if job.settings.save is None and local is not None and local.local.sound:
+    if job.settings.save is None and local is not None and local.local.sound and local.step > safe_step:
         kept = local.step
         text = f"step {kept} is on the local tier: a later attempt resumes from it if it runs on the same nodes"
     if 0 < step != kept:

@@ -7,7 +7,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
-from ....protocol.control.script_requests import RestartRequest, ScriptSettings
+from ....protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
@@ -234,6 +234,7 @@ Event = (
     | ReplicasCompared
     | ScriptConfigured
     | RestartRestricted
+    | FrameworkCheckpoint
     | Tick
 )
 
@@ -280,6 +281,8 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
+    if isinstance(message, FrameworkCheckpoint):
+        return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)
     return ScriptConfigured(message.values, message.ignored) if isinstance(message, ScriptSettings) else None
