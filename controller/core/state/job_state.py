@@ -245,7 +245,8 @@ class JobState:
     @property
     def past(self) -> Past:
         """The history to pass to the next attempt if the job is requeued."""
-        retries, cases = self.retries.for_next_attempt(self._reached), self.verdicts.for_next_attempt()
+        retries = self.retries.for_next_attempt(self._reached, self.budget.pending_restarts)
+        cases = self.verdicts.for_next_attempt()
         return msgspec.structs.replace(retries, simulated=self.chaos.has_simulated, cases=cases)
 
     def function_of(self, save: SaveId) -> int:

@@ -347,8 +347,7 @@ class Saves:
     suspicions: Suspicions = field(default_factory=Suspicions)
     furthest_offer: tuple[int, int] = (-1, -1)
     """The resilient function and the highest step that ranks have offered to save at a fault."""
-    offer_cause: str = ""
-    """The signature of the fault after which ranks last offered to save."""
+
     publications: dict[SaveId, PendingCommit] = field(default_factory=dict[SaveId, PendingCommit])
     awaited_commit: SaveId | None = None
     """While `Timer.RESUME` runs: the commit that the next round waits for; None if it waits for inventories."""
