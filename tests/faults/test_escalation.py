@@ -1,6 +1,11 @@
 """Real ranks report whether they have read their checkpoint, and a lifted quarantine leaves no trace."""
 
+import json
+
 import pytest
+
+from ..warm import run_warm
+from .harness import PERDURE
 
 SOURCE = """
 import resource, torch, perdure.checkpoint_io
@@ -41,3 +46,5 @@ def test_a_failure_counts_only_against_a_checkpoint_that_was_read(launch, tmp_pa
     assert [each["step"] for each in job.log("struck")] == quarantined
     assert [each["step"] for each in job.log("quarantine_lifted")] == quarantined
     assert sorted(path.name for path in save.glob("iter_*")) == ["iter_0000010", "iter_0000020"]
+    status = run_warm([PERDURE, "status", job.run_dir, "--json"])
+    assert json.loads(status.stdout)["checkpoints"]["durable"]["step"] == 20

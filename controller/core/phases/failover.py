@@ -31,7 +31,8 @@ def on_opened(job: JobState, event: Opened) -> None:
     if first:
         job.epoch, job.origin = int(event.wall), event.wall
         job.retries.follow(event.past)
-        job.budget.inherit(event.past.rank_faults, event.past.restarts, event.past.step)
+        past = event.past
+        job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, (past.function, past.step))
         job.verdicts.inherit(event.past.cases)
         chaos.simulate(job, was_injected=event.past.simulated)
         job.learning.known = event.limits  # only the first controller loads these

@@ -11,7 +11,7 @@ from ..agents.intake import exit_status
 from ..policies import learned_limits, replacement, replacing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
-from ..saves import fault_rate, quarantine, resume_wait, retention
+from ..saves import fault_rate, quarantine, resume_wait, retention, rollback
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
@@ -97,7 +97,8 @@ def _failed_start_of_script(job: JobState) -> Fault | None:
     everywhere = all(record.failed_starts for record in slots)
     for record in slots:
         state, exit = record.state, record.state.exit
-        if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by or state.fault is not None:
+        is_device = state.fault is not None and state.fault.error == DEVICE_FAULT
+        if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by or is_device:
             continue
         if (everywhere and job.stop.planned) or script_errors.is_bug_at_start(exit.stderr, everywhere=everywhere):
             text = f"exited with code {exit.code} before it reached the training function"
@@ -183,11 +184,19 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         learned_limits.apply(job, before)
     if job.saves.records:
         retention.drop_unfinished(job)
-    if index == 0 and plan and plan.resume.step == job.settings.ckpt_step and job.retries.roll_back(plan.resume.step):
-        job.budget.roll_back()
+    if index == 0:
+        _measure_progress_anew(job, plan)
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
     sizing.expect_growth(job)
+
+
+def _measure_progress_anew(job: JobState, plan: ResumePlan | None) -> None:
+    """Forget the highest step of earlier attempts after a new rollback, or if this attempt may be a new training."""
+    wanted = rollback.wanted_step(job)
+    is_rollback = wanted is not None and job.retries.roll_back(wanted, job.settings.rollback_id)
+    if is_rollback or (plan is None and not job.budget.restarts):
+        job.budget.roll_back()
 
 
 def _assign_ranks(before: RoundState, seats: dict[int, SlotRecord]) -> tuple[list[int], dict[int, int]]:

@@ -53,9 +53,9 @@ def escalate(job: JobState, blame: Blame) -> bool:
     left = budget.restarts_left(job.settings)
     if quarantine.is_unreadable(job, cause) and (left <= 0 or quarantine.is_damaged(job)):
         _skip_unreadable(job, blame)
-    elif left > 0 and (remedies := _remedies(job, blame)):
+    elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
         is_repeated = budget.loops() or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
-        is_urgent = streak.count > 1 and left <= len(remedies)
+        is_urgent = left <= len(remedies)
         if is_urgent or (is_repeated and _has_outlasted(job, cause, remedies[0].after_s)):
             remedies[0].apply(job, blame)
     elif budget.loops() and not _may_progress_unseen(job):
@@ -88,12 +88,11 @@ def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
 
 def _remedies(job: JobState, blame: Blame) -> list[_Remedy]:
     """Return the remedies that are left for the round's failure, in order."""
-    streak, cause = job.budget.streak, blame.cause.fault
+    cause = blame.cause.fault
     remedies = [_Remedy(RETRY_S, _renew_processes)] if _may_need_new_processes(job) else []
     if quarantine.is_unreadable(job, cause):
         return [*remedies, _Remedy(OUTAGE_S, _skip_unreadable)]
-    record = None if cause.of_job else job.round.seats.get(blame.cause.rank)
-    if record is not None and not record.suspect and streak.same_slot and job.has_spare_for(record):
+    if _may_need_spare(job, blame):
         remedies.append(_Remedy(OUTAGE_S, _exclude_slot))
     if quarantine.is_suspect(job, cause):
         remedies += [_Remedy(OUTAGE_S, _fall_back)] * quarantine.count_fallbacks(job)
@@ -109,6 +108,16 @@ def _may_need_new_processes(job: JobState) -> bool:
         return False  # the results of the earlier functions may exist only in the memory of these processes
     repeats_first_round = streak.first_round == 0 and streak.same_step and round.resumes_from is None
     return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
+
+
+def _may_need_spare(job: JobState, blame: Blame) -> bool:
+    """Whether the failure always comes from one slot that a hot spare can replace, and no remaining rank has it too."""
+    cause = blame.cause.fault
+    record = None if cause.of_job else job.round.seats.get(blame.cause.rank)
+    if record is None or record.suspect or not job.budget.streak.same_slot:
+        return False
+    alike = {each.fault.slot for each in blame.companions if each.fault.signature == cause.signature}
+    return alike <= {each.slot for each in job.excluded_with(record)} and job.has_spare_for(record)
 
 
 def _renew_processes(job: JobState, _: Blame) -> None:

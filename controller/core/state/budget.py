@@ -116,6 +116,8 @@ class Budget:
         self._signatures: deque[str] = deque(maxlen=_CAUSES_LIMIT)
         """The signatures of the latest failures since the last progress."""
         self._skips_backoff = False
+        self._inherited = 0, -1
+        """The function and step that earlier attempts have reached."""
         self._furthest_at_last_failure = -1
         self._saves_at_last_failure = 0
         self._furthest_save = -1
@@ -125,14 +127,18 @@ class Budget:
         """The highest step of the current resilient function that is known from a ping or a checkpoint."""
         return max(self._furthest_save, self.furthest_step)
 
-    def inherit(self, rank_faults: int, restarts: int, step: int) -> None:
-        """Continue the counts of an attempt that had reached `step` when an upgrade ended it."""
+    def inherit(self, rank_faults: int, restarts: int, reached: tuple[int, int]) -> None:
+        """Continue the counts of earlier attempts, which had `reached` this resilient function and step."""
         self.rank_faults, self.restarts = rank_faults, restarts
-        self._furthest_at_last_failure = step if restarts else -1
+        self._inherited = reached
 
     def roll_back(self) -> None:
-        """Forget the inherited highest step, because the user has chosen to go back to an earlier one."""
-        self._furthest_at_last_failure = -1
+        """Forget the inherited restarts and highest step, because the user has chosen to go back to an earlier step."""
+        self.restarts, self._inherited = 0, (0, -1)
+
+    def _is_new(self, step: int) -> bool:
+        """Whether `step` of the current function is beyond what earlier attempts have reached."""
+        return (len(self.first_rounds) - 1, step) > self._inherited
 
     @property
     def first_round(self) -> int:
@@ -152,12 +158,20 @@ class Budget:
         self.furthest_step = self._furthest_at_last_failure = self._furthest_save = -1
         self.streak = Streak()
         self._failed_steps.clear()
-        self._progressed()
+        self._saves_at_last_failure = self.saves
+        if self._is_new(-1):
+            self._progressed()
 
     @property
     def has_progressed(self) -> bool:
         """Whether a new highest step has been reached or saved since the last failure."""
-        return self.furthest_step > self._furthest_at_last_failure or self.saves > self._saves_at_last_failure
+        is_further = self.furthest_step > self._furthest_at_last_failure or self.saves > self._saves_at_last_failure
+        return is_further and self._is_new(self.reached)
+
+    @property
+    def pending_restarts(self) -> int:
+        """The restarts since the last progress that the core knows of."""
+        return 0 if self.has_progressed else self.restarts
 
     def counts_time(self, round: RoundState, settings: Settings) -> bool:
         """Whether a long round is progress, because the job has no checkpoints of perdure that would show it."""
@@ -205,8 +219,8 @@ class Budget:
 
         `restarts` itself is reset only by the next failure. Pass 0 for `worked_s` unless `counts_time`.
         """
-        is_long = worked_s >= LONG_ROUND_S and step >= max(self._failed_steps, default=-2) + 1
-        return 0 if step > self._furthest_at_last_failure or self.has_progressed or is_long else self.restarts
+        is_further = step > self._furthest_at_last_failure and self._is_new(step)
+        return 0 if is_further or worked_s >= LONG_ROUND_S else self.pending_restarts
 
     def restarts_left(self, settings: Settings) -> float:
         """Return how many restarts `num_in_job_restarts` still allows, including the upcoming one."""

@@ -25,7 +25,9 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     simulated: whether the fault of `simulate_fault` has been injected.
     cases: rejected results and their diagnoses.
     rank_faults, restarts: as in `Budget`. A requeue resets them; an attempt that an upgrade ended passes them on.
-    rolled_back_to: the `ckpt_step` from which `step` is counted, if any.
+    rolled_back_to: the `ckpt_step` and `rollback_id` since which `step` is counted, if any.
+    carried_restarts: the restarts without progress of an attempt that was stopped, as by its time limit. The next
+        attempt continues this count, because a slow crash loop may never use up its restarts in one allocation.
     """
 
     retries: int = 0
@@ -36,7 +38,8 @@ class Past(msgspec.Struct, frozen=True, omit_defaults=True):
     cases: tuple[tuple[CaseKey, Case], ...] = ()
     rank_faults: int = 0
     restarts: int = 0
-    rolled_back_to: int | None = None
+    rolled_back_to: tuple[int, int | None] | None = None
+    carried_restarts: int = 0
 
 
 class Retries:
@@ -52,11 +55,11 @@ class Retries:
         """Start the attempt with the history of earlier ones."""
         self._past, self._failed_at = past, past.failed_at
 
-    def roll_back(self, step: int) -> bool:
+    def roll_back(self, step: int, rollback_id: int | None) -> bool:
         """Measure progress anew after a rollback to `step`, unless an earlier attempt did. Return whether it is new."""
-        if self._past.rolled_back_to == step:
+        if self._past.rolled_back_to == (step, rollback_id):
             return False
-        self.follow(Past(rolled_back_to=step))
+        self.follow(Past(rolled_back_to=(step, rollback_id)))
         return True
 
     def failed(self, step: int, worked_s: float) -> None:
@@ -78,11 +81,12 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
-    def for_next_attempt(self, reached: tuple[int, int]) -> Past:
-        """Return the history for the next attempt."""
+    def for_next_attempt(self, reached: tuple[int, int], restarts: int = 0) -> Past:
+        """Return the history for the next attempt. restarts: those since the last progress."""
         function, step = max(reached, (self._past.function, self._past.step))
         retries = self._row(reached) + self._is_asked_for
-        return Past(retries, function, step, self._failed_at, rolled_back_to=self._past.rolled_back_to)
+        rollback, carried = self._past.rolled_back_to, 0 if self._is_asked_for else restarts
+        return Past(retries, function, step, self._failed_at, rolled_back_to=rollback, carried_restarts=carried)
 
     def _row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""

@@ -14,6 +14,7 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DYING, FaultKind
 from perdure.protocol.messages.controller_agent import SlotState, Stage
 
+from ..harness import RANK, CoreHarness
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from ..saves.test_rescue import offer
 
@@ -130,6 +131,14 @@ def test_only_failures_that_state_can_cause_count(fault, is_blamed):
     assert bool(core.logged("struck")) is is_blamed
 
 
+def test_no_slot_is_excluded_for_a_failure_of_all_ranks():
+    core = CoreHarness((3,), msgspec.structs.replace(RANK, active_world_size=2)).form()
+    for _ in range(3):
+        core.fault("n0/0", error="NaN", step=5)
+        fail(core, 5)
+    assert (remedies(core), core.ending[0]) == ([], ExitCode.NO_PROGRESS)
+
+
 def test_a_quarantine_stays_once_the_job_gets_further():
     core = trained(60, 80)
     fail_until_quarantined(core, 82)
@@ -182,6 +191,33 @@ def test_reaching_and_saving_steps_again_is_no_progress_even_across_failovers(ro
         fail(core, 70 + restarts)
         assert core.state.budget.restarts == restarts
     assert core.phase is JobPhase.STOPPING
+
+
+@pytest.mark.parametrize("function", [0, 1])
+@pytest.mark.parametrize("gain", [0, 1])
+def test_a_crash_loop_that_outlasts_each_time_limit_ends(function, gain):
+    past, codes = Past(), []
+    for number in range(4):
+        core = CoreHarness((2,), msgspec.structs.replace(RANK, num_in_job_restarts=3), past=past).form()
+        if function:
+            core.report("n0/0", step=1000)
+            SavingHarness.next_function(core)
+        fail(core, 95 + gain * number)
+        if core.phase is JobPhase.RUNNING:
+            core.stop_at_once(ExitCode.REQUEUE, "the time limit")
+        past = core.state.past
+        codes.append(core.ending[0])
+    assert codes == [ExitCode.REQUEUE] * 3 + [ExitCode.REQUEUE if gain else ExitCode.NO_PROGRESS]
+
+
+def test_a_step_of_an_earlier_attempt_is_no_progress():
+    core = SavingHarness((2,), SETTINGS)
+    core.state.budget.inherit(0, 0, (0, 95))
+    core.stock["n0"] = [core.found(80)]
+    core.open()
+    for step, restarts in ((85, 1), (90, 2), (96, 1)):
+        fail(core, step)
+        assert core.state.budget.restarts == restarts
 
 
 def test_a_long_setup_that_fails_is_no_progress():
@@ -262,6 +298,7 @@ def test_a_script_that_no_longer_starts_is_not_requeued(slots, error, code):
     for slot in slots * 3:
         state = core.states[slot]
         core.states[slot] = SlotState(slot, state.index, state.generation + 1, Stage.STARTING)
+        core.fault(slot, FaultKind.SIGNAL, message=DYING, error="")
         core.gone(slot, 1, stderr=f"Traceback\n{error}: the text")
     assert core.ending[0] == code
     assert (f"{error}: the text" in core.ending[1]) is (code == 1)
