@@ -114,9 +114,7 @@ class FrameworkRound:
         model: the model, if the script has created it.
         """
         self._updates.abandon()
-        self.step, resume = finished_steps(), self.round.resume
-        is_only_local = resume is not None and not resume.durable and self.round.settings.save is not None
-        self._stored_step = -1 if is_only_local else self.step
+        self.step = self._stored_step = finished_steps()
         if model is not None and not self.step:
             self._initial.check(model)
         self.patches.replace(self.phases, "before_long_work", lambda: self._report_early(finished_steps()))
