@@ -3,6 +3,8 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from .harness import PERDURE
 
 KIT = """
@@ -18,10 +20,19 @@ def obstruct(round, step):
 """
 
 RELOADED = """
+from types import SimpleNamespace
 from trainer_kit import step_together
+from perdure.integrations.common.training import resilient_main
 
-@perdure.resilient
+trainings = []
+
+@resilient_main(None, {}, "Toy", trainings.append)
 def train(round):
+    def collect():
+        if round.rank == 1 and not has_flag("repaired"):
+            obstruct(round, step)
+        return state
+
     state = {"weight": torch.zeros(2)}
     done = round.checkpointer.restore(state) or 0
     for step in range(done + 1, 10**6):
@@ -29,11 +40,11 @@ def train(round):
         state["weight"] += 1
         round.ping(step)
         emit("step", round, step=step, weight=state["weight"][0].item(), script=__file__)
-        if round.must_save(step):
-            if round.rank == 1 and not has_flag("repaired"):
-                obstruct(round, step)
-            round.checkpointer.save(step, state)
-        if round.should_stop(step) or round.index:
+        if os.environ["LOOP"] == "framework":  # must_save, save, should_stop
+            trainings[-1].end_step(step, SimpleNamespace(state=collect))
+        elif round.checkpointer.due(step):
+            round.checkpointer.save(step, collect())
+        if round.index:
             break
         time.sleep(0.05)
 
@@ -46,8 +57,9 @@ def perdure(job, *words):
     return done.returncode, done.stdout + done.stderr
 
 
-def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_stored(launch, tmp_path):
-    job = launch(KIT + RELOADED, nproc=2, save=tmp_path / "saves")
+@pytest.mark.parametrize("loop", ["framework", "only due"])
+def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_stored(launch, tmp_path, loop):
+    job = launch(KIT + RELOADED, nproc=2, save=tmp_path / "saves", env={"LOOP": loop})
     script = Path(job.wait_for(lambda: job.events("step")[2:], "the second step")[0].more["script"])
     source = script.read_text()
     script.write_text(source + "def broken(:\n")
@@ -60,6 +72,8 @@ def test_a_reload_is_called_off_until_its_code_compiles_and_its_checkpoint_is_st
     assert perdure(job, "reload", "--run-dir", job.run_dir)[0] == 0
     assert job.wait_end() == 0
     steps = job.events("step", rank=0)
+    if loop == "only due":  # such a loop is ended in the step after its checkpoint
+        del steps[-2]
     assert [(each.more["step"], each.more["weight"]) for each in steps] == [(n + 1, n + 1) for n in range(len(steps))]
     assert steps[-1].round == 1
 
@@ -87,6 +101,32 @@ def test_last_makes_a_step_durable_whatever_happened_to_it(launch, tmp_path):
     assert [each.more["wrote"] for each in job.events("again", rank=0)] == [True, True, False]
     assert sorted(each.name for each in tmp_path.glob("saves/iter_*")) == [f"iter_00000{n}0" for n in (1, 2, 4)]
     assert perdure(job, "checkpoints", "verify", "--save", tmp_path / "saves")[0] == 0
+
+
+ENDS_LOCALLY = """
+from fractions import Fraction
+
+@perdure.resilient
+def train(round):
+    state = {"shared": torch.zeros(100_000), "own": torch.zeros(3), "sealed": Fraction(0)}
+    if round.checkpointer.restore(state) is None:
+        state = {"shared": torch.ones(100_000), "own": torch.ones(3) * round.rank, "sealed": Fraction(1, 3)}
+        obstruct(round, 5)
+        round.checkpointer.save(5, state, last=True)
+    emit("state", round, sums=[state["shared"].sum().item(), state["own"].sum().item(), str(state["sealed"])])
+    state["shared"].zero_()
+
+train()
+"""
+
+
+def test_a_job_with_no_step_left_copies_its_local_checkpoint_to_the_durable_tier(launch, tmp_path):
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_local_ckpt_algo": "atomic"}
+    local["non_persistent_save_interval"] = 100
+    for settings, code in ((local, 99), (local, 0), ({}, 0)):
+        job = launch(KIT + ENDS_LOCALLY, nproc=2, save=tmp_path / "saves", **settings)
+        assert job.wait_end() == code
+        assert job.events("state", rank=1)[0].more["sums"] == [100_000, 3, "1/3"]
 
 
 def test_a_failed_drop_in_save_that_the_script_ignores_is_no_success(launch, tmp_path):

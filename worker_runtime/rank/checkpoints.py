@@ -207,6 +207,16 @@ class Checkpoints:
         if self._checkpointer is not None:
             self._checkpointer.finish()
 
+    def store_resumed(self, pinged: int) -> None:
+        """Make the resumed checkpoint durable if the round has completed without going beyond it or saving."""
+        context = self._checkpointer.context if self._checkpointer is not None else None
+        if self._settings is None or context is None or context.resume is None:
+            return
+        if self._saved_step < 0 and pinged <= context.resume.step:
+            from ...checkpoint_io.saving.promoting import promote_resumed  # the trainer has imported torch by now
+
+            promote_resumed(context, self._settings, self._report)
+
     def end_round(self) -> None:
         """Stop communicating with other ranks after the function has exited. Writes continue."""
         if self._checkpointer is not None:

@@ -411,6 +411,7 @@ class RoundRun:
 
     def end(self) -> None:
         """Finish a round that completed on all ranks. The process groups stay usable for the rest of the script."""
+        self._around.checkpoints.store_resumed(self._step)
         self.rescuing.release()
         self._around.checkpoints.end_round()
         self._connections.close()

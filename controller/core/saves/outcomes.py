@@ -117,7 +117,7 @@ def uses_checkpointer(job: JobState) -> bool:
 
 def _require_stop(job: JobState, step: int) -> None:
     outcomes, round = current(job), job.round
-    resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
+    resumed = round.resumes_from.resume.step if round.resumes_from is not None and job.settings.save is None else 0
     may_have_its_own = job.settings.save is None and not round.to_return
     if step > max(resumed, resumable.last_step(job)) and uses_checkpointer(job) and not may_have_its_own:
         outcomes.required = max(outcomes.required, (round.index, step))
@@ -127,7 +127,10 @@ def _conclude(job: JobState) -> None:
     """Account for the checkpoints of the last round, now that the job waits for none of them."""
     outcomes, round = current(job), job.round
     if job.stop.request is not None and (round.to_return or any(r.state.left for r in round.seats.values())):
-        _require_stop(job, round.rescue.step if round.rescue.step >= 0 else job.stop.step)
+        resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
+        pinged = (record.state.step for record in round.seats.values() if record.state.round == round.index)
+        reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
+        _require_stop(job, next((step for step in (round.rescue.step, job.stop.step) if step > 0), reached))
     if (
         not round.to_return
         and outcomes.begun[0] == round.index

@@ -102,6 +102,16 @@ def test_a_stop_without_its_checkpoint_replaces_only_code_0(asked, saves, code):
     assert code_after(core, 15, left=True) == code
 
 
+@pytest.mark.parametrize(("reached", "code"), [(10, 0), (15, 99)])
+def test_a_stop_between_rounds_requires_the_step_that_was_reached(reached, code):
+    core = running()
+    core.published(10)
+    core.report("n0/0", step=reached)
+    core.fault("n1/0", step=reached)
+    core.stop(0)
+    assert core.ending[0] == code
+
+
 def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted():
     core = running()
     core.written(20, LOCAL)

@@ -1,0 +1,81 @@
+"""Copies a local checkpoint to the durable tier, for a round that has resumed from it and had no step left to train.
+
+That follows a fault during the last save, or a job whose last save has failed on the durable tier. The training loop is
+then empty and never calls `save`. The files are copied, because the script may have changed its state since the
+restore. The copy is an ordinary checkpoint of the current round.
+"""
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+from time import monotonic
+
+from msgspec.structs import replace
+
+from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier
+from ..folder.catalog import read_sidecar
+from ..format.folder_key import NoKey, contents_of, is_seal, read_keys, seal
+from ..format.names import committed_name, data_name, local_name, saving_name
+from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
+from ..settings import CheckpointSettings
+from ..state.round_context import RoundContext
+from ..writer.shard_file import Copy, DamagedCopy, ShardUnwritable, WrittenShard, write_shard
+
+FIX = "call save(step, state, last=True) after the training loop"
+
+
+def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: Callable[[SaveReport], None]) -> None:
+    """Copy this rank's shard of the resumed checkpoint unless that is durable, and report it within `save_timeout`."""
+    resume, local, durable = context.resume, settings.local, settings.save
+    if resume is None or resume.durable or local is None or durable is None:
+        return
+    save, began = SaveId(resume.step, context.epoch, context.round), monotonic()
+    own = SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, context.rank, "", context.world_size, alone=True, last=True)
+    report: SaveReport | None = replace(own, why=f"it was not copied within {settings.save_timeout:g} s (save_timeout)")
+
+    def copy() -> None:
+        nonlocal report
+        if os.path.exists(Path(durable, committed_name(save.step))):  # committed meanwhile, or the framework's own
+            report = None
+            return
+        try:
+            shard = _copy_shard(resume, own, Path(local), Path(durable))
+        except (OSError, BadFormat, DamagedCopy, ShardUnwritable) as error:
+            report = replace(own, why=f"its local shard could not be copied: {error}")
+        else:
+            seconds = monotonic() - began
+            report = replace(own, event=SaveEvent.WRITTEN, nbytes=shard.nbytes, digest=shard.digest, seconds=seconds)
+
+    # A thread, because a file system may be frozen.
+    thread = threading.Thread(target=copy, name="perdure-promote", daemon=True)
+    thread.start()
+    thread.join(settings.save_timeout)
+    if report:
+        send(report)
+
+
+def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path) -> WrittenShard:
+    if resume.world_size != own.world_size:
+        raise ShardUnwritable(f"{resume.world_size} ranks have saved it; use as many, or {FIX}")
+    source, rank, buffer = local / local_name(resume.save), own.rank, bytearray(CHUNK)
+    old = read_sidecar(source, rank)[0]
+    # The extra items of the algorithm `atomic` come last, in the sidecar and in the first file.
+    share = len(old.items) - old.extra
+    sizes = [old.items[share].at if old.extra else old.files[0].size, *(file.size for file in old.files[1:])]
+    new = replace(old, save=own.save, items=old.items[:share], extra=0, seal=b"")
+    with suppress(NoKey):
+        if old.seal and is_seal(keys := read_keys(durable), contents_of(old), old.seal):
+            new = replace(new, seal=seal(keys[0], contents_of(new)))
+    with ExitStack() as stack:
+        files = [
+            stack.enter_context(closing(Copy(str(source / data_name(rank, number)), file, sizes[number], buffer)))
+            for number, file in enumerate(old.files)
+        ]
+        return write_shard(str(durable / saving_name(own.save)), rank, files, partial(_encoded, new), lambda: None)
+
+
+def _encoded(sidecar: Sidecar, files: tuple[DataFile, ...]) -> bytes:
+    return encode_sidecar(replace(sidecar, files=files))
