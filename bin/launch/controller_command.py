@@ -46,7 +46,7 @@ from .. import configuration, early_signals
 from . import joining
 from .bad_nodes import write_bad_nodes
 from .cluster_defaults import is_only_slurm_node, with_replacement_timeout
-from .launcher import add_job_arguments, find_job, find_node, find_run_dir
+from .launcher import add_job_arguments, array_element, find_job, find_node, find_run_dir
 from .step_controller import HOLDER, StepController, UserController
 
 USER_ERRORS = (
@@ -371,6 +371,7 @@ def _run_controller(
             folder = Path(chosen.settings.ft_state_dir or directory.path)
             file = LimitsFile(folder, lambda text: logbook.line(LimitsEvent(text, level="warning")))
         series = joining.series_of(os.environ, job) if joining.serves_address(args, os.environ) else ""
+        element = array_element(os.environ, None if args.of_agent or args.deputy else args.job)
         options = ControllerOptions(
             job,
             attempt,
@@ -386,7 +387,7 @@ def _run_controller(
             limits=file.read() if file is not None and is_first else (),
             node=find_node(os.environ),
             renew_lease=lease.renew,
-            identity=job_identity(directory, job, failover=args.deputy, series=series),
+            identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),
         )
         for path, mode in ((directory.keys, 0o600), (directory.identity, 0o644)):
             with suppress(FileNotFoundError):

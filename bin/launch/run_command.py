@@ -140,7 +140,7 @@ def main(args: argparse.Namespace) -> int:
         controller=controller if leads else (),
         leads_step=leads_step,
         requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
-        other_jobs=member.other_jobs if member is not None else lambda: None,
+        other_jobs=member.other_jobs if member is not None else list[str],
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
         address=way.dialled(leads=leads),
         is_unnamed=way.is_unnamed or (member is not None and member.begins_attempt),

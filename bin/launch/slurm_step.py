@@ -38,11 +38,11 @@ class Membership:
         """Whether the launch starts its own controller, so that an earlier exit status is never this agent's."""
         return not self.sibling.is_external and not self.sibling.launch.is_partial
 
-    def other_jobs(self) -> list[str] | None:
-        """Return the launches that still run in the allocation; None if it has only ever had one job."""
+    def other_jobs(self) -> list[str]:
+        """Return the other launches that still run in the allocation."""
         with suppress(*REGISTRY_ERRORS):
-            return self.registry.running_beside(self.index) if self.registry.table().siblings[1:] else None
-        return None
+            return self.registry.running_beside(self.index)
+        return []
 
 
 def export_job_name(name: str | None, environ: MutableMapping[str, str]) -> None:
@@ -77,7 +77,7 @@ def describe_launch(
         who = f"step {environ.get('SLURM_STEP_ID')}" + (f" at {address}" if place.agents < tasks else "")
     # Slurm's variables describe the placement, which a requeue changes.
     variables = [each for each in environ.items() if not each[0].startswith("SLURM")]
-    traits: Sequence[object] = [*enumerate(args.program), *variables, settings, args.master_port, place.agents]
+    traits: Sequence[object] = [*enumerate[str](args.program), *variables, settings, args.master_port, place.agents]
     return Launch(
         f"{who} of Slurm job {allocation}" + (f" after requeue {restarts}" if restarts else ""),
         allocation,

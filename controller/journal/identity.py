@@ -23,12 +23,15 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     path: str
 
 
-def job_identity(directory: RunDirectory, job: str, *, failover: bool = False, series: str = "") -> JobIdentity:
+def job_identity(
+    directory: RunDirectory, job: str, *, failover: bool = False, series: str = "", element: str = ""
+) -> JobIdentity:
     """Read the job's identity, or create it. The caller holds the run directory's lock (lease).
 
     Args:
         failover: This controller continues a running job, perhaps on a host that mounts the directory elsewhere.
         series: See `JobIdentity`.
+        element: See `JobIdentity`.
 
     Raises:
         RunDirectoryError: If the file cannot be written.
@@ -41,4 +44,4 @@ def job_identity(directory: RunDirectory, job: str, *, failover: bool = False, s
     if stored is None or not stored.token.isalnum() or (stored.path != path and not failover):
         stored = StoredIdentity(1, secrets.token_hex(8), path)
         directory.write_file(file, msgspec.json.encode(stored) + b"\n")
-    return JobIdentity(stored.token, job, stored.path, series)
+    return JobIdentity(stored.token, job, stored.path, series, element)

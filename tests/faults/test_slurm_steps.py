@@ -36,3 +36,25 @@ def test_a_step_on_another_node_begins_a_new_attempt_after_a_killed_one(launch):
     job.wait_round(0)
     assert job.finish() == 0
     assert "its Slurm step was killed" in (job.run_dir / "attempt-1" / "verdict.json").read_text()
+
+
+SAVES = """
+import torch
+
+@perdure.resilient
+def train(round):
+    state = {"weight": torch.zeros(1)}
+    round.checkpointer.save((round.checkpointer.restore(state) or 0) + 1, state, last=True)
+
+train()
+"""
+
+
+@pytest.mark.parametrize(("name", "codes", "steps"), [("", [0, 96], 1), ("my_chain", [0, 0], 2)])
+def test_array_elements_continue_each_other_only_under_one_name(launch, tmp_path, name, codes, steps):
+    def run(index):
+        element = {"SLURM_JOB_ID": index, "SLURM_ARRAY_JOB_ID": "2", "SLURM_ARRAY_TASK_ID": index, "PERDURE_JOB": name}
+        return launch(SAVES, nproc=1, env=STEP | element, save=tmp_path / "saves", network_interface="lo").wait_end()
+
+    assert [run("1"), run("2")] == codes
+    assert len(list(tmp_path.glob("saves/iter_*"))) == steps

@@ -74,6 +74,24 @@ def test_concurrent_steps_are_two_jobs_that_keep_their_directories_after_a_reque
     assert (a.verdict()["code"], b.verdict()["code"]) == (16, 0)
 
 
+def test_the_last_of_two_steps_releases_an_allocation_without_a_batch_node(batch):
+    if node_daemon("n0") is None:
+        pytest.skip("the nodes of this cluster are not daemons on this machine")
+    text = f"for n in n1 n2; do mkdir $n; {SRUN} -N1 -n1 -w $n perdure run -- python {TRAINER} $n & done; wait"
+    job = batch(text, "--nodelist=n[0-2]", "--nodes=3", "--no-kill", respawn="false")
+    until(lambda: len(list(job.folder.glob("n?/events"))) == 2, job.story)
+    try:
+        kill_node("n0")
+        slurm("scontrol", "update", "nodename=n0", "state=down", "reason=lost")
+        (job.folder / "n1" / "finish").touch()
+        until(lambda: "n1" not in slurm("squeue", "-h", "--steps", "-j", job.id, "-o", "%N"), job.story)
+        assert job.slurm_state()["JobState"] == "RUNNING"
+        (job.folder / "n2" / "finish").touch()
+        until(lambda: job.slurm_state()["JobState"] in ("COMPLETING", "CANCELLED"), job.story)
+    finally:
+        heal(["n0"])
+
+
 def test_a_step_waits_for_the_controller_that_its_batch_script_starts_late(batch):
     text = f"""
         {SRUN} perdure run -- "$@" &

@@ -57,6 +57,17 @@ class Allocation:
             return None
         return f"Slurm no longer runs attempt {int(self._restarts) + 1} of job {self._job} on {self._node}"
 
+    async def is_last_step_after_node_loss(self) -> bool:
+        """Whether an allocation with nodes outside this step has lost a node, and runs no other step."""
+        began_with = self._options.environ.get("SLURM_JOB_NUM_NODES", "")
+        if not began_with.isdecimal() or began_with == self._options.environ.get("SLURM_STEP_NUM_NODES"):
+            return False
+        left, _ = await _run("squeue", "--noheader", f"--jobs={self._job}", "--format=%D")
+        if not left.isdecimal() or int(left) >= int(began_with):
+            return False
+        steps, error = await _run("squeue", "--noheader", "--steps", f"--jobs={self._job}", "--format=%i")
+        return not error and sum(step.rpartition(".")[2].isdecimal() for step in steps.split()) == 1
+
     async def end(self, code: int, turn_s: float = 0.0) -> None:
         """Cancel the allocation if its batch script is gone, or requeue the job if the script would have done so.
 
@@ -68,7 +79,7 @@ class Allocation:
                 return
         if await self._srun_lives() or await self.is_over():
             return
-        if others := await self.other_jobs():
+        if others := await self._other_jobs():
             self._log(f"the batch script is gone, but the allocation remains for {', '.join(others)}")
             return
         if shutil.which("scancel") is None:
@@ -82,11 +93,10 @@ class Allocation:
         if stderr:
             self._log(f"{action}: {stderr}")
 
-    async def other_jobs(self) -> list[str] | None:
-        """Return `AgentOptions.other_jobs`, or None if the run directory does not respond."""
+    async def _other_jobs(self) -> list[str]:
         with trio.move_on_after(COMMAND_TIMEOUT_S):
             return await trio.to_thread.run_sync(self._options.other_jobs, abandon_on_cancel=True)
-        return None
+        return []
 
     async def _request_release(self, code: int) -> None:
         path = self._options.run_dir / f"release-{self._options.environ['SLURM_JOB_ID']}-{self._restarts}"

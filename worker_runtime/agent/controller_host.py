@@ -68,9 +68,9 @@ class ControllerHost:
         if self._allocation is None:
             return
         options = self._context.options
-        # One of several steps can lose the batch script without losing its controller.
+        # A step can lose the batch script's node without losing its controller.
         is_leader = bool(options.controller) and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ
-        is_last = self._ran_last_controller or (is_leader and await self._allocation.other_jobs() == [])
+        is_last = self._ran_last_controller or (is_leader and await self._allocation.is_last_step_after_node_loss())
         if (delay_s := allocation_delay_s(code, options.order, ran_last_controller=is_last)) is not None:
             await self._allocation.end(code, delay_s)
 

@@ -55,8 +55,8 @@ class AgentOptions:
     """`controller` is that of a Slurm step. It ends with this agent, as a failover controller does."""
     requeue: tuple[str, ...] = ("perdure", "requeue")
     """The command that requeues the Slurm job."""
-    other_jobs: Callable[[], list[str] | None] = lambda: None
-    """Returns the other jobs that still run in the Slurm allocation; None if it has only ever had one. Blocks."""
+    other_jobs: Callable[[], list[str]] = list[str]
+    """Returns the other jobs that still run in the Slurm allocation. Blocks."""
     deputy: tuple[str, ...] = ()
     """The command of the failover controller; empty if this agent never starts one."""
     address: str = ""
