@@ -134,7 +134,7 @@ _CACHES = Internals(
         "torch.distributed.rpc": ("_init_counter",),
         "torch.distributed.rpc.api": ("_ALL_WORKER_NAMES", "_all_gather_sequence_id"),
     },
-    "State of an earlier round may survive a restart; set restart_mode=process",
+    "A process whose caches cannot be reset is replaced at a restart",
 )
 
 WATCHED = (

@@ -28,6 +28,15 @@ def test_each_problem_is_logged_once_in_a_job(launch):
     assert version.endswith("and not with torch 2.7.99")
 
 
+def test_a_process_whose_cache_cannot_be_reset_runs_no_further_round(launch):
+    job = launch("import types\nsys.modules['deepspeed.comm.comm'] = types.ModuleType('changed')\nrun()", nproc=2)
+    before = job.wait_round(0)
+    job.kill(before[1])
+    assert job.wait_round(1)[0].key != before[0].key
+    assert job.finish() == 0
+    assert "could not reset DeepSpeed's backend" in job.output()
+
+
 def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(f"import sys\n{OTHER_TORCH}")
     (tmp_path / "torchtitan" / "components").mkdir(parents=True)

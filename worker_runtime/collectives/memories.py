@@ -251,7 +251,8 @@ class GlobalCaches:
 
     def __init__(self, note: Note) -> None:
         self._note = note
-        self._logged: set[str] = set()
+        self.stale: set[str] = set()
+        """The caches that could not be reset. A process that has any must not run another round."""
         self._meshes = _Meshes()
         self._assignment: RankAssignment | None = None
         self._is_reset = True
@@ -310,8 +311,8 @@ class GlobalCaches:
 
     def _log_failure(self, what: str, error: Exception) -> None:
         """Log, once per cache, that the cache could not be reset."""
-        if what not in self._logged:
-            self._logged.add(what)
+        if what not in self.stale:
+            self.stale.add(what)
             self._note("warning", f"{what} cannot be reset between rounds: {type(error).__name__}: {error}")
 
 

@@ -389,6 +389,8 @@ class RoundRun:
                 around.graphs.forget_compiled()
                 around.caches.forget()
                 self._store = None
+            if around.caches.stale:
+                self._deadlines.fail(f"it could not reset {min(around.caches.stale)}")
             run_finalize((*registered_resets(), *around.hooks.finalize))
             timings["finalize"] = monotonic() - mark
             mark, settings, health = monotonic(), self.enter.settings, around.hooks.health
