@@ -26,7 +26,7 @@ def track(future: Future[Any]) -> None:
     future.add_done_callback(_pending.discard)
 
 
-def await_pending(limit_s: float) -> None:
+def await_drop_ins(limit_s: float) -> None:
     """Wait until the drop-in saves of this process are committed or have failed."""
     if pending := _pending.copy():
         wait(pending, limit_s)

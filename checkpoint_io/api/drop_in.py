@@ -26,7 +26,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import Publish, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
-from .. import drop_in_reports
+from ..drop_in_reports import report, track
 from ..folder.publish import publish
 from ..format.names import DCP_METADATA, MANIFEST, committed_name
 from ..format.sidecar import Manifest
@@ -104,7 +104,7 @@ class _Group:
             error = published.exception()
             text = "" if error is None else f"{self.folders[save]} was not saved: {error}"
             is_alone = self.store is None and os.environ.get("RANK", "").isdecimal()
-            drop_in_reports.report(save, int(os.environ["RANK"]) if is_alone else min(self.of.ranks, default=0), text)
+            report(save, int(os.environ["RANK"]) if is_alone else min(self.of.ranks, default=0), text)
 
     def _publish(self, order: Publish) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
@@ -223,7 +223,7 @@ def async_save(
         published = group.committer.expect(save)
         done = _Saved()
         done.set_running_or_notify_cancel()
-        drop_in_reports.track(done)
+        track(done)
         group.unreported.add(save)
         published.add_done_callback(partial(group.report, save))
         published.add_done_callback(partial(_forward_result, done=done, final=final, aside=aside, rank=group.rank))

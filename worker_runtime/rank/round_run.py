@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...checkpoint_io import drop_in_reports
+from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReports
 from ...protocol.config.knobs import limits_of
@@ -238,7 +238,7 @@ class RoundRun:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
-                drop_in_reports.await_pending(limit_s)
+                await_drop_ins(limit_s)
         return value
 
     def _prepare(self, port: Port | None) -> None:

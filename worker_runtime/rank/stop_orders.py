@@ -10,7 +10,7 @@ from time import monotonic_ns
 
 import msgspec
 
-from ...checkpoint_io import drop_in_reports
+from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...protocol.messages.agent_rank import AwaitsSave, HoldSteps, Parked, Passed, SaveVerdict, StopAt, TrainOn
 from ..shared.beat_page import BeatPage
 from .checkpoints import Checkpoints
@@ -82,7 +82,7 @@ class StopOrders:
         call, stop, saved = self._call, self._call.stop, self._checkpoints.saved_step
         called_off, stop.passed = stop.called_off, step  # a further stop must agree on a later step
         with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller
-            drop_in_reports.await_pending(round.settings.save_timeout)
+            await_drop_ins(round.settings.save_timeout)
             self._send(AwaitsSave(call.index, saved if saved >= (stop.step or step) else 0))
             while stop.tentative and stop.called_off == called_off and call.wanted is None:
                 stop.sleep()

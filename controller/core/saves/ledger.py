@@ -140,7 +140,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
     job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
-    if not report.alone or report.tier is outcomes.storing_tier(job):
+    if report.last or report.tier is outcomes.storing_tier(job):
         outcomes.note_begun(job, record.save, last=report.last)
     if report.alone:
         record.alone = report.tier

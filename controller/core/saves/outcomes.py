@@ -16,6 +16,8 @@ from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
 
 _BUSY = tuple(SKIPPED + why for why in BUSY)
+_WRITER_GONE = ("the job ended before it was written", "the writer process died")
+"""How a shard fails if a fault ends its rank's processes."""
 
 
 def storing_tier(job: JobState) -> Tier:
@@ -58,7 +60,7 @@ def note_shard_failed(job: JobState, report: SaveReport) -> None:
     save, outcomes = report.save, _of(job, report.save)
     if report.why.startswith(_BUSY):
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
-    else:
+    elif not (job.round.faults.findings and report.why.startswith(_WRITER_GONE)):
         note_failed(job, save, f"rank {report.rank} could not write its shard: {report.why}")
 
 

@@ -71,9 +71,17 @@ def test_a_checkpoint_that_a_fault_interrupted_counts_only_if_it_was_the_last(la
 def test_the_local_tier_counts_only_if_it_is_the_only_one(settings, code):
     core = running(**settings)
     fail(core, 20, tier=LOCAL)
-    if core.settings.save:
-        core.published(20)
     assert code_after(core, 25) == code
+
+
+def test_a_replica_or_a_writer_that_ends_with_its_rank_is_no_failure():
+    core = running()
+    core.fault("n0/0")
+    fail(core, 10, "the job ended before it was written")
+    core.settle()
+    save = core.written(20, LOCAL)
+    core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))
+    assert code_after(core, 20) == 0
 
 
 def test_the_setting_gives_0_back():
