@@ -90,7 +90,12 @@ class BridgeCheckpoints:
     def _attach(self, round: Round, state: Any, callbacks: Any, patches: Patches) -> None:
         checkpoint, is_restart = self._checkpoint, round.index > len(self._earlier)
         stage = sum(is_same_directory(each, self._save) for each in self._earlier)
-        origin = Origin(first_load_options(checkpoint, stage, getattr(round.settings, "rollback_id", None)))
+        options = first_load_options(checkpoint, stage, round.settings.rollback_id)
+        if options and any(
+            getattr(getattr(state.cfg, each, None), "skip_train", False) for each in ("train", "validation")
+        ):
+            options["skip_train"] = True  # an evaluation saves nothing, so it always loads what the options name
+        origin = Origin(options)
         load, saves = BridgeLoad(round, state, origin, is_restart=is_restart), BridgeSaves(round, origin)
         for handler, seams in ((load, LOAD_SEAMS), (saves, SAVE_SEAMS)):
             for name, _ in map(parts_of, seams):
@@ -110,6 +115,8 @@ class BridgeCheckpoints:
             if writer is not None:
                 writer.saved_step = saves.saved_step
                 writer.on_train_start(context, callbacks)
+                if chosen is not None:
+                    writer.repeat_lost_save()
 
         callbacks.register("on_train_start", on_train_start)
 

@@ -19,7 +19,15 @@ from ...checkpoint_io.folder.catalog import inspect_committed, read_manifest
 from ...checkpoint_io.folder.publish import copy_train_state, read_tracker
 from ...checkpoint_io.folder.verify import verify_shard
 from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, TRACKER, committed_name, committed_steps
+from ...checkpoint_io.format.names import (
+    DCP_METADATA,
+    MANIFEST,
+    MCORE_METADATA,
+    TRACKER,
+    committed_name,
+    committed_steps,
+)
+from ...checkpoint_io.format.pieces import COMMON
 from ...protocol.host.files import sync_directory, write_atomic
 from ..common.files import remove
 from .checkpoint_origin import ORIGIN_FILE, Origin, decode_origin
@@ -29,6 +37,8 @@ RUN_CONFIG = "run_config.yaml"
 LOAD_FAILED = ".perdure-load-failed"
 """Marks a checkpoint whose contents are verified before it is loaded again."""
 SUPERSEDED = "superseded"
+_COMMON_ENTRY = b"common_state/shard_"
+"""The entry of `.metadata` that takes the place of the file `COMMON` in newer versions of Megatron."""
 
 
 def steps_in(root: Path) -> list[int]:
@@ -80,9 +90,7 @@ def visible_damage(checkpoint: Path) -> str:
     """Describe a file of a checkpoint that is missing or truncated, or return an empty string. Reads no shard."""
     try:
         read_origin(checkpoint)
-        is_bridges = (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or is_perdures(checkpoint)
-        required = [checkpoint / RUN_CONFIG, checkpoint / TRAIN_STATE] if is_bridges else []
-        for path in {*required, *checkpoint.glob("common.pt"), *checkpoint.glob("metadata.json")}:
+        for path in (checkpoint / name for name in _required_files(checkpoint)):
             if not (content := path.read_bytes()) or (path.suffix == ".pt" and not _is_intact_archive(content)):
                 return f"{path.name} is truncated or corrupt"
         if is_perdures(checkpoint) and (found := inspect_committed(checkpoint)) is not None:
@@ -97,6 +105,16 @@ def visible_damage(checkpoint: Path) -> str:
     except ValueError as error:
         return f"its metadata is corrupt: {error}"
     return ""
+
+
+def _required_files(checkpoint: Path) -> list[str]:
+    """Return the small files that the checkpoint's writer and format imply."""
+    names, metadata = set(os.listdir(checkpoint)), (checkpoint / DCP_METADATA).read_bytes()
+    is_torch_dist = bool(names & {MCORE_METADATA, COMMON}) or _COMMON_ENTRY in metadata
+    required = [MCORE_METADATA, *([] if _COMMON_ENTRY in metadata else [COMMON])] if is_torch_dist else []
+    if (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or MANIFEST in names:  # Megatron-LM writes neither file
+        required += [TRAIN_STATE, RUN_CONFIG] if is_torch_dist else [TRAIN_STATE]
+    return required
 
 
 def content_damage(checkpoint: Path, rank: int, world_size: int) -> str:

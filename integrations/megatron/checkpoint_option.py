@@ -26,7 +26,7 @@ COVERED: dict[str, tuple[object, ...]] = {
     "ddp.num_distributed_optimizer_instances": (1,),
     "dist.use_torch_fsdp2": _OFF,
     "dist.use_decentralized_pg": _OFF,
-    "model.fp16": _OFF,
+    "model.bf16": (True,),
     "model.fp8": _OFF,
     "model.fp4": _OFF,
     "model.qk_clip": _OFF,

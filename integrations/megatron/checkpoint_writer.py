@@ -97,6 +97,12 @@ class PerdureWriter:
         log_delegation(self._round, why)
         self._state.initialize_async_checkpoint_worker()
 
+    def repeat_lost_save(self) -> None:
+        """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""
+        every = self._config.save_interval
+        if self._source is not None and every and self._state.train_state.step % every == 0:
+            self._save(self._source, is_persistent=True)
+
     def close(self) -> None:
         self._updates.abandon()
 

@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -31,6 +33,8 @@ def test_options_for_the_first_load_apply_once(pretrain, plain, old, writer):
     job = run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)
     assert logged(job, "stopped") == ["step 17 is committed: a later attempt resumes from it"]
     assert [line["step"] for line in job.log("checkpoint")] == [4, 8, 12, 16, 17]
+    status = subprocess.run([sys.executable, "-m", "perdure", "status", job.run_dir], capture_output=True, text=True)
+    assert "step 17" in status.stdout.partition("\ncheckpoints")[2], status
     job = run(pretrain, given, nproc=1, old=old)
     assert resumed_from(job) == [0, 0, 3, 8, 17]
     assert lines(job, "To start over")

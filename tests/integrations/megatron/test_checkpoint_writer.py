@@ -94,6 +94,10 @@ def test_switching_the_writer_between_jobs_loses_nothing(pretrain, plain, undist
     assert (resumed_from(job), weights(job)) == ([0, 4, 10, 15], undisturbed())
     assert {8, 16, 20} <= set(steps(job, having="manifest.json"))
 
+    (job.home / "checkpoints/iter_0000020/__0_0.distcp").unlink()
+    job = run(pretrain, options(checkpoint=LOCAL | WRITER))
+    assert (resumed_from(job)[-1], problems(job.home / "checkpoints/iter_0000020")) == (20, [])
+
 
 @pytest.mark.parametrize(
     "layout", ["ep", *(pytest.param(each, marks=release) for each in ("tp", "pp", "tp-dp", "pp-dp"))]
