@@ -475,7 +475,8 @@ def durable_inventory(begin: Begin) -> Inventory:
         if any(report.event is SaveEvent.WRITTEN for report in reports):
             taken[save.step] = save
     listed = founds if begin.lists_all else _without_old_commits(founds, begin.ckpt_step, training.stored)
-    return Inventory((*reports_of(listed), *left), _ignored_warning(begin.save, founds), training)
+    warning = "" if begin.trainer_save_dir == begin.save else _ignored_warning(begin.save, founds)
+    return Inventory((*reports_of(listed), *left), warning, training)
 
 
 def _without_old_commits(

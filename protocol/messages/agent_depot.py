@@ -75,7 +75,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
     lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
         `resume_candidates`, which include `ckpt_step`.
-    trainer_save_dir: That setting, if the job has no `save`.
+    trainer_save_dir: That setting, unless the job has a different `save`.
     """
 
     node: str

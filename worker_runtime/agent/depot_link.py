@@ -315,5 +315,5 @@ def depot_begin_message(
         lists_all=settings.most_recent_k is not None,
         ckpt_step=settings.ckpt_step,
         listen=listen_address(host, settings.network_interface),
-        trainer_save_dir=None if save else settings.trainer_save_dir,
+        trainer_save_dir=settings.trainer_save_dir if save in (None, settings.trainer_save_dir) else None,
     )

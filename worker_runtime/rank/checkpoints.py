@@ -148,6 +148,10 @@ class Checkpoints:
         return not only_local and not any(save.step == step for save in tuple(self._cancelled))
 
     @property
+    def epoch(self) -> int:
+        return 0 if self._enter is None else self._enter.epoch
+
+    @property
     def keeps(self) -> bool:
         """Whether the job has a checkpoint directory."""
         return self._settings is not None

@@ -254,6 +254,17 @@ class Round:
         """
         return self._atomic.over
 
+    @property
+    def attempt_id(self) -> int:
+        """A number that all rounds of this attempt share. A requeue or another job has a new one. 0 if unsupervised.
+
+        Example:
+            ```python
+            is_from_this_attempt = metadata["attempt"] == round.attempt_id
+            ```
+        """
+        return self._checkpoints.epoch
+
     def __repr__(self) -> str:
         return f"Round(index={self.index}, rank={self.rank}, world_size={self.world_size})"
 

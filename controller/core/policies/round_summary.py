@@ -60,7 +60,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
 def _resumes(job: JobState, round: RoundState) -> str:
     """Describe what the round resumes from; empty if the job has no checkpoints, or if that was just logged."""
     if round.resumes_from is not None:
-        return round.resumes_from.text
+        has_other = job.settings.trainer_save_dir is not None and job.settings.save is None
+        return round.resumes_from.text + (", unless the trainer has a newer checkpoint" if has_other else "")
     if not job.keeps_saves or not round.index:
         return ""
     return f"{NO_CHECKPOINT} of this function" if job.completed else NO_CHECKPOINT
