@@ -15,7 +15,7 @@ from ...protocol.patching.internals import Internals, parts_of
 from ...protocol.patching.patches import Patches
 from .checkpoint_loads import BridgeLoad
 from .checkpoint_option import CHECKPOINTING, MANAGER, RoundManager
-from .checkpoint_origin import Origin, first_load_options, is_same_directory
+from .checkpoint_origin import Origin, is_same_directory, origin_of
 from .checkpoint_saves import BridgeSaves
 from .checkpoint_search import omitted_state
 from .checkpoint_writer import WRITER_INTERNALS, PerdureWriter, log_delegation
@@ -90,18 +90,13 @@ class BridgeCheckpoints:
     def _attach(self, round: Round, state: Any, callbacks: Any, patches: Patches) -> None:
         checkpoint, is_restart = self._checkpoint, round.index > len(self._earlier)
         stage = sum(is_same_directory(each, self._save) for each in self._earlier)
-        options = first_load_options(checkpoint, stage, round.settings.rollback_id)
-        if options and any(
-            getattr(getattr(state.cfg, each, None), "skip_train", False) for each in ("train", "validation")
-        ):
-            options["skip_train"] = True  # an evaluation saves nothing, so it always loads what the options name
-        origin = Origin(options)
-        load, saves = BridgeLoad(round, state, origin, is_restart=is_restart), BridgeSaves(round, origin)
+        origin = origin_of(state.cfg, stage, f"{round.attempt_id:x}/{len(self._earlier)}", round.settings.rollback_id)
+        load, saves = BridgeLoad(round, state, origin, is_restart=is_restart), BridgeSaves(round, state, origin)
         for handler, seams in ((load, LOAD_SEAMS), (saves, SAVE_SEAMS)):
             for name, _ in map(parts_of, seams):
                 importers = () if name.startswith("get_") else ("megatron", "__main__")
                 patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
-        writer = self._writer(round, state, origin, patches) if self._wants_writer else None
+        writer = self._writer(round, state, origin, saves, patches) if self._wants_writer else None
         for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
             text = "no exact resume is possible, so a fault after the first save ends the job"
             warn_once(round, f"checkpoint.save_{part} = False: {text}; set it to True, or use local checkpoints")
@@ -113,14 +108,15 @@ class BridgeCheckpoints:
             ):
                 saves.saved_step = chosen.step
             if writer is not None:
-                writer.saved_step = saves.saved_step
                 writer.on_train_start(context, callbacks)
                 if chosen is not None:
                     writer.repeat_lost_save()
 
         callbacks.register("on_train_start", on_train_start)
 
-    def _writer(self, round: Round, state: Any, origin: Origin, patches: Patches) -> PerdureWriter | None:
+    def _writer(
+        self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, patches: Patches
+    ) -> PerdureWriter | None:
         save = self._checkpoint.save
         if self._missing:
             why = WRITER_INTERNALS.describe(self._missing[:1])
@@ -131,7 +127,7 @@ class BridgeCheckpoints:
         elif not is_same_directory(save, round.settings.save):
             why = "the launcher has turned save off"
         else:
-            writer = PerdureWriter(round, state, origin)
+            writer = PerdureWriter(round, state, origin, saves)
             patches.replace(RoundManager, "create", writer.around)
             patches.before(import_module(TRAIN), "checkpoint_and_decide_exit", writer.at_step_boundary)
             patches.callback(writer.close)

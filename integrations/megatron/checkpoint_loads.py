@@ -17,8 +17,9 @@ from ... import Round, report_checkpoint
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.patching.patches import argument
 from .checkpoint_directory import LOAD_FAILED
-from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate
-from .checkpoint_ranks import from_rank_zero
+from .checkpoint_option import has_foreign_manager
+from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_other_experiment, is_siblings
+from .checkpoint_ranks import from_rank_zero, gathered
 from .checkpoint_search import CannotResume, ResumeSearch, refuse_resume
 from .checkpoint_state import WrittenState
 
@@ -58,8 +59,12 @@ class BridgeLoad:
         config, round = self._state.cfg, self._round
         checkpoint = config.checkpoint
         self._users = {name: getattr(checkpoint, name) for name in STEERED}
-        search = ResumeSearch(round, config, self._origin.options)
-        chosen = self.chosen = self._unless_inexact(search.run())
+        search = ResumeSearch(round, config, self._origin)
+        found = search.run()
+        chosen, refusal = from_rank_zero(lambda: self._judge(found))
+        if refusal:
+            raise refuse_resume(refusal)
+        self.chosen = chosen
         if chosen or checkpoint.non_persistent_ckpt_type == "local":
             checkpoint.non_persistent_ckpt_type = None  # PEFT would look there for its base weights
         if chosen is None:
@@ -68,32 +73,47 @@ class BridgeLoad:
             if round.resume is not None and round.rank == 0:
                 round.log(f"Bridge starts as checkpoint.load and its options say, not from step {round.resume.step}")
             return
-        self._is_pending = True
-        checkpoint.__dict__.update(FULL_LOAD, load_main_params_from_ckpt=False)
-        for part in chosen.origin.lacks if chosen.origin else ():  # only at the end of the training
-            setattr(checkpoint, f"load_{part}", False)
-        if chosen.root:
-            checkpoint.load, checkpoint.ckpt_step = chosen.root, chosen.step
-        elif config.peft is not None:  # Bridge then loads only if `load` has a checkpoint
-            checkpoint.load = checkpoint.pretrained_checkpoint
+        self._steer_to(chosen)
         if round.rank == 0:
             self._log_choice(chosen)
             if search.durable_step >= 0:
                 report_checkpoint(search.durable_step)
 
-    def _unless_inexact(self, chosen: ResumeCandidate | None) -> ResumeCandidate | None:
-        """Refuse to continue a training from a checkpoint without the optimizer or the random state."""
-        lacks = chosen.origin.lacks if chosen and chosen.origin else ()
-        options = self._origin.options
+    def _steer_to(self, chosen: ResumeCandidate) -> None:
+        config = self._state.cfg
+        checkpoint, self._is_pending = config.checkpoint, True
+        checkpoint.__dict__.update(FULL_LOAD, load_main_params_from_ckpt=False)
+        for part in chosen.origin.lacks if chosen.origin else ():  # only if no step is left to train
+            setattr(checkpoint, f"load_{part}", False)
+        if chosen.root:
+            checkpoint.load, checkpoint.ckpt_step = chosen.root, chosen.step
+        elif config.peft is not None:  # Bridge then loads only if `load` has a checkpoint
+            checkpoint.load = checkpoint.pretrained_checkpoint
+
+    def _judge(self, found: ResumeCandidate | None) -> tuple[ResumeCandidate | None, str]:
+        """Return the checkpoint to resume from, or None for a first load, and the reason to end the job instead."""
+        config, options = self._state.cfg, self._origin.options
+        if any(getattr(getattr(config, each, None), "skip_train", False) for each in ("train", "validation")):
+            return None if options else found, ""  # an evaluation always loads what its options name
+        if found is None or found.origin is None:
+            return found, ""
+        if is_siblings(found, self._origin):
+            fix = "put $SLURM_ARRAY_TASK_ID into checkpoint.save, or pass --job NAME if the elements are one training"
+            return (
+                None,
+                f"{config.checkpoint.save} holds the training of array element {found.origin.element[1]}: {fix}",
+            )
+        lacks, attempt = found.origin.lacks, found.origin.attempt
+        is_earlier = attempt != self._origin.attempt if attempt else not self._is_restart
         is_asked_for = "load" in options or all(f"load_{part}" in options for part in lacks)
-        if lacks and is_asked_for and not self._is_restart:
-            return None
-        if chosen is None or not lacks or chosen.step == self._state.cfg.train.train_iters:
-            return chosen
+        if is_other_experiment(found, self._origin) or (lacks and is_asked_for and is_earlier):
+            return None, ""
+        if not lacks or found.step == config.train.train_iters:
+            return found, ""
         saved, loaded = (" and ".join(f"{verb}_{part}=False" for part in lacks) for verb in ("save", "load"))
-        raise refuse_resume(
-            f"step {chosen.step} was saved with {saved}, so the training cannot continue exactly; to continue without "
-            f"that state, start a job with checkpoint.load={chosen.root} and {loaded}"
+        return None, (
+            f"step {found.step} was saved with {saved}, so the training cannot continue exactly; to continue without "
+            f"that state, start a job with checkpoint.load={found.root} and {loaded}"
         )
 
     def _log_choice(self, chosen: ResumeCandidate) -> None:
@@ -119,6 +139,8 @@ class BridgeLoad:
             checkpoint.save_optim = checkpoint.save_rng = True
         try:
             result = original(*args, **kwargs)
+        except SystemExit as error:  # with code 0, if the random state cannot be restored
+            raise CannotResume(f"Bridge has exited while it loaded step {chosen.step}; see rank 0's output") from error
         except (Exception, _DcpError):
             if chosen.root:
                 with suppress(OSError):
@@ -133,9 +155,18 @@ class BridgeLoad:
         checkpoint = self._state.cfg.checkpoint
         self._check_step()
         checkpoint.__dict__.update(self._users)
-        if not self._users and self._origin.options and checkpoint.save and self._round.rank == 0:
-            manager = f"checkpoint.custom_manager_class = {checkpoint.custom_manager_class}"
-            self._round.log(f"{manager} chooses what each restart loads, with {self._origin.options}", "warning")
+        if self.chosen is not None:
+            return
+        if len(steps := set(gathered(self._state.train_state.step))) > 1:
+            raise refuse_resume(
+                f"the ranks have loaded the steps {sorted(steps)}; give all ranks the same checkpoint.load"
+            )
+        repeated = sorted(self._origin.options.keys() & FULL_LOAD.keys()) if "load" not in self._origin.options else []
+        if has_foreign_manager(checkpoint) and self._is_restart and from_rank_zero(lambda: repeated):
+            raise refuse_resume(
+                f"custom_manager_class = {checkpoint.custom_manager_class} would apply {', '.join(repeated)} "
+                "to the job's own checkpoint; start the job again without these options"
+            )
 
     def _check_step(self) -> None:
         step = self._state.train_state.step

@@ -83,6 +83,10 @@ def allow_manager() -> None:
     PERMANENT.when_imported(_ALLOWLIST, register)
 
 
+def has_foreign_manager(checkpoint: Any) -> bool:
+    return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER)
+
+
 def uncovered_field(config: Any) -> str:
     """Return why perdure's writer does not cover Bridge's finalized configuration, or an empty string."""
     for path, values in COVERED.items():

@@ -42,6 +42,7 @@ class _DurableSave:
     """
 
     step: int
+    is_trainings: bool
     root: Path | None
     origin: str
     retain_interval: int | None
@@ -50,14 +51,15 @@ class _DurableSave:
 
 
 class BridgeSaves:
-    """Bridge's saves in one round. The public methods replace Bridge's functions of the same names.
+    """Bridge's saves in one round. Most public methods replace Bridge's functions of the same names.
 
     Attributes:
         saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
     """
 
-    def __init__(self, round: Round, origin: Origin) -> None:
-        self._round, self._origin = round, origin
+    def __init__(self, round: Round, state: Any, origin: Origin) -> None:
+        self._round, self._state, self._origin = round, state, origin
+        self._root = state.cfg.checkpoint.save
         self.saved_step: int | None = None
         self._save: _DurableSave | None = None
         """Set inside `save_checkpoint`."""
@@ -65,18 +67,26 @@ class BridgeSaves:
         """How many checkpoints to keep, by directory."""
         self._has_warned = False
 
+    def is_trainings(self, state: Any) -> bool:
+        """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
+        return state is self._state and state.cfg.checkpoint.save == self._root
+
     def save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
         state, is_persistent = given["state"], not given.get("non_persistent_ckpt")
         config, step = state.cfg.checkpoint, state.train_state.step
-        if is_persistent and step == self.saved_step:
+        is_trainings = self.is_trainings(state)
+        if is_trainings and is_persistent and step == self.saved_step:
             return
+        if config.async_save and state.async_calls_queue is None:  # perdure's writer does not start it
+            state.initialize_async_checkpoint_worker()
         if not is_persistent and config.non_persistent_ckpt_type == "local":
             self._save_locally(partial(original, **given), config, given["optimizer"])
             return
         root = config.save if is_persistent else non_persistent_root(config)
         save = self._save = _DurableSave(
             step,
+            is_trainings,
             None if is_url(root) else Path(root),
             self._origin.stamped(lacks=omitted_state(config)),
             getattr(config, "save_retain_interval", None) if is_persistent else None,
@@ -91,7 +101,7 @@ class BridgeSaves:
         if not config.async_save:
             with self._round.section("checkpointing"):
                 self._finish(save, in_background=False)
-        if is_persistent:
+        if is_trainings and is_persistent:
             self.saved_step = step
 
     def _save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
@@ -148,7 +158,8 @@ class BridgeSaves:
     def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
         if self._round.rank == 0:
             nbytes = 0 if save.root is None else self._commit(save, save.root, in_background=in_background)
-            report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+            if save.is_trainings:
+                report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
         distributed.barrier()
         save.fire()
 

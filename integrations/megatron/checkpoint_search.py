@@ -14,9 +14,9 @@ from typing import Any, cast
 from ... import PerdureError, Round, forbid_restart
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.folder.catalog import inspect_committed
-from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.format.names import DCP_METADATA, committed_name
 from . import checkpoint_directory as directory
-from .checkpoint_option import CHECKPOINTING, MANAGER
+from .checkpoint_option import CHECKPOINTING, MANAGER, has_foreign_manager
 from .checkpoint_origin import (
     ORIGIN,
     Origin,
@@ -55,10 +55,10 @@ def omitted_state(checkpoint: Any) -> tuple[str, ...]:
 
 
 class ResumeSearch:
-    """One round's search. `options` is the result of `first_load_options`."""
+    """One round's search. `origin` is that of the checkpoints which the round will save."""
 
-    def __init__(self, round: Round, config: Any, options: dict[str, Any]) -> None:
-        self._round, self._config, self._options = round, config, options
+    def __init__(self, round: Round, config: Any, origin: Origin) -> None:
+        self._round, self._config, self._options, self._attempt = round, config, origin.options, origin.attempt
         self._damaged: dict[Path, str] = {}
         self._has_lost_own = False
         """Whether one of the damaged checkpoints belongs to this training. Known on rank 0."""
@@ -67,7 +67,7 @@ class ResumeSearch:
     @property
     def durable_step(self) -> int:
         """On rank 0, the newest step of this training in Bridge's directories, or -1."""
-        return max((each.step for each in self._durable if is_own(each, self._options)), default=-1)
+        return max((each.step for each in self._durable if is_own(each, self._options, self._attempt)), default=-1)
 
     def run(self) -> ResumeCandidate | None:
         """Return the checkpoint to resume from, or None for a first load. Raises CannotResume if all are damaged."""
@@ -131,6 +131,7 @@ class ResumeSearch:
         run_config = bridge.read_run_config(f"{bridge.get_checkpoint_name(root, step)}/{directory.RUN_CONFIG}")
         saved = SimpleNamespace(**run_config["checkpoint"])
         options = first_load_options(saved, self._options.get("stage", 0), self._options.get("rollback_id"))
+        options |= {name: self._options[name] for name in self._options.keys() & {"layout"}}
         return [ResumeCandidate(step, Origin(options, lacks=omitted_state(saved)), root)]
 
     def _verify(self, path: Path) -> bool:
@@ -151,7 +152,7 @@ class ResumeSearch:
         """Return the best checkpoint, its path if its contents must be verified, and the reason to end the job."""
         found = (self._newest_in(root, controllers) for root in self._roots() if not is_url(root))
         self._durable = [each for each in found if each is not None]
-        chosen = choose_candidate([*controllers, *remote, *self._durable], self._options)
+        chosen = choose_candidate([*controllers, *remote, *self._durable], self._options, self._attempt)
         if chosen is None and self._options.keys() <= {"ckpt_step", "rollback_id"}:  # it may be on the local tier only
             chosen = next((each for each in controllers if each.step == self._round.settings.ckpt_step), None)
         if chosen is None and self._has_lost_own:
@@ -174,7 +175,8 @@ class ResumeSearch:
                     continue  # the controller has ruled it out
                 if controllers:
                     return None
-            if path not in self._damaged and (damage := directory.visible_damage(path)):
+            is_known_format = not has_foreign_manager(self._config.checkpoint) or (path / DCP_METADATA).exists()
+            if is_known_format and path not in self._damaged and (damage := directory.visible_damage(path)):
                 self._note_damage(path, damage)
             if path not in self._damaged:
                 return ResumeCandidate(step, directory.read_origin(path), root)
@@ -184,6 +186,8 @@ class ResumeSearch:
         self._damaged[path] = why
         self._round.log(f"the checkpoint {path} is damaged, and is not used: {why}", "warning")
         try:
-            self._has_lost_own |= is_own(ResumeCandidate(0, directory.read_origin(path), str(path)), self._options)
+            self._has_lost_own |= is_own(
+                ResumeCandidate(0, directory.read_origin(path), str(path)), self._options, self._attempt
+            )
         except ValueError:
             self._has_lost_own = True

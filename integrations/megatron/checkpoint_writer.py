@@ -26,6 +26,7 @@ from . import checkpoint_directory as directory
 from .checkpoint_option import CHECKPOINTING, uncovered_field
 from .checkpoint_origin import Origin
 from .checkpoint_ranks import distributed, fire_saved, from_rank_zero
+from .checkpoint_saves import BridgeSaves
 from .checkpoint_state import STATE_SEAMS, BridgeState
 from .settings import warn_once
 
@@ -67,8 +68,8 @@ def log_delegation(round: Round, why: str) -> None:
 class PerdureWriter:
     """Implements Bridge's `CheckpointManager` protocol for one round."""
 
-    def __init__(self, round: Round, state: Any, origin: Origin) -> None:
-        self._round, self._state, self._origin = round, state, origin
+    def __init__(self, round: Round, state: Any, origin: Origin, saves: BridgeSaves) -> None:
+        self._round, self._state, self._origin, self._saves = round, state, origin, saves
         self._config = state.cfg.checkpoint
         self._is_async, self._config.async_save = self._config.async_save, False  # Bridge would start its workers
         self._default: Any = None
@@ -79,8 +80,6 @@ class PerdureWriter:
         self._updates = MarkedUpdates(round)
         self._awaited = deque[_AwaitedCommit]()
         self._is_prepared = False
-        self.saved_step: int | None = None
-        """The step of the newest durable checkpoint that this round has written or loaded."""
 
     def around(self, default: Any) -> "PerdureWriter":
         self._default, self._config.async_save = default, self._is_async
@@ -139,7 +138,7 @@ class PerdureWriter:
 
     def _save(self, source: BridgeState, *, is_persistent: bool) -> None:
         round, step = self._round, self._state.train_state.step
-        if step == self.saved_step:
+        if step == self._saves.saved_step:
             return
         with round.section("checkpointing"):
             state = source.assemble(source.parts())
@@ -150,7 +149,7 @@ class PerdureWriter:
             if not is_persistent:
                 fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
                 return
-            self.saved_step = step
+            self._saves.saved_step = step
             self._awaited.append(_AwaitedCommit(step, saving))
             if not self._is_async:
                 self._finalize(blocking=True)
@@ -165,17 +164,15 @@ class PerdureWriter:
         return self._default.load(ctx)
 
     def save(self, ctx: Any, callback_manager: Any) -> None:
-        if self._source is None:
+        if self._source is None or not self._saves.is_trainings(ctx.state):
             self._default.save(ctx, callback_manager)
         else:
             self._save(self._source, is_persistent=not ctx.non_persistent_ckpt)
 
     def finalize_async_saves(self, state: Any, blocking: bool = False, terminate: bool = False) -> None:
         """Bridge calls this before each step, and with `blocking` at the end."""
-        if self._source is None:
-            self._default.finalize_async_saves(state, blocking, terminate)
-        else:
-            self._finalize(blocking=blocking)
+        self._default.finalize_async_saves(state, blocking, terminate)
+        self._finalize(blocking=blocking)
 
     # ---- after the commit -----------------------------------------------------------------------------------------
 

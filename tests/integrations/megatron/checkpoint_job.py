@@ -10,6 +10,7 @@ from perdure.tests.integrations.megatron import tiny_bridge
 # isort: split
 import torch
 from megatron.bridge.training.callbacks import Callback
+from megatron.bridge.training.checkpointing import save_checkpoint
 
 
 def fail(*arguments):
@@ -27,6 +28,13 @@ class Checkpoints(Callback):
     def on_checkpoint_save(self, context):
         tracker = Path(context.state.cfg.checkpoint.save, "latest_checkpointed_iteration.txt")
         self.report("saved", tracked=int(tracker.read_text()) if tracker.exists() else None)
+
+    def on_eval_end(self, context):
+        if self.is_due("export", context.state.train_state.step):
+            config = context.state.cfg.checkpoint
+            own, config.save = config.save, "best"
+            save_checkpoint(context.state, context.model, None, None, 0)
+            config.save = own
 
     def on_train_end(self, context):
         counters = {name: float(each) for name, each in context.state.train_state.state_dict().items()}

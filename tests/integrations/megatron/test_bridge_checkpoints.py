@@ -16,6 +16,7 @@ from perdure.integrations.megatron.checkpoint_origin import (
     choose_candidate,
     decode_origin,
     first_load_options,
+    is_siblings,
 )
 from perdure.integrations.megatron.checkpoint_saves import BridgeSaves
 from perdure.integrations.megatron.checkpoint_weights import blocks_of
@@ -65,6 +66,27 @@ def test_a_step_from_before_a_rollback_is_not_resumed():
     assert choose_candidate([abandoned, later], {}) == later
 
 
+def test_an_attempt_resumes_its_checkpoints_although_a_new_process_has_other_options():
+    saved = ResumeCandidate(8, Origin({"ckpt_step": 4}, attempt="a/0"), "run")
+    assert [choose_candidate([saved], {"ckpt_step": 8}, each) for each in ("a/0", "a/1", "b/0")] == [saved, None, None]
+
+
+@pytest.mark.parametrize(
+    ("element", "step", "first_load", "is_refused"),
+    [
+        (("7", "2", "two"), 20, {}, True),
+        (("7", "2", "two"), 8, {"load": None}, True),
+        (("7", "2", "two"), 8, {}, False),
+        (("7", "2", "one"), 20, {}, False),
+        (("8", "2", "two"), 20, {}, False),
+        ((), 20, {}, False),
+    ],
+)
+def test_an_array_element_does_not_take_over_a_siblings_training(element, step, first_load, is_refused):
+    saved = ResumeCandidate(step, Origin(first_load, element=("7", "1", "one")), "run")
+    assert is_siblings(saved, Origin(first_load, last_step=20, element=element)) is is_refused
+
+
 def saved_files(directory, value):
     data, _ = dump(value)
     (directory / "__0_1.distcp").write_bytes(data)
@@ -90,9 +112,10 @@ def test_an_optimizer_that_writes_its_own_file_gets_no_local_checkpoint():
         pytest.fail("its file would not belong to the checkpoint's step")
 
     logged = []
-    saves = BridgeSaves(SimpleNamespace(rank=0, log=lambda text, level: logged.append(text)), Origin())
-    config = SimpleNamespace(checkpoint=SimpleNamespace(non_persistent_ckpt_type="local"))
+    checkpoint = SimpleNamespace(non_persistent_ckpt_type="local", save="run", async_save=False)
+    state = SimpleNamespace(cfg=SimpleNamespace(checkpoint=checkpoint))
+    saves = BridgeSaves(SimpleNamespace(rank=0, log=lambda text, level: logged.append(text)), state, Origin())
     for step in (3, 6):
-        state = SimpleNamespace(cfg=config, train_state=SimpleNamespace(step=step))
+        state.train_state = SimpleNamespace(step=step)
         saves.save_checkpoint(save_checkpoint, state, SimpleNamespace(save_state_dict_to_file=print), True)
     assert [text.partition(",")[0] for text in logged] == ["no local checkpoints are saved"]

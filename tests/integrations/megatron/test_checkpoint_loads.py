@@ -1,6 +1,7 @@
 """What a Bridge job loads after a fault or a requeue, with either writer."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -34,7 +35,7 @@ def test_options_for_the_first_load_apply_once(pretrain, plain, old, writer):
     assert logged(job, "stopped") == ["step 17 is committed: a later attempt resumes from it"]
     assert [line["step"] for line in job.log("checkpoint")] == [4, 8, 12, 16, 17]
     status = subprocess.run([sys.executable, "-m", "perdure", "status", job.run_dir], capture_output=True, text=True)
-    assert "step 17" in status.stdout.partition("\ncheckpoints")[2], status
+    assert re.search(r"^ *checkpoints .*step 17", status.stdout, re.MULTILINE), status
     job = run(pretrain, given, nproc=1, old=old)
     assert resumed_from(job) == [0, 0, 3, 8, 17]
     assert lines(job, "To start over")
@@ -115,3 +116,13 @@ def test_two_stages_resume_from_their_own_checkpoints(pretrain, plain, old, writ
     assert [each for each in resumed_from(job) if each != 6] == [0, 0, 0, 8, 14]
     assert (steps(job), steps(job, "tuned")) == ([4, 6], [4, 8, 12, 14, 16, 20])
     assert weights(job) == weights(plain(stages({}), nproc=1, old=old, script=SCRIPT))
+
+
+def test_an_export_and_a_finished_experiment_do_not_replace_a_training(pretrain):
+    blocks = {"checkpoint": {**WRITER, "load": None, "async_save": True}, "train": {"train_iters": 9}}
+    job = run(pretrain, options("dp", ("export:0:9",), **blocks), nproc=1)
+    assert (steps(job), steps(job, "best")) == ([4, 8, 9], [9])
+    assert not lines(run(pretrain, options(**blocks, validation={"skip_train": True}), nproc=1), "Bridge resumes")
+    for seed in ({}, {"seed": 7}):
+        run(pretrain, options(**blocks, rng=seed), nproc=1)
+    assert resumed_from(job) == [0, 9, 0]
