@@ -185,13 +185,13 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     if job.saves.records:
         retention.drop_unfinished(job)
     if index == 0:
-        _measure_progress_anew(job, plan)
+        _reset_highest_step(job, plan)
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
     sizing.expect_growth(job)
 
 
-def _measure_progress_anew(job: JobState, plan: ResumePlan | None) -> None:
+def _reset_highest_step(job: JobState, plan: ResumePlan | None) -> None:
     """Forget the highest step of earlier attempts after a new rollback, or if this attempt may be a new training."""
     wanted = rollback.wanted_step(job)
     is_rollback = wanted is not None and job.retries.roll_back(wanted, job.settings.rollback_id)

@@ -237,7 +237,7 @@ def lift_refuted(job: JobState) -> None:
 
 
 def _release(job: JobState, record: CheckpointRecord, why: str) -> None:
-    """Make a quarantined checkpoint usable again. Delete it if the job has committed its step anew since."""
+    """Make a quarantined checkpoint usable again. Delete it if the job has committed its step again since."""
     tiers = [tier for tier, on in record.on.items() if on.quarantined and not on.dropped]
     if not tiers:
         return

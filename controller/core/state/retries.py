@@ -56,7 +56,7 @@ class Retries:
         self._past, self._failed_at = past, past.failed_at
 
     def roll_back(self, step: int, rollback_id: int | None) -> bool:
-        """Measure progress anew after a rollback to `step`, unless an earlier attempt did. Return whether it is new."""
+        """Reset the highest step if no earlier attempt has made this rollback. Return whether it was reset."""
         if self._past.rolled_back_to == (step, rollback_id):
             return False
         self.follow(Past(rolled_back_to=(step, rollback_id)))
