@@ -17,6 +17,7 @@ def layouts(*usual):
     )
 
 
+@pytest.mark.timed
 @layouts("tp")
 def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, undisturbed, layout):
     size = size_of(layout)
@@ -46,6 +47,7 @@ def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, u
     assert weights(job) == undisturbed(layout)
 
 
+@pytest.mark.timed
 @layouts("pp")
 def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed, layout):
     given = options(
@@ -101,7 +103,8 @@ def test_a_simulated_fault_happens_once_and_timeouts_are_learned(pretrain, undis
         "simulated_fault_type": "rank_killed", "simulated_fault_base_delay": 1,
     }  # fmt: skip
     # Without periodic checkpoints, the round after the fault has enough steps to learn from.
-    given = {**options("dp", ft=ft, train={"exit_interval": 19}, checkpoint={"save_interval": 20}), "step_s": 0.1}
+    blocks = {"train": {"exit_interval": 19}, "validation": {"eval_iters": 2}, "checkpoint": {"save_interval": 20}}
+    given = {**options("dp", ft=ft, **blocks), "step_s": 0.1}
     job = pretrain(given)
     assert job.wait_end(DEADLINE_S) == 0
     assert [(line["rank"], line["kind"]) for line in job.log("fault") if line["level"] == "error"] == [(1, "signal")]
@@ -114,6 +117,7 @@ def test_a_simulated_fault_happens_once_and_timeouts_are_learned(pretrain, undis
     assert weights(job) == undisturbed("dp")
 
 
+@pytest.mark.timed
 def test_a_straggler_is_named_and_stops_the_job_with_a_checkpoint(pretrain):
     straggler = {
         "enabled": True, "report_time_interval": 4.0, "calc_relative_gpu_perf": True, "stop_if_detected": True,

@@ -10,7 +10,7 @@ from .jobs import DEADLINE_S, logged, options, reports, resumed_from, weights
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 HEAD = """
-import json, os, sys
+import json, os, signal, sys
 from perdure.tests.integrations.megatron import tiny_bridge
 import torch
 options = json.loads(sys.argv[1])
@@ -63,8 +63,15 @@ def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
     ids=["unrecognized", "own_group"],
 )
 def test_settings_that_follow_the_start_of_the_first_round_take_effect(pretrain, undisturbed, script, first):
-    given = options("dp", ("nan:1:3", "raise:1:6"), rerun_state_machine={"rerun_mode": "validate_results"})
-    job = pretrain(given, script=script(f"{first}\ntiny_bridge.main(options)"))
+    given = options("dp", ("nan:1:3", "kill:1:6"), rerun_state_machine={"rerun_mode": "validate_results"})
+    source = f"""
+        {first}
+        if os.environ["RANK"] == "1" and not os.path.exists("slow"):  # the restart finds it outside of pretrain()
+            os.mkdir("slow")
+            signal.pause()
+        tiny_bridge.main(options)
+    """
+    job = pretrain(given, script=script(source))
     assert job.wait_end(DEADLINE_S) == 0
     assert any("the script's settings" in text for text in logged(job, "planned"))
     assert {line["verdict"] for line in job.log("result")} == {"transient"}
