@@ -21,7 +21,7 @@ from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .bridge_checkpoints import BridgeCheckpoints
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
 from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
@@ -114,6 +114,7 @@ def _run_resiliently(
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     checkpoints = BridgeCheckpoints(config)
     configure(script_settings(blocks) | sizes | checkpoints.settings())
+    refuse_own_group()
     snapshot = ConfigSnapshot(config)
 
     def forget_round() -> None:

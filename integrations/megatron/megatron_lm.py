@@ -18,7 +18,8 @@ from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Patches, argument, fields_of, ignored
 from .lm_options import TRAINING, MegatronOptions, global_variable
-from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting
+from .lm_resume import MegatronResume
+from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
 from .settings import Blocks, adopt_job_settings, is_enabled, script_settings
@@ -84,6 +85,7 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     else:  # the script has derived its configuration from this world size
         sizes = dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), parsed.world_size)
         configure(script_settings(blocks) | sizes | {"restart_mode": "process"})
+    refuse_own_group()
 
     @resilient(finalize=[_forget_saves])
     def pretrain(round: Round) -> None:
@@ -152,13 +154,7 @@ def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patche
         if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
             patches.replace(fault_tolerance, name, ignored)
     if blocks["checkpoint"].save:
-        patches.wrap(training, "save_checkpoint", tracking_workers)
-    if blocks["checkpoint"].non_persistent_ckpt_type == "local":
-        from ..nvrx.local_checkpoints import MegatronLocalCheckpoints
-
-        blocks["checkpoint"].replication = False  # perdure replicates
-        managers = import_module("nvidia_resiliency_ext.checkpointing.local.ckpt_managers.local_manager")
-        patches.replace(managers, "LocalCheckpointManager", functools.partial(MegatronLocalCheckpoints, round))
+        MegatronResume(round, blocks["checkpoint"]).install(patches)
     if blocks["checkpoint"].async_save:
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
         patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)

@@ -9,9 +9,11 @@ agreed stop, which needs no collective per step, and also covers `perdure stop`,
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import cache
+from importlib import import_module
 from typing import Any
 
-from ... import Round, current_round
+from ... import Round, current_round, forbid_restart
 from ...protocol.patching.patches import Patches, ignored
 
 DEFAULT_SECTIONS = "setup=600,step=180,checkpointing=420"
@@ -133,6 +135,18 @@ class LoopProgress:
         for name in names:
             if context := self._open.pop(name, None):
                 context.__exit__(None, None, None)
+
+
+@cache
+def refuse_own_group() -> None:
+    """End the job if the script has created a process group before its first call of `pretrain()`."""
+    if import_module("torch.distributed").is_initialized():
+        why = (
+            "the script calls init_process_group before pretrain(), where a replaced process would wait forever: "
+            "remove that call, because Megatron creates the process group in each round"
+        )
+        forbid_restart(why)
+        raise RuntimeError(why)
 
 
 def refuse_nesting() -> None:

@@ -57,15 +57,17 @@ def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
     assert len(job.log("recovered")) == 1
 
 
-@pytest.mark.parametrize(
-    "first",
-    ["", "import perdure.megatron; torch.distributed.init_process_group('gloo')"],
-    ids=["unrecognized", "own_group"],
-)
-def test_settings_that_follow_the_start_of_the_first_round_take_effect(pretrain, undisturbed, script, first):
+@pytest.mark.parametrize(("is_plain", "code"), [(False, 78), (True, 1)])
+def test_a_process_group_of_the_script_is_refused_at_the_start(pretrain, script, is_plain, code):
+    source = "torch.distributed.init_process_group('gloo'); tiny_bridge.main(options)"
+    job = pretrain(options(), script=script(source), plain=is_plain)
+    assert job.wait_end(DEADLINE_S) == code
+    assert "init_process_group before" in job.reason()
+
+
+def test_the_settings_of_an_unrecognized_script_take_effect(pretrain, undisturbed, script):
     given = options("dp", ("nan:1:3", "kill:1:6"), rerun_state_machine={"rerun_mode": "validate_results"})
-    source = f"""
-        {first}
+    source = """
         if os.environ["RANK"] == "1" and not os.path.exists("slow"):  # the restart finds it outside of pretrain()
             os.mkdir("slow")
             signal.pause()

@@ -1,0 +1,72 @@
+"""Megatron-LM's `pretrain()` from the megatron-core wheel, with real faults."""
+
+import shutil
+import signal
+
+import pytest
+
+from .jobs import DEADLINE_S, resumed_from, tracked_step, weights
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+SCRIPT = "tiny_megatron_lm.py"
+SAVES = "--save checkpoints --save-interval 4"
+LOCAL = "--non-persistent-ckpt-type local --non-persistent-local-ckpt-dir local --non-persistent-save-interval 3"
+_bases = []
+
+
+@pytest.fixture
+def base(plain, tmp_path_factory):
+    """Return a directory with a checkpoint of step 2 that Megatron-LM has written without perdure."""
+    if not _bases:
+        directory = tmp_path_factory.mktemp("base")
+        plain(
+            {"arguments": f"--save {directory} --save-interval 2 --exit-interval 2"},
+            nproc=1,
+            home="base",
+            script=SCRIPT,
+        )
+        _bases.append(directory)
+    return _bases[0]
+
+
+def test_a_job_survives_faults_and_a_preemption_with_the_launchers_directory(pretrain, plain, tmp_path):
+    given = {"arguments": "--enable-ft-package", "faults": ["nan:1:2", "kill:1:6", "preempt:0:10"]}
+    settings = {"save": tmp_path / "home" / "checkpoints", "save_interval": 4, "active_world_size": 2}
+    job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", **settings)
+    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
+    assert {(line["step"], line["verdict"]) for line in job.log("result")} == {(2, "transient")}
+    assert tracked_step(job) == 10
+    job = pretrain(given, script=SCRIPT, **settings)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == [0, 4, 10]
+    assert weights(job) == weights(plain({"arguments": ""}, script=SCRIPT))
+
+
+@pytest.mark.parametrize(
+    ("first_load", "saves", "faults", "steps"),
+    [
+        ("--load {} --finetune --no-load-optim", SAVES, ["raise:0:2", "raise:0:6"], [0, 0, 4]),
+        ("--pretrained-checkpoint {}", f"{SAVES} {LOCAL} --save-interval 8", ["raise_after_local_save:0:6"], [0, 3]),
+        pytest.param(
+            "--load {} --no-load-optim --no-load-rng", SAVES, ["raise:0:6"], [2, 4], marks=pytest.mark.release
+        ),
+        pytest.param("", SAVES, ["raise:0:6"], [0, 4], marks=pytest.mark.release),
+    ],
+    ids=["finetune", "pretrained_and_local", "no_load_optim", "no_load"],
+)
+def test_options_for_the_first_load_apply_once(pretrain, plain, base, first_load, saves, faults, steps):
+    first_load = first_load.format(base)
+    job = pretrain({"arguments": f"{first_load} {saves}", "faults": faults}, nproc=1, script=SCRIPT)
+    assert job.wait_end(DEADLINE_S) == 0
+    assert resumed_from(job) == steps
+    assert weights(job) == weights(plain({"arguments": first_load}, nproc=1, script=SCRIPT))
+
+
+def test_a_checkpoint_that_holds_another_step_is_refused(pretrain, base, tmp_path):
+    checkpoints = tmp_path / "home" / "checkpoints"
+    shutil.copytree(base / "iter_0000002", checkpoints / "iter_0000008")
+    (checkpoints / "latest_checkpointed_iteration.txt").write_text("8")
+    job = pretrain({"arguments": f"{SAVES} --load checkpoints"}, nproc=1, script=SCRIPT, max_iterations=1)
+    assert job.wait_end(DEADLINE_S) != 0
+    assert "at step 2 after Megatron-LM's load, but the round resumes from step 8" in job.output()
