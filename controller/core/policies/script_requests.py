@@ -126,13 +126,18 @@ def _yield_to_launcher(
 def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator[Violation]:
     """Yield a violation for each changed setting that can no longer take effect."""
     relayed = job.expected >= (settings.relay_min_agents or job.expected + 1)
+    directories = (SAVE, LOCAL, "trainer_save_dir") if getattr(settings, LOCAL) and not settings.save else (SAVE, LOCAL)
     can_restart = job.round.index == 0 and job.phase is JobPhase.RUNNING and settings.max_iterations != 1
     for name in changed:
         if name in READ_AT_LAUNCH:
             why = "the setting is read before the script starts"
         elif name == "heartbeat_timeout" and (relayed or settings.heartbeat_timeout > Settings().heartbeat_timeout):
             why = "the connections to the controller exist before the script starts"
-        elif job.round.is_plain and (name in (SAVE, LOCAL) or not can_restart):
+        elif job.round.is_plain and job.preview is not None:
+            why = "the script calls init_process_group before its resilient function or pretrain()"
+            yield Violation((name,), f"this cannot take effect, because {why}", "create the process group inside of it")
+            return
+        elif job.round.is_plain and (name in directories or not can_restart):
             why = "the first round began before the script set it (see --no-plain)"
         elif job.round.seats and name in (SAVE, LOCAL):
             why = "a running job cannot change its checkpoint directories"
