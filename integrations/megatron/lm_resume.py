@@ -9,9 +9,10 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from ... import Round
+from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.host.files import write_atomic
 from ...protocol.patching.patches import Patches, argument
@@ -119,14 +120,17 @@ class MegatronResume:
         given = ", ".join(f"{name} = {value}" for name, value in options.items())
         if is_url(save):
             if options and round.index:
-                refuse_resume(f"a restart would apply {given} again: start a job with only --load {save}")
+                raise refuse_resume(f"a restart would apply {given} again: start a job with only --load {save}")
             return None
         chosen = from_rank_zero(partial(self._newest, self._local()))
         if chosen and chosen.origin and chosen.origin.lacks:
-            if round.index:
-                flags = " and ".join(f"--no-save-{part}" for part in chosen.origin.lacks)
-                refuse_resume(f"step {chosen.step} was saved with {flags}, so the training cannot continue exactly")
-            return None
+            saved, loaded = (
+                " ".join(f"--no-{verb}-{part}" for part in chosen.origin.lacks) for verb in ("save", "load")
+            )
+            raise refuse_resume(
+                f"step {chosen.step} was saved with {saved}, so the training cannot continue exactly; to continue "
+                f"without that state, start a job with --load {save} {loaded} and another --save"
+            )
         if chosen and round.rank == 0:
             applied = f"; the options for the first load ({given}) were applied before that checkpoint"
             round.log(f"Megatron-LM resumes from step {chosen.step}{applied if options else ''}")
@@ -136,7 +140,7 @@ class MegatronResume:
         round, resume, entries = self._round, self._round.resume, {ORIGIN: ""}
         if resume is None or not resume.local or resume.world_size != round.world_size:
             return []
-        round.checkpointer.read(entries, partial=True)
+        read_resumed(cast(Any, round.checkpointer), entries, partial=True)
         return [ResumeCandidate(resume.step, decode_origin(entries[ORIGIN]) if entries[ORIGIN] else None)]
 
     def _newest(self, candidates: list[ResumeCandidate]) -> ResumeCandidate | None:

@@ -55,7 +55,7 @@ def script_settings(blocks: Blocks) -> dict[str, Any]:
     if checkpoint.non_persistent_ckpt_type == "local":
         settings |= _fields(checkpoint, *LOCAL_FIELDS)
         settings["replication"] = checkpoint.replication_factor - 1 if checkpoint.replication else 0
-        if checkpoint.load:  # Megatron then falls back to its durable checkpoint, which the controller does not know
+        if checkpoint.save:  # Megatron then falls back to its durable checkpoint, which the controller does not know
             settings["on_partial_checkpoint"] = "start_over"
     if checkpoint.save and not is_url(checkpoint.save):  # the launcher may add a local tier
         settings["trainer_save_dir"] = os.path.abspath(checkpoint.save).replace("$", "$$")
@@ -68,6 +68,8 @@ def _add_implied(blocks: Blocks, settings: dict[str, Any]) -> None:
     restart: dict[str, Any] = settings["inprocess_restart"] if is_enabled(blocks, "inprocess_restart") else {}
     if restart.get("active_world_size"):
         settings["min_world_size"] = restart["active_world_size"]
+    else:  # Bridge's default does not contradict the launcher's hot spares
+        restart.pop("active_world_size", None)
     if is_enabled(blocks, "ft"):
         save = blocks["checkpoint"].save
         if blocks["ft"].calc_ft_timeouts and save and not is_url(save):

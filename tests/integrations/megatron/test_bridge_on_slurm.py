@@ -113,3 +113,4 @@ def test_bridge_survives_an_exception_a_hang_a_lost_node_and_a_preemption(undist
         assert srun.wait(WITHIN_S) == 0, job.story()
     assert resumed_from(job) == [0, 6, 10, 12, 18]
     assert weights(job) == expected
+    assert "the launcher wins" not in job.output.read_text()
