@@ -19,7 +19,6 @@ from ....protocol.config.rules import Violation, cite, order_violations, world_v
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
-from ..phases import reconfiguring
 from ..state.events import RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
@@ -75,8 +74,6 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
         job.chaos.waiting += planned
     if {"calc_ft_timeouts", "ft_state_dir"}.intersection(changed):
         job.learning.known = event.limits
-    if changed and job.round.is_plain and not reconfiguring.plan_growth(job, "applying the script's settings"):
-        reconfiguring.end_round(job)
 
 
 def merged(job: JobState, asked: Mapping[str, Value]) -> Settings:
