@@ -1,7 +1,7 @@
 """Makes Megatron-LM resume in full from the job's own checkpoint, and checks the step that it has loaded.
 
-The rule is that of `checkpoint_origin.py`: options such as `--finetune` apply to the first load only. Megatron-LM writes
-and loads its checkpoints itself, and is steered through its options while it sets up the model.
+The rule is that of `checkpoint_origin.py`: options such as `--finetune` apply to the first load only. Megatron-LM
+writes and loads its checkpoints itself, and is steered through its options while it sets up the model.
 """
 
 import os

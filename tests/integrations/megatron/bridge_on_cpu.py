@@ -100,6 +100,7 @@ def all_to_all_single(*args, **kwargs):
 
 pretend("is_available", True, "megatron.")
 pretend("device_count", 1)
+pretend("is_current_stream_capturing", False)
 pretend("current_device", "cpu")
 barrier, real_all_to_all = torch.distributed.barrier, torch.distributed.all_to_all_single
 torch.distributed.barrier = lambda *args, device_ids=None, **kwargs: barrier(*args, **kwargs)
