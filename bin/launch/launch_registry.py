@@ -108,13 +108,26 @@ class LaunchRegistry:
         return end if end is not None and end.ended != sibling.former_end else None
 
     def running_beside(self, index: int) -> list[str]:
-        """Return the keys of the other running launches in the allocation of the sibling `index`."""
-        siblings = dict(enumerate(self.table().siblings))
-        own = siblings.pop(index, None)
+        """Return the keys of the other running launches in the allocation of the sibling `index`.
+
+        A job with its own --job or --run-dir has its own table, which is found if the run directories have one parent.
+        """
+        if index >= len(siblings := self.table().siblings):
+            return []
+        own = siblings[index].launch
+        found = self._running_with(own)
+        for path in () if found else self.run_dir.parent.glob(f"*/{self.path.name}"):
+            with suppress(*REGISTRY_ERRORS):  # for example another user's job
+                found += LaunchRegistry(path.parent)._running_with(own)
+        return found
+
+    def _running_with(self, own: Launch) -> list[str]:
         return [
             each.launch.key
-            for other, each in siblings.items()
-            if own is not None and each.launch.allocation == own.launch.allocation and self._is_running(other, each)
+            for index, each in enumerate(self.table().siblings)
+            if (each.launch.allocation, each.launch.restarts) == (own.allocation, own.restarts)
+            and each.launch.key != own.key
+            and self._is_running(index, each)
         ]
 
     def close(self) -> None:

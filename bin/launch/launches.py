@@ -108,8 +108,15 @@ def _joins(launch: Launch, sibling: Sibling, table: LaunchTable) -> bool:
     """Whether `launch` was started to add agents to a running job."""
     first = sibling.launch
     is_awaited = sibling.is_external and table.controller_agents > first.agents
-    is_same = launch.is_named and launch.command == first.command
-    return launch.address == first.address and (launch.is_partial or is_awaited or is_same)
+    if launch.address != first.address:
+        return False
+    if is_awaited or (launch.is_partial and (first.is_partial or launch.address)):
+        return True
+    if sibling.is_external:  # the controller's settings apply, and a smaller step brings back a node
+        is_addition = launch.is_named or launch.agents < first.agents
+    else:
+        is_addition = launch.is_named and launch.settings == first.settings
+    return launch.command == first.command and (launch.is_partial or is_addition)
 
 
 def _likeness(launch: Launch, sibling: Sibling) -> tuple[bool, bool, int]:

@@ -114,7 +114,7 @@ def main(args: argparse.Namespace) -> int:
         notes.append(f"the allocation has several jobs; this one is {place.job}, with the run directory {run_dir}")
     for note in notes if order == 0 or place.alone else ():
         print(f"perdure run: {note}", file=sys.stderr)
-    leads_step = member is not None and member.starts_controller
+    leads_step = member is not None and member.may_lead
     is_external = is_external or (member is not None and member.sibling.is_external and place.alone)
     leads = not is_external and (place.alone or leads_step or torchrun_options.leads(args))
     controller = (*_controller_command(place, run_dir, chosen, args, member), *way.controller_options())
@@ -139,6 +139,7 @@ def main(args: argparse.Namespace) -> int:
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
         controller=controller if leads else (),
         leads_step=leads_step,
+        standby_s=member.standby_s if member is not None else 0.0,
         requeue=(*PERDURE, "requeue", "--run-dir", str(member.registry.run_dir if member else run_dir)),
         other_jobs=member.other_jobs if member is not None else list[str],
         deputy=() if place.alone else _controller_of(place, run_dir, "--deputy", "--owner", str(os.getpid())),
@@ -224,7 +225,7 @@ def _controller_command(
     owner = "--owner", str(os.getpid())
     if member is not None:
         command += "--abandoned-attempt", str(member.sibling.abandoned_attempt)
-    if member is not None and member.starts_controller:
+    if member is not None and member.may_lead:
         is_local = cluster_defaults.is_only_slurm_node(os.environ) and not args.local_addr
         step = "--of-step", str(member.registry.run_dir), str(member.index)
         return (*command, *(loopback if is_local else ()), *owner, *step)

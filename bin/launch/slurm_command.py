@@ -91,6 +91,10 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     if wrong:
         raise ConfigurationError(wrong)
     options = dict(args.sbatch)
+    if "--container-image" in options:
+        moved = {name: options.pop(name) for name in list(options) if re.match("--(no-)?container-", name)}
+        args.srun = [*moved.items(), *args.srun]
+        print_error(f"passing {', '.join(moved)} to srun, because the batch script needs the host's Slurm commands")
     ranks_per_node = args.nproc * int(options.get(TASKS, "1"))
     if args.reserves:
         args.active_world_size = str(args.nodes * ranks_per_node)
@@ -151,10 +155,7 @@ def wrong_options(args: argparse.Namespace, program: list[str]) -> Iterator[Viol
         elif FIXED_OPTIONS.get(name, value) != value:
             yield Violation((), "srun must not end the other tasks when one fails", "leave the option out", given)
     for name, value in args.sbatch:
-        if name == "--container-image":
-            rule = "as an sbatch option, this runs the batch script in the image, which has no srun"
-            yield Violation((), rule, "pass the container's options with --srun", f"--sbatch {name[2:]}={value}")
-        elif name in DERIVED_OPTIONS:
+        if name in DERIVED_OPTIONS:
             rule = "perdure derives this sbatch option from one of its own options"
             yield Violation((), rule, f"write {DERIVED_OPTIONS[name]} instead", f"--sbatch {name[2:]}={value}")
         elif name == TASKS and not re.fullmatch(r"[1-9][0-9]{,5}", value):

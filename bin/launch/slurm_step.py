@@ -21,6 +21,10 @@ from .peer_options import refusal
 
 REGISTER_S = 600.0
 """The timeout for the run directory. It allows for the recovery of a Lustre server."""
+STANDBY_NODES = 3
+"""How many nodes after the first may start the step's controller."""
+STANDBY_FACTOR = 3
+"""The delay between those nodes, in multiples of `takeover_timeout`. Tasks do not start at the same time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,12 @@ class Membership:
     sibling: Sibling
     starts_controller: bool
     """This agent is the first task of a step for which nothing else starts a controller."""
+    standby_s: float = 0.0
+    """If not 0, this agent starts that controller after so long without one. Failover needs a job that has begun."""
+
+    @property
+    def may_lead(self) -> bool:
+        return self.starts_controller or self.standby_s > 0
 
     @property
     def begins_attempt(self) -> bool:
@@ -101,7 +111,10 @@ def _address(args: argparse.Namespace) -> str:
 
 
 def _expects_controller(args: argparse.Namespace, environ: Mapping[str, str], run_dir: Path) -> bool:
-    """Whether the user's script is known to start the controller. All releases of job.sbatch leave these traces."""
+    """Whether the user's script is known to start the controller, as job.sbatch is by these traces.
+
+    Its oldest releases do not export SLURM_OOM_KILL_STEP, and are treated like any script; see `step_controller.py`.
+    """
     is_ours = {"SLURM_OOM_KILL_STEP", "PERDURE_RUN_DIR"} <= environ.keys() and os.path.exists(run_dir / "started")
     return args.external_controller or is_ours
 
@@ -131,11 +144,16 @@ def join_allocation(
 
     if why := within(REGISTER_S, enter, f"it has not responded for {REGISTER_S:g} s"):
         fix = "give each job a usable directory of its own, with --run-dir or --job"
+        fix += "; to add nodes to a running job, pass its --job with the same settings and command"
         raise refusal(f"run directory {run_dir}", f"the run directory cannot be used: {why}", fix)
     if not entered:
         return None
     index, sibling = entered[0]
-    is_first = in_slurm_step(environ) and place.order == 0 and sibling.launch.key == launch.key
+    is_first_step = in_slurm_step(environ) and sibling.launch.key == launch.key
     has_leader = place.alone or torchrun_options.names_leader(args) or launch.is_partial or sibling.is_external
-    starts = is_first and not has_leader and not _expects_controller(args, environ, run_dir)
-    return Membership(registry, index, sibling, starts)
+    if not is_first_step or has_leader or _expects_controller(args, environ, run_dir):
+        return Membership(registry, index, sibling, starts_controller=False)
+    node = environ.get("SLURM_NODEID", "")
+    turn = int(node) if node.isdecimal() and int(node) <= STANDBY_NODES and place.order and not place.local_id else 0
+    standby_s = 0.0 if way.address else turn * STANDBY_FACTOR * (settings.takeover_timeout or 0.0)
+    return Membership(registry, index, sibling, place.order == 0, standby_s)

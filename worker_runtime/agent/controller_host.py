@@ -26,6 +26,8 @@ class ControllerHost:
         self._allocation = Allocation(options, context.warn) if in_slurm else None
         self._exit_code: int | None = None
         """The exit code of the job's first controller, if this agent has started it."""
+        self._has_started = False
+        """Whether this agent has started that controller."""
         self._failover_runs = False
         self._ran_last_controller = False
         """Whether the job was ended while this agent ran a failover controller."""
@@ -37,6 +39,12 @@ class ControllerHost:
     async def run(self) -> None:
         """Keep the controller running, in a job whose first controller is started by this agent."""
         context = self._context
+        if standby_s := context.options.standby_s:
+            await trio.sleep(standby_s)
+            if context.machine.incarnation or self.agent_code is not None:
+                return
+            context.warn(f"no controller has answered within {standby_s:g} s; starting one in place of the first task")
+        self._has_started = True
         await self._keep(context.options.controller, self._controller_exited)
         if context.options.address and self._exit_code == ExitCode.USAGE:
             # No verdict.json reaches an agent that joins by address. Another controller may have the port or the lease.
@@ -69,8 +77,9 @@ class ControllerHost:
             return
         options = self._context.options
         # A step can lose the batch script's node without losing its controller.
-        is_leader = bool(options.controller) and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ
-        is_last = self._ran_last_controller or (is_leader and await self._allocation.is_last_step_after_node_loss())
+        is_leader = self._has_started and self.job_ended and "SLURM_SRUN_COMM_PORT" in options.environ
+        is_last = self._ran_last_controller or (is_leader and options.standby_s > 0 and self._exit_code != YIELDED)
+        is_last = is_last or (is_leader and await self._allocation.is_last_step_after_node_loss())
         if (delay_s := allocation_delay_s(code, options.order, ran_last_controller=is_last)) is not None:
             await self._allocation.end(code, delay_s)
 

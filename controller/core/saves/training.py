@@ -133,7 +133,7 @@ def _sibling_refusal(job: JobState, scan: TrainingScan, record: TrainingRecord) 
     if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
         return ""
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
-    fix = "put $SLURM_ARRAY_TASK_ID into the path, or pass --job NAME if the elements continue one training"
+    fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
     return f"{where} holds the training of array element {theirs}, and this job is element {ours}: {fix}"
 
 

@@ -24,13 +24,13 @@ class Allocation:
     def __init__(self, run_dir):
         self.run_dir, self.registries = run_dir, []
 
-    def task(self, step, line="t.py", task=0, tasks=2, **environ):
+    def task(self, step, line="t.py", task=0, tasks=2, settings=None, **environ):
         slurm = {"JOB_ID": 7, "STEP_ID": step, "PROCID": task, "STEP_NUM_TASKS": tasks}
         environ = {f"SLURM_{name}": str(value) for name, value in slurm.items()} | environ
         args = PARSER.parse_args(line.split())
         torchrun_options.apply(args, environ)
         place = find_place(environ, args.job, args.agents)
-        member = join_allocation(args, environ, place, Settings(), self.run_dir, joining.Joining())
+        member = join_allocation(args, environ, place, settings or Settings(), self.run_dir, joining.Joining())
         self.registries.append(member.registry)
         return member
 
@@ -109,6 +109,39 @@ def test_a_named_job_admits_only_steps_with_its_command(slurm):
     for line, environ in (("other.py", {"PERDURE_JOB": "x"}), ("--run-dir=7 t.py", {})):
         with pytest.raises(ConfigurationError, match="step 0 of Slurm job 7 is running in it"):
             slurm.task(2, line, **environ)
+
+
+def test_a_named_job_does_not_admit_a_step_with_other_settings(slurm):
+    slurm.task(0, settings=Settings(save="/a"), PERDURE_JOB="x")
+    with pytest.raises(ConfigurationError, match="is another job"):
+        slurm.task(1, settings=Settings(save="/b"), PERDURE_JOB="x")
+
+
+def test_a_further_node_joins_the_job_that_has_its_command(slurm):
+    assert [slurm.task(0, "a.py").index, slurm.task(1, "b.py").index] == [0, 1]
+    assert [slurm.task(2, f"--agents=2 {name}.py", tasks=1).index for name in "bac"] == [1, 0, 2]
+
+
+@pytest.mark.parametrize("environ", [{}, {"PERDURE_RUN_DIR": "7"}])
+def test_a_smaller_step_brings_a_node_back_to_the_users_controller(slurm, environ):
+    slurm.controller()
+    slurm.task(0, **environ)
+    assert [slurm.task(1, tasks=1, **environ).index, slurm.task(2, "other.py", tasks=1).index] == [0, 1]
+
+
+def test_a_job_knows_the_named_jobs_of_its_allocation(slurm, tmp_path):
+    first = slurm.task(0)
+    for name, allocation in (("elsewhere", "8"), ("named", "7")):
+        slurm.run_dir = tmp_path / name
+        slurm.task(1, PERDURE_JOB=name, SLURM_JOB_ID=allocation)
+    assert first.other_jobs() == ["step 1 of Slurm job 7"]
+    slurm.end()
+    assert first.other_jobs() == []
+
+
+@pytest.mark.parametrize(("line", "delays"), [("t.py", [0, 30, 60, 90, 0]), ("--external-controller t.py", [0] * 5)])
+def test_a_few_nodes_stand_by_to_start_the_controller(slurm, line, delays):
+    assert [slurm.task(0, line, task, 5, SLURM_NODEID=str(task)).standby_s for task in range(5)] == delays
 
 
 def test_the_users_controller_serves_one_launch(slurm):

@@ -32,6 +32,17 @@ def test_reserves_are_extra_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     assert "the cluster's configuration was not checked: cannot run scontrol (No such file or directory)" in said
 
 
+def test_container_options_of_sbatch_go_to_srun(capsys):
+    def output(flag):
+        options = (f"{flag}={each}" for each in ("container-image=i", "container-mounts=/", "no-container-mount-home"))
+        assert main(["slurm", *options, "--sbatch=time=9", "--", "true"]) == ExitCode.COMPLETED
+        return capsys.readouterr()
+
+    script, notes = output("--sbatch")
+    assert script == output("--srun").out
+    assert "--no-container-mount-home to srun" in notes
+
+
 def settings_of_job(script, folder, **environ):
     """Run the part of `script` before the command in `folder`. Return the settings that result, and its stderr."""
     head = script.partition("[ $# -gt 0 ]")[0]
@@ -93,7 +104,6 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
         ("--sbatch array=1,2%1 --save c/%A -- t", "would resume each other's checkpoints"),
         ("--sbatch array=1-2 --save c/$${SLURM_ARRAY_TASK_ID} -- t", "would resume each other's checkpoints"),
         ("--sbatch array=1-2 --job x -- t", "needs its own run directory"),
-        ("--sbatch container-image=i -- t", "pass the container's options with --srun"),
         ("--srun ntasks=3 -- t", "set its size with --nodes"),
         ("--srun kill-on-bad-exit=1 -- t", "must not end the other tasks"),
         ("--sbatch nodes=3 -- python t.py", "write --nodes N instead"),
