@@ -155,5 +155,5 @@ def join_allocation(
         return Membership(registry, index, sibling, starts_controller=False)
     node = environ.get("SLURM_NODEID", "")
     turn = int(node) if node.isdecimal() and int(node) <= STANDBY_NODES and place.order and not place.local_id else 0
-    standby_s = 0.0 if way.address else turn * STANDBY_FACTOR * (settings.takeover_timeout or 0.0)
+    standby_s = turn * STANDBY_FACTOR * settings.takeover_timeout if turn and not way.address else 0.0
     return Membership(registry, index, sibling, place.order == 0, standby_s)
