@@ -1,0 +1,66 @@
+"""Finds out from run directories where the jobs of an earlier release saved, because their checkpoints do not show it.
+
+Each segment of such a job's history begins with its start time, which is the epoch of its checkpoints, and its `save`.
+The run directories are expected next to this job's, as in `./perdure-runs`. All functions block on the file system.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.training import NO_ID, training_id_of
+from ..format.names import local_save
+from .training_file import has_checkpoints
+
+SEGMENTS_READ = 2000
+_HEADER_BYTES = 1 << 16
+_HEADER_LAG_S = 0.25
+"""How much later than the job's start its header may have been written."""
+_COMMIT = b'"event":"checkpoint"'
+
+
+class _Header(msgspec.Struct):
+    """The part of a history's first record that matters here."""
+
+    at: float
+    settings: dict[str, str]
+
+
+def attribute_epochs(home: Path, node_directory: Path, run_dir: Path) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the epochs of the jobs that saved to `home`, and of those whose directory is another that still exists."""
+    with suppress(OSError):  # without this evidence, only the checkpoints in the home count
+        saves = filter(None, map(local_save, os.listdir(node_directory)))
+        if any(training_id_of(save.epoch) == NO_ID for save in saves):
+            return _attribute(home, run_dir)
+    return (), ()
+
+
+def _attribute(home: Path, run_dir: Path) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    here, elsewhere, is_empty = set[int](), set[int](), not has_checkpoints(home)
+    for segment, header in _headers(run_dir):
+        epochs, save = {int(header.at - _HEADER_LAG_S), int(header.at)}, header.settings.get("save", "")
+        if os.path.isdir(save) and os.path.samefile(save, home):
+            if is_empty and _has_committed(segment):
+                return (), ()  # the user has deleted that training
+            here |= epochs
+        elif os.path.isdir(save):
+            elsewhere |= epochs
+    return tuple(sorted(here - elsewhere)), tuple(sorted(elsewhere - here))  # two jobs may start in one second
+
+
+def _headers(run_dir: Path) -> Iterator[tuple[Path, _Header]]:
+    segments = set[Path]()
+    for pattern in ("history/*.jsonl", "attempt-*/history/*.jsonl"):
+        segments.update(run_dir.glob(pattern), islice(run_dir.parent.glob(f"*/{pattern}"), SEGMENTS_READ))
+    for segment in segments:
+        with suppress(OSError, msgspec.MsgspecError, ValueError), open(segment, "rb") as file:
+            yield segment, msgspec.json.decode(file.readline(_HEADER_BYTES), type=_Header)
+
+
+def _has_committed(segment: Path) -> bool:
+    with open(segment, "rb") as file:
+        return any(_COMMIT in line for line in file)

@@ -1,0 +1,39 @@
+"""Keeps a later stage of a script from resuming the local checkpoints that it saved with another `trainer_save_dir`.
+
+The first stage's directory identifies the training. Two experiments may share it, and differ only in a later stage.
+"""
+
+from msgspec.structs import replace
+
+from ....protocol.training import StageHome
+from ..state.job_state import JobState
+
+
+def note_directory(job: JobState) -> None:
+    """Record where the resilient function that is about to run saves its own durable checkpoints."""
+    record, home, directory = job.training.record, job.training.home, job.settings.trainer_save_dir
+    if record is None or not job.completed or job.settings.save is not None or directory is None:
+        return
+    known, directory = _stage(job), _relative(directory, home) if home else directory
+    if known is None or known.directory != directory:
+        stage = StageHome(job.completed, directory, job.epoch if known else 0)
+        stages = (*(each for each in record.stages if each is not known), stage)
+        job.training.record = replace(record, stages=stages, revision=record.revision + 1)
+
+
+def first_epoch(job: JobState) -> int:
+    """Return the oldest epoch whose checkpoints the current resilient function may resume from."""
+    return stage.epoch if (stage := _stage(job)) else 0
+
+
+def _stage(job: JobState) -> StageHome | None:
+    stages = job.training.record.stages if job.training.record else ()
+    return next((each for each in stages if each.function == job.completed), None)
+
+
+def _relative(directory: str, home: str) -> str:
+    """Return the path from `home` to `directory`, which stays the same if both are moved together."""
+    down, up = directory.rstrip("/").split("/"), home.rstrip("/").split("/")
+    while down and up and down[0] == up[0]:
+        del down[0], up[0]
+    return "/".join([".."] * len(up) + down)
