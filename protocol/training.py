@@ -23,6 +23,8 @@ NO_ID = 0
 """The ID in the epochs of earlier releases, which are plain Unix times."""
 IDLE_S = 7 * 86_400.0
 """A training whose last job was killed or requeued counts as ended when its home has not changed for this long."""
+NEVER_STORED = (0, 0)
+"""The `TrainingRecord.home_age` on a node that has not yet succeeded in writing to the home."""
 
 _HAS_ID = 1 << 62
 
@@ -54,6 +56,14 @@ class Rollback(msgspec.Struct, frozen=True):
         return epoch < self.epoch and (step > self.step or (function == 0 and epoch > self.base_epoch))
 
 
+class StageHome(msgspec.Struct, frozen=True):
+    """Since the attempt `epoch`, a later resilient function saves to `directory`, which is relative to the home."""
+
+    function: int
+    directory: str
+    epoch: int
+
+
 class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a training's later jobs, and other trainings on its nodes, need to know about it. Stored as JSON.
 
@@ -67,6 +77,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         has_committed: The training has committed a durable checkpoint.
         has_ended: The attempt has ended, and has not asked to be requeued.
         element: The attempt's `JobIdentity.element`.
+        stages: The `trainer_save_dir` of the resilient functions after the first.
+        home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
     """
 
     id: int
@@ -79,6 +91,8 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     has_committed: bool = False
     has_ended: bool = False
     element: str = ""
+    stages: tuple[StageHome, ...] = ()
+    home_age: tuple[int, int] | None = None
 
     @property
     def age(self) -> tuple[int, int]:
@@ -111,6 +125,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
         on_node: The records in the node's local directory.
         problem: Why the job's own record cannot be read, with the fix.
         element: This job's `JobIdentity.element`.
+        saved_here, saved_elsewhere: Epochs of an earlier release whose run directories name this home, and another.
     """
 
     new_id: int
@@ -123,6 +138,8 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     on_node: tuple[TrainingRecord, ...] = ()
     problem: str = ""
     element: str = ""
+    saved_here: tuple[int, ...] = ()
+    saved_elsewhere: tuple[int, ...] = ()
 
 
 def may_evict(

@@ -1,7 +1,8 @@
 """The checkpoint daemon's part in a training's identity: it finds the stored records, and stores the controller's.
 
 Every daemon stores the record in its node's local directory. The daemons that scan the durable tier also store it in
-the home, and so does any daemon before it changes that tier. A failed write is retried until the job ends.
+the home, and so does any daemon before it changes that tier. A failed write is retried until the job ends. Their
+local records show what has reached the home, so that a later job can tell a failed write from a restored backup.
 """
 
 import os
@@ -18,13 +19,14 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import DepotOrders, Tier
 from ...protocol.host.text import clean, counted, size
 from ...protocol.messages.agent_depot import Begin
-from ...protocol.training import ID_BITS, LOCAL_ONLY, TrainingRecord, TrainingScan
+from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
 from ..folder import training_file
 from ..folder.claim import DirectoryInUse
 from ..folder.eviction import evict
 from ..folder.training_file import IN_HOME, name_on_node, read_training, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
+from .earlier_releases import attribute_epochs
 
 RETRY_S = 2.0
 FINISH_S = 2.0
@@ -46,6 +48,9 @@ def scan_home(begin: Begin) -> TrainingScan:
     except BadFormat as error:
         return replace(scan, problem=clean(str(error)))
     if file is None:
+        if begin.local is not None and begin.job is not None:
+            here, elsewhere = attribute_epochs(home, Path(begin.local, begin.node), Path(begin.job.run_dir))
+            scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
         return replace(scan, lacks_tracker=not (home / TRACKER).exists())
     is_emptied = file.had_checkpoint and not training_file.has_checkpoints(home)
     is_copy = training_file.is_copy(home, file.training)
@@ -127,6 +132,8 @@ class TrainingKeeper:
             async with trio.open_nursery() as nursery:
                 for tier in self._tiers:
                     nursery.start_soon(self._try_to_store, tier)
+            if Tier.LOCAL in self._tiers:
+                await self._try_to_store(Tier.LOCAL)  # for `home_age`
             await self._evicted.wait()
 
     async def _keep(self, tier: Tier) -> None:
@@ -148,6 +155,8 @@ class TrainingKeeper:
                 await trio.to_thread.run_sync(self._store, tier, abandon_on_cancel=True)
         except OSError as error:
             return error
+        if tier is Tier.DURABLE and Tier.LOCAL in self._tiers:
+            self._nursery.start_soon(self._try_to_store, Tier.LOCAL)  # for `home_age`; the local disk may hang
         return None
 
     def _store(self, tier: Tier) -> None:
@@ -164,7 +173,10 @@ class TrainingKeeper:
                 path, had_checkpoint = directory / IN_HOME, (directory / TRACKER).exists()
                 if self._begin.save is None and tier not in self._stored:
                     os.makedirs(directory, exist_ok=True)  # the trainer creates it only for its first checkpoint
-            write_training(path, record, had_checkpoint=had_checkpoint)
+            home_age = None
+            if tier is Tier.LOCAL and Tier.DURABLE in self._tiers:
+                home_age = self._stored[Tier.DURABLE][0].age if Tier.DURABLE in self._stored else NEVER_STORED
+            write_training(path, replace(record, home_age=home_age), had_checkpoint=had_checkpoint)
             self._stored[tier] = record, had_checkpoint
 
     async def _evict(self, record: TrainingRecord) -> None:

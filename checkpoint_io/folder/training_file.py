@@ -60,6 +60,8 @@ def write_training(path: Path, record: TrainingRecord, *, had_checkpoint: bool) 
         stored = read_training(path)
     if stored is not None and stored.training.id == record.id:
         had_checkpoint = had_checkpoint or stored.had_checkpoint
+        if record.home_age is not None and stored.training.home_age is not None:
+            record = msgspec.structs.replace(record, home_age=max(record.home_age, stored.training.home_age))
     content = TrainingFile(VERSION, record, had_checkpoint)
     if content != stored and record.replaces(stored.training if stored else None):
         write_atomic(path, encode_readable(content))

@@ -16,9 +16,9 @@ from time import monotonic
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier
-from ..folder.catalog import read_sidecar
+from ..folder.catalog import bad_mark, read_manifest, read_sidecar
 from ..format.folder_key import NoKey, contents_of, is_seal, read_keys, seal
-from ..format.names import committed_name, data_name, local_name, saving_name
+from ..format.names import MANIFEST, committed_name, data_name, local_name, saving_name, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
@@ -38,7 +38,7 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
 
     def copy() -> None:
         nonlocal report
-        if os.path.exists(Path(durable, committed_name(save.step))):  # committed meanwhile, or the framework's own
+        if _holds(Path(durable, committed_name(save.step)), resume.save):
             report = None
             return
         try:
@@ -55,6 +55,19 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
     thread.join(settings.save_timeout)
     if report:
         send(report)
+
+
+def _holds(directory: Path, resumed: SaveId) -> bool:
+    """Whether `directory` is the framework's own checkpoint, or `resumed` has been committed there meanwhile.
+
+    It may instead hold the same step of an abandoned branch, or of another resilient function.
+    """
+    if not any(os.path.exists(directory / name) for name in (MANIFEST, sidecar_name(0))):
+        return os.path.exists(directory)
+    try:
+        return read_manifest(directory).save == resumed and bad_mark(directory) is None
+    except (OSError, BadFormat):
+        return False
 
 
 def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path) -> WrittenShard:

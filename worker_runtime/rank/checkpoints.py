@@ -216,6 +216,8 @@ class Checkpoints:
         context = self._checkpointer.context if self._checkpointer is not None else None
         if self._settings is None or context is None or context.resume is None:
             return
+        if self._enter is not None and self._enter.settings.ckpt_step == context.resume.step:
+            return  # the job has only evaluated that step, and a commit would abandon all later ones
         if self._saved_step < 0 and pinged <= context.resume.step:
             from ...checkpoint_io.saving.promoting import promote_resumed  # the trainer has imported torch by now
 

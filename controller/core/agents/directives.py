@@ -145,8 +145,8 @@ def _shared(job: JobState) -> Directive:
 def _training_record(job: JobState) -> TrainingRecord | None:
     """Return the record that the checkpoint daemons must store. A job that never starts a round changes none."""
     record = job.training.record if job.round.seats else None
-    if record is not None and job.phase in ENDING and job.code != ExitCode.REQUEUE:
-        return msgspec.structs.replace(record, has_ended=True, revision=record.revision + 1)
+    if record is not None and job.phase in ENDING:
+        return msgspec.structs.replace(record, has_ended=job.code != ExitCode.REQUEUE, revision=record.revision + 1)
     return record
 
 

@@ -25,7 +25,7 @@ from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
 from ..state.saves import CheckpointRecord, age_of
-from . import locations, partial, rollback
+from . import locations, partial, rollback, stages
 
 
 class NoCheckpoint(Exception):
@@ -44,6 +44,7 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     """
     if job.completed and job.round.index + 1 == job.budget.first_round:
         _note_result(job)
+        stages.note_directory(job)
     allowed = _allowed(job, first=first)
     wanted, reachable = rollback.wanted_step(job), job.depots.reachable()
     on_local = {record.save for record in allowed if record.local_is_good(reachable)}
@@ -153,10 +154,12 @@ def has_other(job: JobState, save: SaveId) -> bool:
 def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:
     """Return the checkpoints that the next round may resume from, without checking that they are usable."""
     records, wanted, base_age = job.saves.records.values(), rollback.wanted_step(job), job.saves.base_age
+    first_epoch = stages.first_epoch(job)
     return [
         record
         for record in records
         if record.function == job.completed
+        and record.save.epoch >= first_epoch
         and (base_age is None or record.age > base_age)
         and (wanted is None or record.step == wanted or (record.save.epoch == job.epoch and not first))
         and ((first and wanted is not None) or not job.training.abandons(record))

@@ -7,10 +7,14 @@ until the job has formed. The record in the home (see `protocol/training.py`) th
     has a record that names it                the same   are used                    stay abandoned
     was moved: the named directory is gone    new        are used                    stay abandoned
     is a copy: the named one still exists     new        are ignored                 stay abandoned
+    is a backup: it once had a newer record   new        are ignored                 stay abandoned
     has no record, or lost its checkpoints    new        are ignored
 
+If the latest record could not be written to the home, the one on the nodes takes its place.
+
 Earlier releases stored no identity. Their local checkpoints are used if the same attempt has committed in the home,
-or if the job has no home. `ckpt_step` can select the others, and those of jobs without a home.
+if its run directory names the home, or if the job has no home. `ckpt_step` can select the others, and those of jobs
+without a home.
 """
 
 from msgspec.structs import replace
@@ -18,7 +22,16 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import TrainingEvent
-from ....protocol.training import LOCAL_ONLY, NO_ID, TrainingRecord, TrainingScan, home_of, new_epoch, training_id_of
+from ....protocol.training import (
+    LOCAL_ONLY,
+    NEVER_STORED,
+    NO_ID,
+    TrainingRecord,
+    TrainingScan,
+    home_of,
+    new_epoch,
+    training_id_of,
+)
 from ..state.events import SavesReported, Stocked
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
@@ -33,7 +46,7 @@ def on_inventory(job: JobState, event: Stocked) -> None:
     state, scan, agent = job.training, event.training, job.roster.agents.get(event.agent)
     if scan is not None and agent is not None:
         if job.phase is JobPhase.FORMING:
-            state.scans[scan.home] = scan
+            state.scans[scan.home] = max(scan, state.scans.get(scan.home, scan), key=_evidence)
             state.on_nodes.update(scan.on_node)
             state.held.setdefault(agent, []).extend(each for each in event.reports if each.tier is Tier.LOCAL)
             if scan.problem:
@@ -41,6 +54,11 @@ def on_inventory(job: JobState, event: Stocked) -> None:
         event = replace(event, reports=tuple(each for each in event.reports if _is_own(job, each)))
     ledger.stocked(job, event)
     _note_progress(job, event.reports)
+
+
+def _evidence(scan: TrainingScan) -> tuple[tuple[int, int], bool]:
+    """Rank the scans of one home. A node may lack the mount, or see an outdated state of it."""
+    return scan.stored.age if scan.stored else NEVER_STORED, bool(scan.saved_here or scan.saved_elsewhere)
 
 
 def on_saves(job: JobState, event: SavesReported) -> None:
@@ -102,7 +120,7 @@ def identify(job: JobState) -> None:
             ledger.take(job, agent, tuple(each for each in reports if record.owns(each.save.epoch)), stock=True)
     _log_ignored(job, scan, {save for save in local if not record.owns(save.epoch)})
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
-    state.held, state.on_nodes = {}, set()
+    state.home, state.held, state.on_nodes = scan.home, {}, set()
 
 
 def _record_on_nodes(job: JobState) -> TrainingRecord:
@@ -113,7 +131,7 @@ def _record_on_nodes(job: JobState) -> TrainingRecord:
 def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> TrainingRecord:
     stored, new = scan.stored, TrainingRecord(scan.new_id)
     if stored is None:
-        return new
+        return _never_stored(job, scan) or new
     has_own = any(stored.owns(save.epoch) or training_id_of(save.epoch) == stored.id for save in durable)
     if scan.is_emptied or (stored.has_committed and durable and not has_own):
         job.log(TrainingEvent(f"the checkpoints in {scan.home} were deleted or replaced, so this is a new training"))
@@ -121,10 +139,27 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending)
+    later = [each for each in job.training.on_nodes if each.id == stored.id or each.owns(stored.age[0])]
+    if any(each.home_age is not None and each.home_age > stored.age for each in later):
+        job.log(TrainingEvent(f"{scan.home} is an earlier copy of a training, and is now a training of its own"))
+        return replace(stored, id=scan.new_id, epochs=(), has_committed=False)
+    # Only a node that writes to the home knows that a whole attempt is missing there.
+    missed = (each for each in later if each.home_age is not None or each.age[0] == stored.age[0])
+    stored = replace(max((stored, *missed), key=lambda each: each.age), home_age=None)
     if stored.directory == scan.directory:
         return stored
     job.log(TrainingEvent(f"{scan.home} was moved from {stored.directory}; continuing that training"))
     return replace(stored, id=scan.new_id)  # two copies of a deleted directory both look moved
+
+
+def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
+    """Return the record of the home's latest training, if every attempt to store it in the home has failed."""
+    records = [each for each in job.training.on_nodes if each.directory == scan.directory]
+    newest = max(records, key=lambda each: each.age, default=None)
+    if newest is None or newest.has_committed:
+        return None
+    ages = {each.home_age for each in records if each.id == newest.id} - {None}
+    return replace(newest, home_age=None) if ages == {NEVER_STORED} else None
 
 
 def _sibling_refusal(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str:
@@ -143,7 +178,11 @@ def _adopted(
     """Return the epochs without a home that become part of this training."""
     taken = {epoch for other in job.training.on_nodes if other.id != LOCAL_ONLY for epoch in other.epochs}
     evidence = local if scan.home is None else set[SaveId]() if scan.stored or scan.lacks_tracker else durable
-    epochs = {save.epoch for save in evidence if training_id_of(save.epoch) == NO_ID} - taken
+    epochs = {save.epoch for save in evidence if training_id_of(save.epoch) == NO_ID}
+    newest = max((save.epoch for save in durable), default=0)
+    if not (durable and scan.lacks_tracker):
+        epochs |= {save.epoch for save in local if save.epoch > newest}.intersection(scan.saved_here)
+    epochs -= taken.union(scan.saved_elsewhere)
     own = durable | {save for save in local if record.owns(save.epoch) or save.epoch in epochs}
     step = job.settings.ckpt_step
     if not record.is_step_used and all(save.step != step for save in own):

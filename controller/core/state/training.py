@@ -14,6 +14,8 @@ class TrainingState:
 
     record: TrainingRecord | None = None
     """None until the training is identified."""
+    home: str | None = None
+    """The home by which it was identified, as configured."""
     rollbacks: tuple[Rollback, ...] = ()
     """The rollbacks that apply to this attempt, including its own from the first round on."""
     is_rollback_done: bool = False
