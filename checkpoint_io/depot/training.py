@@ -2,7 +2,7 @@
 
 Every daemon stores the record in its node's local directory. The daemons that scan the durable tier also store it in
 the home, and so does any daemon before it changes that tier. A failed write is retried until the job ends. Their
-local records show what has reached the home, so that a later job can tell a failed write from a restored backup.
+local records show what has reached the home, which distinguishes a failed write from a restored backup.
 """
 
 import os
@@ -22,11 +22,11 @@ from ...protocol.messages.agent_depot import Begin
 from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
 from ..folder import training_file
 from ..folder.claim import DirectoryInUse
+from ..folder.earlier_releases import attribute_epochs
 from ..folder.eviction import evict
 from ..folder.training_file import IN_HOME, name_on_node, read_training, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
-from .earlier_releases import attribute_epochs
 
 RETRY_S = 2.0
 FINISH_S = 2.0
