@@ -215,7 +215,11 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = 600.0
     elastic_wait: Annotated[
-        float, Knob("At the start, wait this long for more agents once min_world_size ranks have joined.")
+        float,
+        Knob(
+            "At the start, wait this long for more agents once min_world_size ranks have joined. "
+            "With --nnodes=MIN:MAX, the default is 30 s."
+        ),
     ] = 600.0
     startup_timeout: Annotated[
         float, Knob("Allow a new process this long to import the script and reach its resilient function.")

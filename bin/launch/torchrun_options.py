@@ -1,6 +1,6 @@
 """Accepts torchrun's options and `PET_*` variables, so that existing command lines run unchanged.
 
-`ft_options.py` has the further options of ft_launcher. docs/migration.md lists the intended differences.
+`ft_options.py` has the further options of ft_launcher. docs/scripts.md lists the intended differences.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-# A Prometheus configuration for perdure jobs; see docs/alerts.md.
+# A Prometheus configuration for perdure jobs; see docs/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

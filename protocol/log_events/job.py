@@ -80,7 +80,7 @@ class WaitingEvent(LogEvent, tag="waiting", frozen=True):
 class NoResumeEvent(LogEvent, tag="no_resume", frozen=True):
     """perdure has no complete checkpoint, so the first round starts without one.
 
-    Action: If you expected a checkpoint, check `save` and `load`.
+    Action: If you expected a checkpoint, check `save` and `non_persistent_local_ckpt_dir`.
     """
 
 

@@ -147,7 +147,7 @@ class HistoryEvent(LogEvent, tag="history", frozen=True):
 
 
 class ExporterEvent(LogEvent, tag="exporter", frozen=True):
-    """The address of the [metrics](alerts.md), a delivered notification, or a failure of either. Training is not
+    """The address of the [metrics](monitoring.md), a delivered notification, or a failure of either. Training is not
     affected.
 
     Action: After a warning, check `metrics_port`, `notify_webhook` or `notify_command`, as the message advises.

@@ -1,7 +1,7 @@
 """Runs each situation under torchrun and under perdure, and compares what the script and the user see.
 
 The situations follow torch's elastic documentation and its launcher tests. A difference that is asserted here is
-intended, and is listed in docs/migration.md.
+intended, and is listed in docs/scripts.md.
 """
 
 import json

@@ -58,7 +58,7 @@ def resilient(
 ) -> Any:
     """Decorate a training function so that it restarts in the same process after a fault on any rank.
 
-    Each attempt is a *round*. After a fault, perdure raises `RoundInterrupted` in the function on every rank, destroys
+    Each call is a *round*. After a fault, perdure raises `RoundInterrupted` in the function on every rank, destroys
     the process groups and calls the function again, until it has returned on all ranks. The rank and world size may
     change between rounds, so create process groups, models and data loaders inside the function.
 

@@ -156,17 +156,17 @@ def _number(step: SupportsIndex, call: str) -> int:
 
 
 class Round:
-    """One attempt at running the training function, as seen by one rank.
+    """One call of the training function, as seen by one rank.
 
-    `resilient` creates a `Round` for each attempt and passes it to the function. Once the function has exited, the
+    `resilient` creates a `Round` for each call and passes it to the function. Once the function has exited, the
     round is over: `ping`, `section` and `pause` have no effect, and `atomic`, `should_stop`, `checkpointer`,
     `update`, `replayable` and `validate` raise RuntimeError.
 
     Attributes:
         index: The number of the round, starting at 0.
-        rank: The global rank of this process. It may differ in the next round, as may the next three attributes.
+        rank: The global rank of this process. It may differ in the next round, as may both world sizes.
         world_size: The number of ranks in this round.
-        local_rank: The rank of this process on its node.
+        local_rank: The index of this process's slot on its agent. It never changes.
         local_world_size: The number of ranks on this node.
         resume: The checkpoint that the controller chose for all ranks to resume from, or None if there is none.
             `resume.step` is its step.

@@ -1,4 +1,4 @@
-"""A thin replacement for `nvidia_resiliency_ext.inprocess`, on top of `perdure.resilient`. See docs/megatron.md.
+"""A thin replacement for `nvidia_resiliency_ext.inprocess`, on top of `perdure.resilient`. See docs/nvrx.md.
 
 Example:
     import perdure.inprocess as inprocess  # was nvidia_resiliency_ext.inprocess

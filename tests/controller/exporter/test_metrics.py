@@ -60,13 +60,14 @@ def test_rules_dashboard_and_manual_use_the_metrics_that_exist(tmp_path):
     names = {*re.findall(r"# TYPE (\w+)", exposed), "perdure_job"}
     for name in ("alerts.yml", "grafana-dashboard.json"):
         assert set(re.findall(r"perdure_\w+", (EXAMPLES / name).read_text())) <= names
-    assert set(re.findall(r"perdure_\w+", (ROOT / "docs" / "alerts.md").read_text())) == names
+    assert set(re.findall(r"perdure_\w+", (ROOT / "docs" / "monitoring.md").read_text())) == names
 
 
 def test_the_runbook_has_every_alert_and_exit_code():
     runbook = (ROOT / "docs" / "runbook.md").read_text()
     assert re.findall(r"^### (Perdure\w+)", runbook, re.MULTILINE) == ALERTS
-    cells = " ".join(re.findall(r"^\| ([\d, ]+) \|", runbook, re.MULTILINE))
+    assert "(exit-codes.md)" in runbook
+    cells = " ".join(re.findall(r"^\| ([\d, ]+) \|", (ROOT / "docs" / "exit-codes.md").read_text(), re.MULTILINE))
     assert sorted(map(int, re.findall(r"\d+", cells))) == list(ExitCode)
 
 
