@@ -94,14 +94,19 @@ def origin_of(config: Any, stage: int, attempt: str, rollback_id: object) -> Ori
     options, model = first_load_options(config.checkpoint, stage, rollback_id), config.model
     if "load_optim" in options and "load" not in options:  # each change of the layout needs that option again
         options["layout"] = f"TP {model.tensor_model_parallel_size}, PP {model.pipeline_model_parallel_size}"
-    element = tuple(os.environ.get(name, "") for name in ("SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID", "PERDURE_JOB"))
     return Origin(
         options,
         attempt=attempt,
         recipe=recipe_digest(config),
         last_step=config.train.train_iters,
-        element=element if all(element) else (),
+        element=current_element(),
     )
+
+
+def current_element() -> tuple[str, ...]:
+    """Return `Origin.element` for this process."""
+    element = tuple(os.environ.get(name, "") for name in ("SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID", "PERDURE_JOB"))
+    return element if all(element) else ()
 
 
 def recipe_digest(config: Any) -> str:

@@ -4,6 +4,7 @@ The rule is that of `checkpoint_origin.py`: options such as `--finetune` apply t
 writes and loads its checkpoints itself, and is steered through its options while it sets up the model.
 """
 
+import hashlib
 import os
 from collections.abc import Callable
 from functools import partial
@@ -24,8 +25,11 @@ from .checkpoint_origin import (
     Origin,
     ResumeCandidate,
     choose_candidate,
+    current_element,
     decode_origin,
     first_load_options,
+    is_other_experiment,
+    is_siblings,
 )
 from .checkpoint_ranks import from_rank_zero
 from .checkpoint_search import CannotResume, non_persistent_root, omitted_state, refuse_resume
@@ -36,6 +40,12 @@ from .settings import is_url, warn_once
 LOCAL_MANAGER = "nvidia_resiliency_ext.checkpointing.local.ckpt_managers.local_manager"
 MORE_FULL_LOAD = {"override_ckpt_iteration": None, "moe_use_upcycling": False, "load_main_params_from_ckpt": False}
 """Like `FULL_LOAD`, for options that only some versions have."""
+RECIPE = (
+    *("seed", "data_path", "train_data_path", "data_args_path", "split", "seq_length", "global_batch_size"),
+    *("optimizer", "lr", "min_lr", "lr_decay_style", "lr_warmup_iters", "lr_warmup_fraction", "weight_decay"),
+    *("adam_beta1", "adam_beta2", "clip_grad", "num_layers", "hidden_size", "hidden_dropout", "attention_dropout"),
+)
+"""The arguments that distinguish experiments. Others, such as log directories, may change with every job."""
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
 
 
@@ -48,7 +58,15 @@ class MegatronResume:
         for name, full in MORE_FULL_LOAD.items():
             if getattr(checkpoint, name, full) != full:
                 options[name] = getattr(checkpoint, name)
-        self._origin = Origin(options, lacks=omitted_state(checkpoint))
+        recipe = repr([getattr(checkpoint, name, None) for name in RECIPE])
+        self._origin = Origin(
+            options,
+            lacks=omitted_state(checkpoint),
+            attempt=f"{round.attempt_id:x}",
+            recipe=hashlib.sha256(recipe.encode()).hexdigest()[:16],
+            last_step=checkpoint.train_iters,
+            element=current_element(),
+        )
         self._labels: dict[str, Any] = {}
 
     def install(self, patches: Patches) -> None:
@@ -123,6 +141,11 @@ class MegatronResume:
                 raise refuse_resume(f"a restart would apply {given} again: start a job with only --load {save}")
             return None
         chosen = from_rank_zero(partial(self._newest, self._local()))
+        if chosen and chosen.origin and from_rank_zero(partial(is_siblings, chosen, self._origin)):
+            fix = "put $SLURM_ARRAY_TASK_ID into --save, or pass --job NAME if the elements are one training"
+            raise refuse_resume(f"{save} holds the training of array element {chosen.origin.element[1]}: {fix}")
+        if chosen and from_rank_zero(partial(self._wants_first_load, chosen)):
+            return None
         if chosen and chosen.origin and chosen.origin.lacks:
             saved, loaded = (
                 " ".join(f"--no-{verb}-{part}" for part in chosen.origin.lacks) for verb in ("save", "load")
@@ -135,6 +158,14 @@ class MegatronResume:
             applied = f"; the options for the first load ({given}) were applied before that checkpoint"
             round.log(f"Megatron-LM resumes from step {chosen.step}{applied if options else ''}")
         return chosen
+
+    def _wants_first_load(self, found: ResumeCandidate) -> bool:
+        """Whether a new job is another experiment, or has asked to do without the state that `found` lacks."""
+        saved, options = found.origin, self._origin.options
+        if saved is None or saved.attempt == self._origin.attempt:
+            return False
+        is_asked_for = "load" in options or all(f"load_{part}" in options for part in saved.lacks)
+        return is_other_experiment(found, self._origin) or (bool(saved.lacks) and is_asked_for)
 
     def _local(self) -> list[ResumeCandidate]:
         round, resume, entries = self._round, self._round.resume, {ORIGIN: ""}
@@ -149,4 +180,4 @@ class MegatronResume:
         for root in (checkpoint.save, *([non_persistent_root(checkpoint)] if has_global else [])):
             if (step := directory.tracked_step(Path(root))) > 0:
                 candidates.append(ResumeCandidate(step, directory.read_origin(Path(root, committed_name(step))), root))
-        return choose_candidate(candidates, self._origin.options)
+        return choose_candidate(candidates, self._origin.options, self._origin.attempt)
