@@ -103,7 +103,7 @@ def test_switching_the_writer_between_jobs_loses_nothing(pretrain, plain, undist
     "layout", ["ep", *(pytest.param(each, marks=release) for each in ("tp", "pp", "tp-dp", "pp-dp"))]
 )
 def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
-    model = {**LAYOUTS[layout], "gated_linear_unit": True}
+    model = {**LAYOUTS[layout], "gated_linear_unit": True, "batch_p2p_sync": False}
     if layout == "ep":
         model |= {"moe_router_enable_expert_bias": True, "moe_router_score_function": "sigmoid"}
     blocks, size = {"model": model, "train": {"train_iters": 15}, "ddp": {"bucket_size": 5000}}, size_of(layout)
