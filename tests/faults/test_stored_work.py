@@ -136,3 +136,35 @@ def test_a_failed_drop_in_save_that_the_script_ignores_is_no_success(launch, tmp
     job = launch(source, nproc=1)
     assert job.finish() == 99
     assert "Not a directory" in job.log("ending")[0]["text"]
+
+
+DROP_IN = """
+from trainer_kit import step_together
+from perdure.checkpoint_io import async_save
+
+@perdure.resilient
+def train(round):
+    torch.distributed.init_process_group("gloo")
+    for step in range(1, 1 if round.index else 10**6):
+        step_together(round, step)
+        emit("step", round)
+        if round.must_save(step):
+            async_save({"weight": torch.ones(2)}, checkpoint_id=os.environ["TARGET"])
+        if round.should_stop(step):
+            break
+        time.sleep(0.05)
+
+train()
+"""
+
+
+def test_a_reload_follows_the_outcome_of_a_drop_in_save(launch, tmp_path):
+    (tmp_path / "own").touch()
+    job = launch(KIT + DROP_IN, nproc=2, env={"TARGET": str(tmp_path / "own" / "latest")})
+    job.wait_for(lambda: job.events("step")[2:], "the second step")
+    code, text = perdure(job, "reload", "--run-dir", job.run_dir)
+    assert (code, "called off" in text) == (1, True), text
+    (tmp_path / "own").unlink()
+    assert perdure(job, "reload", "--run-dir", job.run_dir)[0] == 0
+    assert job.wait_end() == 0
+    assert (tmp_path / "own" / "latest" / ".metadata").exists()

@@ -130,7 +130,8 @@ def _conclude(job: JobState) -> None:
     outcomes, round = current(job), job.round
     if job.stop.request is not None and (round.to_return or any(r.state.left for r in round.seats.values())):
         resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
-        pinged = (record.state.step for record in round.seats.values() if record.state.round == round.index)
+        pinged = [record.state.step for record in round.seats.values() if record.state.round == round.index]
+        pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced
         reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
         _require_stop(job, next((step for step in (round.rescue.step, job.stop.step) if step > 0), reached))
     if (

@@ -8,6 +8,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 
+from .test_growing import Elastic
 from .test_reconfiguring import come_back, running
 
 
@@ -114,6 +115,16 @@ def test_a_stop_or_an_eviction_is_never_called_off(is_eviction):
     fail(core, 8)
     all_report(core, awaits_stop=8)
     assert (core.order("n0").hold, core.order("n0").tentative) == (True, False)
+
+
+def test_growth_is_tried_again_after_a_pause():
+    core = Elastic()
+    core.join("n1")
+    assert core.after(60)
+    all_report(core, passed=7, unwritable="no space")
+    assert trains_on(core)
+    assert not core.after(60)
+    assert core.after(300)
 
 
 def test_the_command_learns_of_steps_that_are_lost_after_all():

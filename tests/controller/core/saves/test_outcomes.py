@@ -114,8 +114,8 @@ def test_a_stop_without_its_checkpoint_replaces_only_code_0(asked, saves, code):
 def test_a_stop_between_rounds_requires_the_step_that_was_reached(reached, code):
     core = running()
     core.published(10)
-    core.report("n0/0", step=reached)
     core.fault("n1/0", step=reached)
+    core.report("n1/0", step=-1)  # as for a new process
     core.stop(0)
     assert core.ending[0] == code
 
