@@ -10,7 +10,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_fr
 from ...protocol.transport.dealer import AgentSocket
 from ...protocol.transport.wire import Connected, HandshakeFailed, Received, WireError
 from ..launch import joining
+from ..launch.launch_registry import resolve_element, sibling_directories
 from ..launch.launcher import find_job, find_run_dir, is_job_named
 
 REACH_S = 60.0
@@ -90,6 +91,16 @@ def locate(args: argparse.Namespace) -> Path | RemoteJob | None:
         )
     is_named = is_job_named(os.environ, args.job, args.run_dir)
     run_dir = find_run_dir(os.environ, args.run_dir, find_job(os.environ, args.job)) if is_named else None
+    if run_dir is not None and args.job:
+        run_dir = resolve_element(run_dir)
+    elif run_dir is not None and not (args.run_dir or any(map(os.environ.get, ("PERDURE_JOB", "PERDURE_RUN_DIR")))):
+        # SLURM_JOB_ID names an allocation, whose steps may be several jobs.
+        running = _unfinished(sibling_directories(run_dir)) or [run_dir]
+        if len(running) > 1:
+            fix = f"The allocation has several: pass --job {' or '.join(each.name for each in running)}"
+            print(f"perdure {args.command}: which job? {fix}", file=sys.stderr)
+            return None
+        run_dir = running[0]
     if args.run_dir or (run_dir is not None and os.path.exists(run_dir / "endpoint.json")):
         return run_dir  # unlike the address, the directory also leads to a failover controller
     if given_source(os.environ) and (address := joining.address_in(os.environ)):
@@ -118,8 +129,11 @@ def request(args: argparse.Namespace, action: Action, done: str, *, target: str 
 
 def _unfinished_runs(folder: Path) -> str:
     """List the run directories in `folder` that have no verdict.json, joined by "or"."""
-    found = [path.parent for path in folder.glob("*/endpoint.json") if not (path.parent / "verdict.json").exists()]
-    return " or ".join(map(str, sorted(found)))
+    return " or ".join(map(str, sorted(_unfinished(path.parent for path in folder.glob("*/endpoint.json")))))
+
+
+def _unfinished(run_dirs: Iterable[Path]) -> list[Path]:
+    return [each for each in run_dirs if not os.path.exists(each / "verdict.json")]
 
 
 def _user() -> str:

@@ -186,6 +186,24 @@ class LaunchRegistry:
         return True
 
 
+def sibling_directories(run_dir: Path) -> list[Path]:
+    """Return `run_dir`, followed by the run directories of the jobs that overlapped with its job."""
+    registry = LaunchRegistry(run_dir)
+    with suppress(*REGISTRY_ERRORS):
+        return [run_dir, *map(registry.directory_of, range(1, len(registry.table().siblings)))]
+    return [run_dir]
+
+
+def resolve_element(run_dir: Path) -> Path:
+    """Return an array element's run directory if `run_dir` is missing and named `ARRAYID_INDEX`, or else `run_dir`."""
+    if re.fullmatch(r"\d+_\d+", run_dir.name) and not os.path.exists(run_dir):
+        for path in run_dir.parent.glob("*/launches"):
+            with suppress(*REGISTRY_ERRORS):  # for example another user's job
+                if any(each.launch.element == run_dir.name for each in LaunchRegistry(path.parent).table().siblings):
+                    return path.parent
+    return run_dir
+
+
 def _lock_request(kind: int, key: str) -> bytes:
     offset = int.from_bytes(hashlib.sha256(os.fsencode(key)).digest()[:4]) >> 1  # some NFS servers allow 31 bits
     return FLOCK.pack(kind, os.SEEK_SET, offset, 1, 0)

@@ -42,6 +42,8 @@ class Launch(msgspec.Struct, frozen=True):
     """The launch can use only sibling 0, for example because the user has chosen the run directory."""
     began: float = 0.0
     """A Unix time."""
+    element: str = ""
+    """`ARRAYID_INDEX` in a job array, which `squeue` shows instead of `allocation`."""
 
 
 class Sibling(msgspec.Struct, frozen=True):

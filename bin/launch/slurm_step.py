@@ -101,6 +101,7 @@ def describe_launch(
         is_named=has_name and not place.alone and "SLURM_ARRAY_TASK_ID" not in environ,
         has_fixed_directory=has_name or has_directory or _expects_controller(args, environ, run_dir),
         began=time.time(),
+        element="_".join(environ[name] for name in ("SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID") if name in environ),
     )
 
 

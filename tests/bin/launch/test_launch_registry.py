@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from perdure.bin.control.live_job import locate
 from perdure.bin.launch import joining, launch_registry, torchrun_options
 from perdure.bin.launch.launch_registry import LaunchRegistry
 from perdure.bin.launch.launcher import find_place
 from perdure.bin.launch.launches import Launch
 from perdure.bin.launch.slurm_step import join_allocation
 from perdure.bin.main import build_parsers
+from perdure.bin.viewing import find_viewed_job
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.settings import Settings
@@ -168,6 +170,38 @@ def test_a_controller_cannot_take_a_job_that_has_run_for_long(slurm):
     slurm.task(0)
     assert slurm.controller(after_s=601) is None
     assert slurm.controller().is_external
+
+
+@pytest.fixture
+def parse(slurm, tmp_path, monkeypatch):
+    """Parses an operator's command in a shell of the allocation."""
+    slurm.run_dir = tmp_path / "perdure-runs" / "7"
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    for name in ("PERDURE_JOB", "PERDURE_RUN_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    return lambda *words: build_parsers(words[0])[0].parse_args(words)
+
+
+def test_commands_do_not_silently_pick_one_of_several_jobs(slurm, parse, capsys):
+    slurm.task(0, "a.py")
+    assert locate(parse("stop")) == slurm.run_dir
+    slurm.task(1, "b.py")
+    capsys.readouterr()
+    assert locate(parse("stop")) is None
+    assert "--job 7 or 7.job2" in capsys.readouterr().err
+    assert locate(parse("stop", "--job", "7")) == slurm.run_dir
+    assert find_viewed_job(parse("status")).name == "7"
+    assert "7.job2" in capsys.readouterr().err
+    (slurm.run_dir / "verdict.json").touch()
+    assert locate(parse("stop")).name == "7.job2"
+
+
+def test_commands_accept_the_id_that_squeue_shows_for_an_array_element(slurm, parse):
+    slurm.task(0, SLURM_ARRAY_JOB_ID="5", SLURM_ARRAY_TASK_ID="1")
+    assert locate(parse("stop", "--job", "5_1")) == slurm.run_dir
+    assert find_viewed_job(parse("status", "5_1")).name == "7"
+    assert locate(parse("stop", "--job", "5_2")).name == "5_2"
 
 
 def test_a_stored_table_opens(slurm):
