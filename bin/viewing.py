@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..controller.history.reader import newest_run_dir
 from ..controller.history.records import HistoryError
+from .launch.launch_registry import resolve_element, sibling_directories
 
 RUNS = Path("perdure-runs")
 
@@ -28,9 +29,16 @@ def add_job_argument(parser: argparse.ArgumentParser) -> None:
 
 def find_viewed_job(args: argparse.Namespace) -> Path:
     """Return the run directory that `args` or the environment name, or else the newest. Raises HistoryError."""
+    run_dir, *others = sibling_directories(_choose_run_dir(args))
+    if others:
+        print(f"perdure {args.command}: the allocation also has {', '.join(map(str, others))}", file=sys.stderr)
+    return run_dir
+
+
+def _choose_run_dir(args: argparse.Namespace) -> Path:
     given: Path | None = args.run_dir or args.named
     if given is not None:
-        return RUNS / given if not os.path.exists(given) and os.path.isdir(RUNS / given) else given
+        return by_id if not os.path.exists(given) and os.path.isdir(by_id := resolve_element(RUNS / given)) else given
     if named := os.environ.get("PERDURE_RUN_DIR"):
         return Path(named)
     job = os.environ.get("PERDURE_JOB") or os.environ.get("SLURM_JOB_ID")
