@@ -41,7 +41,7 @@ class SimController:
         self.world = world
         self.clock = world.clock
         self.journal: list[bytes] = []
-        self.said: list[bytes] = []
+        self.said: list[list[Command]] = []
         self.synced = 0
         """How many records are on the disk."""
         self.job = Job()
@@ -66,7 +66,7 @@ class SimController:
         for number, record in enumerate(self.journal):
             entry = _entries.decode(record)
             for job in {replayed, self.job}:
-                commands = msgspec.msgpack.encode(job.on(entry.event, entry.now))
+                commands = job.on(entry.event, entry.now)
                 assert commands == self.said[number], f"replayed record {number} ({entry.event}) decides otherwise"
             if number == snapshot_at:
                 self.job = decode_state(encode_state(replayed))
@@ -133,7 +133,7 @@ class SimController:
     def _take(self, event: Event) -> list[Command]:
         self.journal.append(msgspec.msgpack.encode(JournalEntry(self.now, event)))
         commands = self.job.on(event, self.now)
-        self.said.append(msgspec.msgpack.encode(commands))
+        self.said.append(commands)
         return commands
 
     def _set_alarms(self) -> None:

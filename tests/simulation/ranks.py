@@ -74,6 +74,7 @@ class SimRank:
         self.hang: Hang | None = None
         self.hung_at = 0.0
         self.sick = False
+        self.line = "train.py:1"
         self.is_before_restore = False
         self.slow_s = 0.002
         self.stderr = ""
@@ -264,7 +265,7 @@ class SimRank:
         self.walk()
         index = self._left = self.round
         fault = Fault(
-            self.slot, self.generation, index, FaultKind.EXCEPTION, f"{error}: boom", error=error, place="train.py:1",
+            self.slot, self.generation, index, FaultKind.EXCEPTION, f"{error}: boom", error=error, place=self.line,
             step=self.step, peer_error=peer_error, before_restore=self.is_before_restore,
         )  # fmt: skip
         self.say(Raised(fault))

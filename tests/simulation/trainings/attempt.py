@@ -40,12 +40,12 @@ class Attempt(World):
         self.training, self.others, self.started_at = training, others, started_at
         self.rounds: list[TrueRound] = []
         self.idle_rounds = 0
-        """The failed rounds since the training last reached a new highest step."""
+        """The failed rounds since the training last reached or saved a new highest step."""
         self.covered: set[str] = set()
-        """The situations that have occurred; see `scenario.SITUATIONS`."""
+        """The situations that have occurred; see `incidents.SITUATIONS`."""
         self.stop_codes: set[int] = set()
         """The exit codes that stop requests have asked for."""
-        self.had_storage_fault = False
+        self.had_storage_fault = self.has_written = False
         self.on_step: Callable[[], None] = lambda: None
         self._daemons: dict[SimAgent, Daemon] = {}
         super().__init__(seed, layout, training.settings, past=training.past, tracing=tracing)
@@ -108,7 +108,7 @@ class Attempt(World):
 
     def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
         save, training = SaveId(rank.truth.step, rank.order.epoch, rank.round), self.training
-        checkpoint = Checkpoint(save, rank.truth.size, training.name, training.branch, self.is_old_release)
+        checkpoint = Checkpoint(save, rank.truth.size, training.name, training.branch, is_rescue, self.is_old_release)
         training.disks.checkpoints.setdefault(save, checkpoint)
         if is_rescue:
             self.covers("rescue")
@@ -117,8 +117,14 @@ class Attempt(World):
     def write(self, save: SaveId, rank: int, tier: Tier, node: str) -> str:
         """Write a shard. Return the error, or an empty string."""
         directory = self.training.disks.local[node] if tier is Tier.LOCAL else self.training.directory
+        self.has_written |= not self.over
         if error := directory.write(save, rank):
             self.covers(f"{'full' if error == FULL else 'failing'} {tier.value} tier")
+        checkpoint = self.training.disks.checkpoints[save]
+        is_written = len(directory.shards.get(save, ())) == checkpoint.world_size
+        is_complete = is_written or self.training.disks.is_complete_locally(save)
+        if is_complete and not checkpoint.is_rescue and save.step > self.training.furthest_save:
+            self.training.furthest_save, self.idle_rounds = save.step, 0
         return error
 
     def delete(self, directory: Directory, save: SaveId) -> None:

@@ -23,6 +23,7 @@ class Checkpoint:
     world_size: int
     training: str
     branch: int
+    is_rescue: bool
     is_old_format: bool
     is_poisoned: bool = False
     is_damaged: bool = False

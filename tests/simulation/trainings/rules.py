@@ -98,7 +98,8 @@ def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoin
     if directory is training.directory and checkpoint is training.best():
         has_later = any(each.step > checkpoint.step and each.branch == training.branch for each in training.stored())
         require(has_later, Rule.EVIDENCE, f"the best checkpoint is deleted: {checkpoint}")
-    if directory is training.directory or checkpoint.training == training.name:
+    is_adopted = checkpoint.is_old_format and training.owns(checkpoint)
+    if directory is training.directory or checkpoint.training == training.name or is_adopted:
         return
     owner = next(each for each in attempt.others if each.name == checkpoint.training)
     require(owner.has_ended, Rule.OWN_TRAINING, f"{checkpoint} is evicted, and its training has not ended")
@@ -133,10 +134,14 @@ def _check_script_errors(attempt: Attempt, code: int, text: str) -> None:
 
 
 def _check_stored(attempt: Attempt, code: int, text: str) -> None:
-    last = attempt.rounds[-1]
-    is_stored = last.step == 0 or any(each.step == last.step for each in attempt.training.stored())
+    training, last = attempt.training, attempt.rounds[-1]
+    current = (each for each in training.stored() if each.branch == training.branch or each is last.resume)
+    final = [each for each in current if each.step >= last.step]
+    is_stored = last.step == 0 or any(each.is_intact for each in final)
     if code == ExitCode.COMPLETED:
-        require(is_stored, Rule.STORED, f"{text}, and step {last.step} is not stored")
+        # Until a script has restored or saved a checkpoint, perdure must assume that it saves by other means.
+        is_unknown = last.has_failed and last.resume is None and not attempt.has_written
+        require(final or is_stored or is_unknown, Rule.STORED, f"{text}, and step {last.step} is not stored")
     elif code == ExitCode.NOT_STORED and not last.has_failed:
         require(not is_stored, Rule.STORED, f"{text}, although step {last.step} is stored")
         require(attempt.had_storage_fault, Rule.STORED, f"{text}, although the storage works")

@@ -21,6 +21,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from perdure.protocol.checkpoints import (
     BUSY,
     GIVEN_UP,
@@ -123,6 +125,8 @@ class Trainer(SimRank):
         self._rescue_order: RescueOrder | None = None
         self._verdict: SaveVerdict | None = None
         self._called_off = 0
+        self._last_save: SaveId | None = None
+        """The checkpoint for which the script has passed `last=True`."""
         self._saved: dict[int, list[Tier]] = {}
         self._writing: dict[tuple[SaveId, int], list[Tier]] = {}
         """The tiers that are still to be written, by checkpoint and shard."""
@@ -222,6 +226,7 @@ class Trainer(SimRank):
         else:
             return False
         round.faults.add(fault)
+        self.line = f"train.py:{1 + list(Where).index(where)}"
         if fault.error:
             self.raise_error(fault.error)
         else:
@@ -255,10 +260,11 @@ class Trainer(SimRank):
         step, settings = self.step, self.order.settings
         stops = self._stop_order is not None and step >= self._stop_order.step
         tiers, self._last_passed = self._tiers, step
-        if stops or (step == self.training.steps and not self.training.saves_after_loop):
-            self._save(tiers, waits=True)
+        last = step == self.training.steps and not self.training.saves_after_loop
+        if stops or last:
+            self._save(tiers, last=last)
         elif due := due_tiers(step, settings.non_persistent_save_interval, settings.save_interval):
-            self._save(tiers if Tier.DURABLE in due else due, waits=False)
+            self._save(tiers if Tier.DURABLE in due else due, last=False)
         if stops:
             self._confirm_stop()
         else:
@@ -273,14 +279,14 @@ class Trainer(SimRank):
             if self._verdict.again:
                 self.attempt.covers("repeated last save")
                 self._cancelled.clear()
-                self._save(self._tiers[-1:], waits=True)
+                self._save(self._tiers[-1:], last=True)
             self._leave_loop(left=False)
 
         if self.training.saves_after_loop and self.step in self._saved:
             self._wait(lambda: all(save.step != self.step for save, _ in self._writing), self._in_function(ask))
             return
         if self.training.saves_after_loop:
-            self._save(self._tiers, waits=True)
+            self._save(self._tiers, last=True)
         self._leave_loop(left=False)
 
     def _leave_loop(self, *, left: bool) -> None:
@@ -291,6 +297,10 @@ class Trainer(SimRank):
         self._wait(lambda: self._stop_order is None or not self._writing, self._in_function(returned))
 
     def _finish(self, code: int) -> None:
+        if self.place is Place.RETURNED and self.step < 0 and not self._saved:
+            resume = self.order.resume
+            if resume is not None and not resume.durable and self.order.settings.save:
+                self._save([Tier.DURABLE], last=True)  # as `checkpoint_io/saving/promoting.py` does
         self._wait(lambda: self.place is not Place.RETURNED or not self._writing, partial(super()._finish, code))
 
     # ---- an orderly stop ----------------------------------------------------------------------------------------
@@ -323,9 +333,10 @@ class Trainer(SimRank):
         settings = self.order.settings
         return [Tier.LOCAL] * bool(settings.non_persistent_local_ckpt_dir) + [Tier.DURABLE] * bool(settings.save)
 
-    def _save(self, tiers: list[Tier], *, waits: bool) -> None:
+    def _save(self, tiers: list[Tier], *, last: bool) -> None:
         save = self.attempt.begin_checkpoint(self, is_rescue=False)
-        self._saved[save.step] = tiers
+        self._saved[save.step], self._last_save = tiers, save if last else None
+        waits = last or (self._stop_order is not None and save.step >= self._stop_order.step)
         if save in self._cancelled or (len(self._writing) >= BUFFERS and not waits):
             for tier in tiers:
                 self._report(save, self.rank, tier, GIVEN_UP if save in self._cancelled else SKIPPED + BUSY[0])
@@ -355,7 +366,7 @@ class Trainer(SimRank):
         event, node = SaveEvent.FAILED if error else SaveEvent.WRITTEN, self.agent.node if tier is Tier.LOCAL else ""
         alone, digest = len(self._saved.get(save.step, ())) == 1, digest_of(save, rank)
         report = SaveReport(save, event, tier, rank, node, self.truth.size, 1000, digest, why=error, alone=alone)
-        self.say(SaveReports((report,)))
+        self.say(SaveReports((replace(report, last=save == self._last_save and not error),)))
 
     def _drop(self, order: CancelSaves) -> None:
         self._cancelled.update(order.saves)

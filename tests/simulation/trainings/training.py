@@ -54,7 +54,7 @@ class Training:
     quarantined: the checkpoints that a job has quarantined.
     branch: the number of rollbacks that the user has asked for.
     has_ended: the latest attempt has ended without asking for a requeue.
-    furthest_step: the highest step since the user last submitted the job.
+    furthest_step, furthest_save: the highest step that was reached, and saved, since the user last submitted the job.
     idle_attempts: the consecutive failed attempts that did not raise `furthest_step`.
     """
 
@@ -72,6 +72,7 @@ class Training:
     past: Past = field(default_factory=Past)
     has_ended: bool = False
     furthest_step: int = -1
+    furthest_save: int = -1
     idle_attempts: int = 0
 
     @property

@@ -1,0 +1,150 @@
+"""The six rules hold in simulated trainings, and the simulation notices when the code that keeps one is removed."""
+
+import os
+import secrets
+from itertools import combinations
+
+import pytest
+
+from perdure.checkpoint_io.folder import quarantined
+from perdure.controller.core.phases import calling_off, planning
+from perdure.controller.core.policies import escalation
+from perdure.controller.core.saves import outcomes, quarantine, repeating, rollback
+from perdure.controller.core.state.budget import Budget
+from perdure.protocol import training
+
+from . import rules
+from .rules import Rule, Violation
+from .scenario import PAIRS, Scenario
+
+pytestmark = pytest.mark.slow
+
+FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
+SEARCHED_SEEDS = 600
+
+
+def test_rules_hold_in_every_pair_of_situations() -> None:
+    """Every pair is favored once. A pair that has not occurred by then gets up to ten more of its seeds."""
+    wanted = {*map(frozenset, PAIRS)}
+    seen: set[str] = set()
+    for seed in range(FIRST, FIRST + 11 * len(PAIRS)):
+        if seed < FIRST + len(PAIRS) or frozenset(PAIRS[seed % len(PAIRS)]) in wanted:
+            for attempt in Scenario(seed).run().attempts:
+                wanted -= {*map(frozenset, combinations(attempt.covered, 2))}
+                seen |= attempt.covered
+    assert not wanted
+    assert seen >= {"quarantine", "call-off", "eviction", "repeated last save"}
+
+
+@pytest.mark.release
+def test_rules_hold_with_new_seeds() -> None:
+    first = secrets.randbelow(1 << 32)
+    for seed in range(first, first + 4 * len(PAIRS)):
+        Scenario(seed).run()
+
+
+def test_same_seed_gives_the_same_trace() -> None:
+    one, other = ([attempt.script() for attempt in Scenario(3, tracing=True).run().attempts] for _ in range(2))
+    assert one == other
+
+
+def returns(value):
+    return lambda *args, **kwargs: value
+
+
+ENDLESS_FALLBACKS = [
+    (quarantine, "refuted_at", returns(None)),
+    (Budget, "skip_backoff", lambda self: setattr(self, "restarts", 0)),
+]
+
+FAULTS = {
+    "another training's weights are resumed": (
+        Rule.OWN_TRAINING, "resumes from Checkpoint", 0,
+        [(training.TrainingRecord, "owns", returns(True))],
+    ),
+    "another training's only copy is evicted": (
+        Rule.OWN_TRAINING, "only copy", 3,
+        [(training, "may_evict", returns(True))],
+    ),
+    "a checkpoint that no rank has opened is quarantined": (
+        Rule.EVIDENCE, "no round has failed after restoring", 5,
+        [(quarantine, "follows_restore", lambda round, cause: round.resumes_from is not None)],
+    ),
+    "a short outage quarantines a checkpoint": (
+        Rule.EVIDENCE, "is blamed for", 9,
+        [(escalation, "_has_outlasted", returns(True)), (Budget, "backoff_s", returns(0.0))],
+    ),
+    "new processes are not tried": (
+        Rule.EVIDENCE, "before new processes", 19,
+        [(escalation, "_may_need_new_processes", returns(False))],
+    ),
+    "a bad sample gives code 95": (
+        Rule.EVIDENCE, "exit code 95", 21,
+        [(quarantine, "count_fallbacks", returns(1)), (quarantine, "lift", returns(False))],
+    ),
+    "a refuted quarantine stays": (
+        Rule.EVIDENCE, "is reported instead of", 19,
+        [(quarantine, "lift", returns(False))],
+    ),
+    "each quarantine resets the restart count": (
+        Rule.ENDS, "restarts without progress", 97,
+        ENDLESS_FALLBACKS,
+    ),
+    "quarantined directories accumulate": (
+        Rule.ENDS, "quarantined directories", 0,
+        [*ENDLESS_FALLBACKS, (quarantined, "QUARANTINED_KEPT", 1000), (rules, "UNCOUNTED_ROUNDS", 100)],
+    ),
+    "a reload proceeds after its save has failed": (
+        Rule.PLANNED, "back from step", 43,
+        [(calling_off, "make_tentative", returns(None))],
+    ),
+    "a reload starts code that does not compile": (
+        Rule.PLANNED, "a healthy job ends", 14,
+        [(calling_off, "_objection", returns(""))],
+    ),
+    "a bug is requeued": (
+        Rule.PLANNED, "a bug is requeued", 11,
+        [(escalation, "_is_script_error", returns(False))],
+    ),
+    "a syntax error is requeued": (
+        Rule.PLANNED, "a syntax error is requeued", 51,
+        [(planning, "_failed_start_of_script", returns(None))],
+    ),
+    "each requeue rolls back again": (
+        Rule.ROLLBACK, "instead of", 19,
+        [(rollback, "_is_rollback_done", returns(False))],
+    ),
+    "a job whose saves fail completes": (
+        Rule.STORED, "is not stored", 3,
+        [(outcomes, "unstored", returns(""))],
+    ),
+    "the last save stays local": (
+        Rule.STORED, "the storage works", 1,
+        [(repeating, "decide", lambda job: repeating._answer(job, again=False))],
+    ),
+}  # fmt: skip
+"""For each fault: its rule, a part of the violation's text, the first seed to try, and the patches that cause it.
+
+The first seed only saves time. If a change of the core makes it miss the fault, the search continues.
+"""
+
+
+def find_violation(rule: Rule, text: str, first: int) -> int | None:
+    for seed in range(first, first + SEARCHED_SEEDS):
+        try:
+            Scenario(seed).run()
+        except Violation as violation:
+            if violation.rule is rule and text in str(violation):
+                return seed
+    return None
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_simulation_finds_a_fault_whose_fix_is_removed(fault: str) -> None:
+    rule, text, first, patches = FAULTS[fault]
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for patch in patches:
+            monkeypatch.setattr(*patch)
+        seed = find_violation(rule, text, first)
+    assert seed is not None
+    Scenario(seed).run()
