@@ -191,8 +191,8 @@ class SimRank:
         if self.round != index or self.hang is Hang.STUCK or self.place not in (Place.INSIDE, Place.RETURNED):
             return
         self.walk()
-        self._passed = self.step
-        self.say(Passed(index, self.step))
+        self._passed = self.step if self._passed is None else self._passed
+        self.say(Passed(index, self._passed))
 
     def _stop_at(self, order: StopAt) -> None:
         if self.round != order.round or self.place is not Place.INSIDE or self.hang or self._left is not None:
