@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 from perdure.controller.core.state.commands import Command, Finished, Log
 from perdure.controller.core.state.roster import Standing
@@ -17,6 +18,9 @@ from .daemon import Daemon
 from .disks import FULL, Checkpoint, Directory
 from .trainer import Trainer, TrueRound
 from .training import Training
+
+UNNOTICED_S = 0.5
+"""A round that begins this soon after the loss of a process may have been planned with it."""
 
 
 class Attempt(World):
@@ -45,6 +49,8 @@ class Attempt(World):
         """The situations that have occurred; see `incidents.SITUATIONS`."""
         self.stop_codes: set[int] = set()
         """The exit codes that stop requests have asked for."""
+        self.lost_at = -inf
+        """When a process or a node was last lost."""
         self.had_storage_fault = self.has_written = False
         self.on_step: Callable[[], None] = lambda: None
         self._daemons: dict[SimAgent, Daemon] = {}
@@ -93,6 +99,7 @@ class Attempt(World):
                 return round
         resume = None if order.resume is None else self.training.disks.checkpoints[order.resume.save]
         round = TrueRound(order.round, order.world_size, resume, self.clock.now, resume.step if resume else 0)
+        round.is_disturbed = self.clock.now < self.lost_at + UNNOTICED_S
         rules.check_resume(self, round)
         self.idle_rounds += bool(self.rounds and self.rounds[-1].faults)
         if self.rounds and not self.rounds[-1].has_failed:

@@ -95,9 +95,12 @@ class Daemon:
         record = self._orders.training
         if self._local and self._orders.confirmed:
             self._local.confirmed.add(record.id if record else training.NO_ID)
-        for directory, name in ((self._durable, IN_HOME), (self._local, record.id)) if record else ():
-            if directory and not directory.is_failing and record.replaces(directory.records.get(name)):
-                directory.records[name] = record
+        if record and self._durable:
+            self._durable.store_record(IN_HOME, record)
+            stored = self._durable.records.get(IN_HOME)
+            record = replace(record, home_age=stored.age if stored else training.NEVER_STORED)
+        if record and self._local:
+            self._local.store_record(record.id, record)
 
     def _evict(self, local: Directory, own: training.TrainingRecord) -> None:
         for other in local.records.values():

@@ -71,6 +71,10 @@ class Directory:
         self.shards.setdefault(save, set()).add(rank)
         return ""
 
+    def store_record(self, name: int, record: TrainingRecord) -> None:
+        if not self.is_failing and record.replaces(self.records.get(name)):
+            self.records[name] = record
+
     def delete(self, save: SaveId) -> None:
         self.shards.pop(save, None)
         if save in self.replaced:

@@ -38,13 +38,13 @@ def injector(attempt: Attempt, plan: list[tuple[int, Incident]]) -> Callable[[],
 
 
 def kill_rank(attempt: Attempt) -> None:
-    attempt.rounds[-1].is_disturbed = True
+    attempt.rounds[-1].is_disturbed, attempt.lost_at = True, attempt.clock.now
     attempt.clock.chance.choice(attempt.ranks()).die(-9)
 
 
 def lose_node(attempt: Attempt) -> None:
     chance = attempt.clock.chance
-    attempt.rounds[-1].is_disturbed = True
+    attempt.rounds[-1].is_disturbed, attempt.lost_at = True, attempt.clock.now
     agent = chance.choice(attempt.living())
     attempt.kill_agent(agent, chance.choice((None, 0.2, 8.0)))
     if chance.random() < 0.3:

@@ -298,8 +298,8 @@ class Trainer(SimRank):
 
     def _finish(self, code: int) -> None:
         if self.place is Place.RETURNED and self.step < 0 and not self._saved:
-            resume = self.order.resume
-            if resume is not None and not resume.durable and self.order.settings.save:
+            resume, settings = self.order.resume, self.order.settings
+            if resume is not None and not resume.durable and settings.save and resume.step != settings.ckpt_step:
                 self._save([Tier.DURABLE], last=True)  # as `checkpoint_io/saving/promoting.py` does
         self._wait(lambda: self.place is not Place.RETURNED or not self._writing, partial(super()._finish, code))
 
