@@ -45,6 +45,8 @@ class _Remedy(NamedTuple):
 def escalate(job: JobState, blame: Blame) -> bool:
     """Choose the remedy for the round that has just failed, or end the job. Return whether the job ends."""
     budget, streak, cause = job.budget, job.budget.streak, blame.cause.fault
+    if not streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
+        return end_if_out_of_restarts(job, blame)
     if (step := quarantine.refuted_at(job, cause)) is not None:
         quarantine.lift_refuted(job)
         is_reproduced = step == streak.step and not script_errors.may_come_from_node(cause)

@@ -49,7 +49,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
         elif job.phase is JobPhase.ABORTING and may_rescue(job):
             start_deadline(job)
             job.touch_all()
-        elif job.phase is JobPhase.RELEASED and copies.are_awaited(job):
+        elif job.phase is JobPhase.RELEASED and _is_saving(job):
             start_deadline(job)
             _await_last_save(job)
         else:
@@ -191,7 +191,7 @@ def unanswered(job: JobState) -> list[int]:
 
 def _is_saving(job: JobState) -> bool:
     """Whether a checkpoint that the orderly stop waits for is in progress."""
-    if job.phase is JobPhase.RELEASED and copies.are_awaited(job):
+    if job.phase is JobPhase.RELEASED and (copies.are_awaited(job) or outcomes.may_be_writing(job)):
         return True
     return bool(job.stop.last_saves & passing.pending_steps(job)) or orders.is_committing(job)
 

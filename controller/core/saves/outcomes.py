@@ -11,7 +11,9 @@ Rules:
 from ....protocol.checkpoints import BUSY, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
+from ....protocol.messages.controller_agent import Stage
 from ..state.job_state import JobState
+from ..state.roster import ALIVE, SlotRecord
 from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
 
@@ -115,6 +117,22 @@ def uses_checkpointer(job: JobState) -> bool:
     """Whether the trainer is known to rely on the checkpoints that the controller tracks."""
     round = job.round
     return current(job).begun != NO_SAVE or round.resumes_from is not None or bool(round.checkpoints.shard_steps)
+
+
+def may_be_writing(job: JobState) -> bool:
+    """Whether ranks that have completed the function may still be writing a checkpoint.
+
+    A checkpoint is unknown until a shard is written, so any step after the last known outcome may have one.
+    """
+    outcomes = current(job)
+    settled = max(outcomes.stored, outcomes.failed, outcomes.skipped)
+    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, NO_SAVE if outcomes.begun > settled else settled)
+
+
+def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
+    state = record.state
+    has_returned = record.rank is not None and state.stage in (Stage.RETURNED, Stage.OUTSIDE)
+    return has_returned and record.standing in ALIVE and (state.round, state.step) > save
 
 
 def _require_stop(job: JobState, step: int) -> None:

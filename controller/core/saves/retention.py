@@ -14,6 +14,7 @@ A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to thes
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
+from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
 from . import copies, forgetting, orders, partial
 
@@ -81,6 +82,8 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
     """Delete superseded checkpoints from `tier`, except before the first round, which may resume from any."""
     if not job.round.seats:
         return
+    if job.phase in ENDING and job.closed is job.round:
+        return  # a late commit of a fallback must not displace the higher step whose quarantine has just been lifted
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
         if tier is Tier.LOCAL:
             copies.log_lag(job, record)
