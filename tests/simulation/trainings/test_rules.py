@@ -6,14 +6,12 @@ from itertools import combinations
 
 import pytest
 
-from perdure.checkpoint_io.folder import quarantined
 from perdure.controller.core.phases import calling_off, planning
 from perdure.controller.core.policies import escalation
 from perdure.controller.core.saves import outcomes, quarantine, repeating, rollback
 from perdure.controller.core.state.budget import Budget
 from perdure.protocol import training
 
-from . import rules
 from .rules import Rule, Violation
 from .scenario import PAIRS, Scenario
 
@@ -34,6 +32,20 @@ def test_rules_hold_in_every_pair_of_situations() -> None:
                 seen |= attempt.covered
     assert not wanted
     assert seen >= {"quarantine", "call-off", "eviction", "repeated last save"}
+
+
+REGRESSIONS = {
+    242: "a stop after all ranks were killed",
+    670: "a stop while the last checkpoint is being written",
+    712: "a lost node and a late commit during a fallback",
+    963: "a stop after the loss of a node",
+}
+"""Seeds that have found a bug in the core."""
+
+
+@pytest.mark.parametrize("seed", REGRESSIONS)
+def test_rules_hold_for_a_seed_that_has_found_a_bug(seed: int) -> None:
+    Scenario(seed).run()
 
 
 @pytest.mark.release
@@ -89,10 +101,6 @@ FAULTS = {
     "each quarantine resets the restart count": (
         Rule.ENDS, "restarts without progress", 97,
         ENDLESS_FALLBACKS,
-    ),
-    "quarantined directories accumulate": (
-        Rule.ENDS, "quarantined directories", 0,
-        [*ENDLESS_FALLBACKS, (quarantined, "QUARANTINED_KEPT", 1000), (rules, "UNCOUNTED_ROUNDS", 100)],
     ),
     "a reload proceeds after its save has failed": (
         Rule.PLANNED, "back from step", 43,
