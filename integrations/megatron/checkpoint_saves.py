@@ -21,7 +21,7 @@ from typing import Any
 from ... import Round, report_checkpoint
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
-from . import checkpoint_directory as directory
+from .checkpoint_directory import RUN_CONFIG, beyond_most_recent, delete_checkpoints, is_perdures, size_of, tracked_step
 from .checkpoint_origin import ORIGIN_FILE, Origin
 from .checkpoint_ranks import distributed, fire_saved
 from .checkpoint_search import non_persistent_root, omitted_state
@@ -124,9 +124,9 @@ class BridgeSaves:
         if self._round.rank == 0 and save.root is not None:
             (save.root / (TRACKER + UNCOMMITTED)).unlink(missing_ok=True)
             checkpoint = save.root / committed_name(save.step)
-            if directory.is_perdures(checkpoint):
-                directory.delete_checkpoints([checkpoint])
-            for name in (directory.RUN_CONFIG, ORIGIN_FILE):
+            if is_perdures(checkpoint):
+                delete_checkpoints([checkpoint])
+            for name in (RUN_CONFIG, ORIGIN_FILE):
                 (checkpoint / name).unlink(missing_ok=True)
         distributed.barrier()
 
@@ -165,7 +165,7 @@ class BridgeSaves:
 
     def _commit(self, save: _DurableSave, root: Path, *, in_background: bool) -> int:
         """Make a complete checkpoint the one that Bridge loads, and then delete older ones. Return its size."""
-        checkpoint, previous = root / committed_name(save.step), directory.tracked_step(root)
+        checkpoint, previous = root / committed_name(save.step), tracked_step(root)
         (checkpoint / ORIGIN_FILE).write_text(save.origin)
         for path in (*(each for each in checkpoint.iterdir() if each.suffix != ".distcp"), checkpoint):
             _sync(path)  # the shards were synced by their writers
@@ -175,14 +175,14 @@ class BridgeSaves:
             _sync(root / (name + UNCOMMITTED))
             (root / (name + UNCOMMITTED)).replace(root / name)
         _sync(root)
-        old = directory.beyond_most_recent(root, save.step, self._keep.get(root, 0))
+        old = beyond_most_recent(root, save.step, self._keep.get(root, 0))
         if save.retain_interval and 0 < previous < save.step and previous % save.retain_interval:
             old.append(root / committed_name(previous))
         if old and in_background:
-            threading.Thread(target=directory.delete_checkpoints, args=(old,)).start()
+            threading.Thread(target=delete_checkpoints, args=(old,)).start()
         else:
-            directory.delete_checkpoints(old)
-        return directory.size_of(checkpoint)
+            delete_checkpoints(old)
+        return size_of(checkpoint)
 
 
 def _sync(path: Path) -> None:

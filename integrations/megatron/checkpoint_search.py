@@ -15,7 +15,17 @@ from ... import PerdureError, Round, forbid_restart
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.folder.catalog import inspect_committed
 from ...checkpoint_io.format.names import DCP_METADATA, committed_name
-from . import checkpoint_directory as directory
+from .checkpoint_directory import (
+    LOAD_FAILED,
+    RUN_CONFIG,
+    content_damage,
+    is_perdures,
+    point_trackers,
+    read_origin,
+    steps_in,
+    tracked_step,
+    visible_damage,
+)
 from .checkpoint_option import CHECKPOINTING, MANAGER, has_foreign_manager
 from .checkpoint_origin import (
     ORIGIN,
@@ -81,7 +91,7 @@ class ResumeSearch:
                 break
         if self._round.rank == 0 and self._has_lost_own:
             for each in self._durable:  # Bridge will overwrite the damaged step, which the trackers must not name then
-                directory.point_trackers(Path(each.root), each.step)
+                point_trackers(Path(each.root), each.step)
         return chosen
 
     def tracks_rejected(self) -> bool:
@@ -92,7 +102,7 @@ class ResumeSearch:
         round, load = self._round, self._config.checkpoint.load
         if round.resume is not None or self._durable or not is_same_directory(load, round.settings.save):
             return False
-        if (step := directory.tracked_step(Path(load))) <= 0:
+        if (step := tracked_step(Path(load))) <= 0:
             return False
         context, found = cast(Any, round.checkpointer).context, inspect_committed(Path(load, committed_name(step)))
         if found is None:
@@ -128,7 +138,7 @@ class ResumeSearch:
         if not from_rank_zero(lambda: bridge.file_exists(tracker)):
             return []
         step = bridge.read_train_state(tracker).step
-        run_config = bridge.read_run_config(f"{bridge.get_checkpoint_name(root, step)}/{directory.RUN_CONFIG}")
+        run_config = bridge.read_run_config(f"{bridge.get_checkpoint_name(root, step)}/{RUN_CONFIG}")
         saved = SimpleNamespace(**run_config["checkpoint"])
         options = first_load_options(saved, self._options.get("stage", 0), self._options.get("rollback_id"))
         options |= {name: self._options[name] for name in self._options.keys() & {"layout"}}
@@ -137,11 +147,11 @@ class ResumeSearch:
     def _verify(self, path: Path) -> bool:
         round = self._round
         with round.pause(max=round.settings.save_timeout):
-            damage = first_of_any_rank(directory.content_damage(path, round.rank, round.world_size))
+            damage = first_of_any_rank(content_damage(path, round.rank, round.world_size))
         if round.rank == 0 and damage:
             self._note_damage(path, damage)
-        elif round.rank == 0 and (path / directory.LOAD_FAILED).exists():
-            (path / directory.LOAD_FAILED).unlink()
+        elif round.rank == 0 and (path / LOAD_FAILED).exists():
+            (path / LOAD_FAILED).unlink()
         return not damage
 
     # ---- on rank 0 ------------------------------------------------------------------------------------------------
@@ -162,32 +172,30 @@ class ResumeSearch:
         if chosen is None or not chosen.root or is_url(chosen.root):
             return chosen, None, ""
         path = Path(chosen.root, committed_name(chosen.step))
-        return chosen, path if directory.is_perdures(path) or (path / directory.LOAD_FAILED).exists() else None, ""
+        return chosen, path if is_perdures(path) or (path / LOAD_FAILED).exists() else None, ""
 
     def _newest_in(self, root: str, controllers: list[ResumeCandidate]) -> ResumeCandidate | None:
         """Return the newest intact checkpoint up to the step in the tracker files."""
-        tracked, resume = directory.tracked_step(Path(root)), self._round.resume
+        tracked, resume = tracked_step(Path(root)), self._round.resume
         is_managed = is_same_directory(root, self._round.settings.save)
-        for step in (each for each in directory.steps_in(Path(root)) if 0 < each <= tracked):
+        for step in (each for each in steps_in(Path(root)) if 0 < each <= tracked):
             path = Path(root, committed_name(step))
-            if is_managed and directory.is_perdures(path):
+            if is_managed and is_perdures(path):
                 if resume is None or step > resume.step:
                     continue  # the controller has ruled it out
                 if controllers:
                     return None
             is_known_format = not has_foreign_manager(self._config.checkpoint) or (path / DCP_METADATA).exists()
-            if is_known_format and path not in self._damaged and (damage := directory.visible_damage(path)):
+            if is_known_format and path not in self._damaged and (damage := visible_damage(path)):
                 self._note_damage(path, damage)
             if path not in self._damaged:
-                return ResumeCandidate(step, directory.read_origin(path), root)
+                return ResumeCandidate(step, read_origin(path), root)
         return None
 
     def _note_damage(self, path: Path, why: str) -> None:
         self._damaged[path] = why
         self._round.log(f"the checkpoint {path} is damaged, and is not used: {why}", "warning")
         try:
-            self._has_lost_own |= is_own(
-                ResumeCandidate(0, directory.read_origin(path), str(path)), self._options, self._attempt
-            )
+            self._has_lost_own |= is_own(ResumeCandidate(0, read_origin(path), str(path)), self._options, self._attempt)
         except ValueError:
             self._has_lost_own = True

@@ -32,6 +32,7 @@ STATE_SEAMS = (
     *("_checkpoint_dp_cp_group", "_checkpoint_has_gtp_remat", "_get_model_glu_interleave_sizes"),
     *("apply_peft_adapter_filter_to_state_dict", "get_pg_collection", "save_tokenizer_assets"),
 )
+OPTIONAL_INTERNALS = ("_modelopt_state",)
 COUNTERS = "train_state_metadata"
 """The entry in which Bridge looks for the `TrainState` of a local checkpoint."""
 

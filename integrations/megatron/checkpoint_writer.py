@@ -12,7 +12,7 @@ from enum import IntEnum
 from importlib import import_module
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -22,7 +22,7 @@ from ...checkpoint_io.format.names import committed_name, saving_name
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.internals import Internals
 from ..common.updates import MarkedUpdates
-from . import checkpoint_directory as directory
+from .checkpoint_directory import bridges_steps_after, set_aside, tracked_step
 from .checkpoint_option import CHECKPOINTING, uncovered_field
 from .checkpoint_origin import Origin
 from .checkpoint_ranks import distributed, fire_saved, from_rank_zero
@@ -108,11 +108,11 @@ class PerdureWriter:
     def _make_room(self) -> str:
         """Move Bridge's unfinished, damaged and abandoned checkpoints of later steps, or return why they must stay."""
         root, step = Path(self._config.save), self._state.train_state.step
-        later, tracked = directory.bridges_steps_after(root, step), directory.tracked_step(root)
+        later, tracked = bridges_steps_after(root, step), tracked_step(root)
         if kept := [each for each in later if each <= tracked]:  # the next round's first load may need them
             return f"this round starts at step {step}, and only Bridge can replace its checkpoint of step {kept[0]}"
         for each in later:
-            self._round.log(f"moved Bridge's unused checkpoint of step {each} to {directory.set_aside(root, each)}")
+            self._round.log(f"moved Bridge's unused checkpoint of step {each} to {set_aside(root, each)}")
         return ""
 
     def _mark_updates(self, optimizer: Any, source: BridgeState) -> None:
@@ -209,7 +209,7 @@ class PerdureWriter:
             return _CommitState.DONE
         commit.deadline = min(commit.deadline, time.monotonic() + self._round.settings.save_timeout)
         with suppress(OSError):
-            if not (root / saving_name(saving.save)).exists() and (read_tracker(root) or 0) >= commit.step:
+            if not (root / saving_name(cast(Any, saving.save))).exists() and (read_tracker(root) or 0) >= commit.step:
                 return _CommitState.DONE
         return _CommitState.PENDING if time.monotonic() < commit.deadline else _CommitState.FAILED
 
