@@ -17,7 +17,7 @@ from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.host.files import write_atomic
 from ...protocol.patching.patches import Patches, argument
-from . import checkpoint_directory as directory
+from .checkpoint_directory import read_origin, tracked_step
 from .checkpoint_origin import (
     FULL_LOAD,
     ORIGIN,
@@ -178,6 +178,6 @@ class MegatronResume:
         checkpoint = self._checkpoint
         has_global = checkpoint.non_persistent_ckpt_type == "global"
         for root in (checkpoint.save, *([non_persistent_root(checkpoint)] if has_global else [])):
-            if (step := directory.tracked_step(Path(root))) > 0:
-                candidates.append(ResumeCandidate(step, directory.read_origin(Path(root, committed_name(step))), root))
+            if (step := tracked_step(Path(root))) > 0:
+                candidates.append(ResumeCandidate(step, read_origin(Path(root, committed_name(step))), root))
         return choose_candidate(candidates, self._origin.options, self._origin.attempt)
