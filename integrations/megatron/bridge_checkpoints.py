@@ -22,7 +22,10 @@ from .checkpoint_writer import WRITER_INTERNALS, PerdureWriter, log_delegation
 from .settings import is_url, warn_once
 
 TRAIN = "megatron.bridge.training.train"
-LOAD_SEAMS = ("init_checkpointing_context(checkpoint_config)", "load_checkpoint(state, model, checkpointing_context)")
+LOAD_SEAMS = (
+    "init_checkpointing_context(checkpoint_config)",
+    "load_checkpoint(state, model, opt_param_scheduler, checkpointing_context)",
+)
 SAVE_SEAMS = (
     "save_checkpoint(state, model, optimizer, non_persistent_ckpt)",
     "schedule_async_save(global_state, async_request)",

@@ -6,8 +6,8 @@ checkpoint that perdure restores is a local checkpoint, whichever tier it comes 
 """
 
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import torch.distributed.checkpoint
 
 from ... import Round, report_checkpoint
 from ...checkpoint_io.format.names import committed_name
-from ...protocol.patching.patches import argument
+from ...protocol.patching.patches import Patches, argument
 from .checkpoint_directory import LOAD_FAILED
 from .checkpoint_option import has_foreign_manager
 from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_other_experiment, is_siblings
@@ -138,7 +138,8 @@ class BridgeLoad:
         if not chosen.root and chosen.origin is not None:
             checkpoint.save_optim = checkpoint.save_rng = True
         try:
-            result = original(*args, **kwargs)
+            with self._keeping_schedule(argument(original, "opt_param_scheduler", args, kwargs), chosen.origin):
+                result = original(*args, **kwargs)
         except SystemExit as error:  # with code 0, if the random state cannot be restored
             raise CannotResume(f"Bridge has exited while it loaded step {chosen.step}; see rank 0's output") from error
         except (Exception, _DcpError):
@@ -150,6 +151,23 @@ class BridgeLoad:
             context["dataloader_state_dir"] = os.path.join(checkpoint.save, os.path.basename(loader_states))
         self._check_step()
         return result
+
+    @contextmanager
+    def _keeping_schedule(self, scheduler: Any, saved: Origin | None) -> Generator[None]:
+        """Keep the saved position of the learning rate schedule, unless the user has changed the recipe.
+
+        With `override_opt_param_scheduler`, which the recipes set, Bridge moves it to the count of consumed samples.
+        That count includes skipped steps, which have not advanced the schedule.
+        """
+        positions: list[int] = []
+        is_same = saved is not None and (saved.attempt == self._origin.attempt or saved.recipe == self._origin.recipe)
+        with Patches() as patches:
+            if is_same and hasattr(scheduler, "num_steps"):
+                patches.after(scheduler, "load_state_dict", lambda: positions.append(scheduler.num_steps))
+            yield
+        if positions and scheduler.num_steps != positions[-1]:
+            scheduler.num_steps = positions[-1]
+            scheduler.step(increment=0)
 
     def on_train_start(self, context: object) -> None:
         checkpoint = self._state.cfg.checkpoint
