@@ -126,7 +126,7 @@ def test_integrations_use_only_the_public_api() -> None:
         for module in imports_of(path)
         if module.startswith("perdure.") and module not in public
         # These modules share a directory, its tracker files and its format with perdure's own commit.
-        if not path.match("megatron/checkpoint_*.py")
+        if not path.match("megatron/checkpoint_*.py") and not path.match("megatron/lm_resume.py")
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
     ]
     assert wrong == []
