@@ -6,9 +6,8 @@ import steps
 import torchtitan_for_cpu
 
 # isort: split
-from torchtitan import train
-
 import perdure
+from torchtitan import train
 
 
 class Trainer(train.Trainer):

@@ -168,15 +168,6 @@ class LocalCheckpointManager:
         return resume.step
 
 
-class MegatronLocalCheckpoints(LocalCheckpointManager):
-    """The manager for Megatron, which loads its own durable checkpoint if there is no usable local one."""
-
-    def find_latest(self) -> int:
-        resume = self._round.resume
-        is_usable = resume is not None and resume.local and resume.world_size == self._round.world_size
-        return super().find_latest() if is_usable else -1
-
-
 class LabelledCheckpoints(LocalCheckpointManager):
     """A manager that saves the entries of `labels` beside each state, where they can be read without it."""
 

@@ -33,7 +33,7 @@ def decide(job: JobState) -> bool:
         job.arm(Timer.GROW, RETRY_S)
         return False
     idle = [record for record in job.roster.candidates(job.completed, settings.granularity) if _is_free(record)]
-    rules = settings.world_size_multiple_of, settings.world_size_divisor_of
+    rules = job.script.size_rules(settings)
     size = world_size(round.size + len(idle), sizing.largest(job), 1, *rules) if idle else 0
     if size <= round.size:
         return False

@@ -55,9 +55,9 @@ def start_next_round(job: JobState) -> bool:
 def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bool:
     """Assign the ranks, choose the checkpoint and open round `index`; or end the job if that is impossible."""
     job.timers.pop(Timer.RESPAWN, None)
-    minimum, multiple = job.settings.min_world_size, job.settings.world_size_multiple_of
+    minimum, rules = job.settings.min_world_size, job.script.size_rules(job.settings)
     try:
-        size = world_size(len(ready), target, minimum, multiple, job.settings.world_size_divisor_of)
+        size = world_size(len(ready), target, minimum, *rules)
         seats = place(ready, job.round.seats, size)
         plan = choose(job, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:

@@ -132,7 +132,7 @@ def size_without(job: JobState, out: Collection[SlotRecord] = ()) -> int:
     """Return the next round's world size without `out`. Raises `CannotPlace` if too few ranks would remain."""
     settings = job.settings
     there = [r for r in job.roster.slots() if r.standing in ALIVE | COMING and not r.suspect and r not in out]
-    rules = settings.world_size_multiple_of, settings.world_size_divisor_of
+    rules = job.script.size_rules(settings)
     return world_size(len(there), settings.active_world_size, settings.min_world_size, *rules)
 
 

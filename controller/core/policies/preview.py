@@ -61,7 +61,7 @@ def _announce(job: JobState) -> bool:
     slots = [record for record in job.roster.slots() if not record.agent.lost]
     size = len(slots)
     with suppress(CannotPlace):  # planning ends the job for that, unless more agents come
-        rules = settings.world_size_multiple_of, settings.world_size_divisor_of
+        rules = job.script.size_rules(settings)
         size = world_size(size, sizing.largest(job), settings.min_world_size, *rules)
     seats = place(slots, {}, size)
     generations = {rank: record.state.generation for rank, record in seats.items()}

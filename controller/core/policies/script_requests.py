@@ -115,7 +115,9 @@ def _yield_to_launcher(
         taken = {name: value for name, value in taken.items() if name not in lost}
     for name, winner in overruled.items():
         theirs = f"{winner} = {show(getattr(launchers, winner))} ({sources[winner]})"
-        text = f"the script has {name} = {show(asked[name])}, and the launcher has {theirs}: the launcher wins"
+        is_kept = name.startswith("world_size_") and asked.get("world_size_divisor_of")  # see `size_rules`
+        outcome = "both apply" if is_kept else "the launcher wins"
+        text = f"the script has {name} = {show(asked[name])}, and the launcher has {theirs}: {outcome}"
         job.log(SettingsEvent(text, level="warning"))
     return taken
 

@@ -1,8 +1,10 @@
 """What the training script has asked of the job; see `policies/script_requests.py`."""
 
+import math
 from dataclasses import dataclass, field
 
 from ....protocol.config.knobs import Value
+from ....protocol.settings import Settings
 
 
 @dataclass(slots=True)
@@ -20,3 +22,15 @@ class ScriptState:
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+
+    def size_rules(self, settings: Settings) -> tuple[int, int | None]:
+        """Return the number that must divide the world size, and the number that the world size must divide.
+
+        A script with a fixed global batch cannot train at other sizes, so the launcher's rules only add to its own.
+        """
+        multiple, divides = self.asked.get("world_size_multiple_of", 1), self.asked.get("world_size_divisor_of")
+        if not (isinstance(multiple, int) and isinstance(divides, int)):
+            return settings.world_size_multiple_of, settings.world_size_divisor_of
+        return math.lcm(multiple, settings.world_size_multiple_of), math.gcd(
+            divides, settings.world_size_divisor_of or 0
+        )

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from framework_kit import OPTIONS, SAVE_EVERY, STEPS, enter_directory, finish, noise, reach
 from torch.distributed.checkpoint import FileSystemWriter
-from torchtitan import train
 
 import perdure
+from torchtitan import train
 
 
 class Trainer(train.Trainer):

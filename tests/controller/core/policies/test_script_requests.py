@@ -41,6 +41,14 @@ def test_the_launcher_wins_with_one_line_even_if_it_sets_the_default():
     ]
 
 
+def test_the_launcher_cannot_allow_a_size_that_a_fixed_batch_rules_out():
+    core = forming((2, 2, 2), world_size_multiple_of=2)
+    core.do(ScriptConfigured({"world_size_multiple_of": 4, "world_size_divisor_of": 24}))
+    start(core)
+    assert len(core.seats) == 4
+    assert core.logged("settings")[0].endswith("both apply")
+
+
 def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
     core = forming(active_world_size=2)
     core.do(ScriptConfigured({"active_world_size": 4, "min_world_size": 4}))
