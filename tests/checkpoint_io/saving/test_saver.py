@@ -187,7 +187,7 @@ def test_the_last_checkpoint_waits_for_a_buffer_and_goes_to_the_durable_tier(tmp
     assert [rank.saver.save(step, state_of(step), last=True) for step in (3, 4, 5)] == [None] * 3
     local_only, skipped, saved = rank.notes[-3:]
     assert "although its first checkpoint was saved to the local tier only; pass last=True" in local_only
-    assert "although its first checkpoint was skipped; call save once" in skipped
+    assert "although its first checkpoint was skipped; pass last=True on all ranks" in skipped
     assert "step 5 was already saved" in saved
 
 
