@@ -23,7 +23,8 @@ def end_when_all_exited(job: JobState) -> bool:
         return stopping.end(job)
     if job.late_code:
         return job.end(job.late_code, f"completed, but a process exited with code {job.late_code} afterwards")
-    cut_off = [record.slot for record in job.roster.slots() if _was_cut_off(job, record)]
+    records = dict.fromkeys((*job.roster.slots(), *job.round.seats.values()))  # the roster forgets a replaced agent
+    cut_off = [record.slot for record in records if _was_cut_off(job, record)]
     if cut_off:
         text = f"completed, but these slots were lost before their scripts finished: {wording.listing(cut_off)}"
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)

@@ -177,7 +177,10 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
     """Whether a rank may still be reading the checkpoint, or its quarantine may still be lifted."""
-    if any(each.save == record.save for each in job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)):
+    suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
+    if job.stop.request is None:
+        suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)
+    if any(each.save == record.save for each in suspects):
         return True
     plan = job.round.resumes_from
     has_trained = job.round.checkpoints.saved_step >= 0 or job.round.rescue.step >= 0
