@@ -39,6 +39,9 @@ REGRESSIONS = {
     670: "a stop while the last checkpoint is being written",
     712: "a lost node and a late commit during a fallback",
     963: "a stop after the loss of a node",
+    1_000_453: "a stop during a fallback, with most_recent_k=1",
+    1_000_804: "an agent is replaced while the last checkpoint is being written",
+    1_000_845: "a preemption during a fallback, with most_recent_k=1",
 }
 """Seeds that have found a bug in the core."""
 
