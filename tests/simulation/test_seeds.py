@@ -122,4 +122,4 @@ def test_seeds_cover_the_important_cases() -> None:
     assert sum(resume.local for resume in resumes) > 20
     assert sum(not resume.local for resume in resumes) > 10
     assert sum(storage.drops for storage in storages) > 30
-    assert {"checkpoint", "save_failed", "unpublished", "bad_save", "struck"} <= said
+    assert {"checkpoint", "save_failed", "unpublished", "bad_save"} <= said  # `trainings/` covers quarantines

@@ -64,8 +64,6 @@ def check_resume(attempt: Attempt, round: TrueRound) -> None:
         require(resume.step <= wanted, Rule.ROLLBACK, f"resumes from the abandoned {resume}")
     if best is None or round.step >= best.step:
         return
-    if best.save in training.quarantined and resume is not None and resume.save.epoch > best.save.epoch:
-        return  # an earlier attempt was stopped during its fallback, which this one continues
     text = f"round {round.index} resumes from step {round.step} instead of {best}"
     nodes = {agent.node for agent in attempt.agents}
     if training.directory is None and (attempt.rounds or not training.disks.is_complete_locally(best.save, nodes)):

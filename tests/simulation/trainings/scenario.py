@@ -109,6 +109,7 @@ class Scenario:
             training = Training(
                 f"t{len(self._trainings)}", self._disks, training.settings, training.steps, training.marks_updates,
                 training.saves_after_loop, branch=training.branch, inherited=inherited,
+                left_behind=set(training.left_behind),
             )  # fmt: skip
             self._trainings.append(training)
         training.settings = msgspec.structs.replace(training.settings, **changes)
@@ -142,6 +143,8 @@ class Scenario:
             pass
         end = attempt.controller.finished
         require(end, Rule.ENDS, f"the job still runs after {END_WITHIN_S:g} s")
+        if attempt.stop_codes and attempt.rounds and "quarantine" in attempt.covered:
+            training.left_behind |= {save for save in training.quarantined if save.step > attempt.rounds[-1].step}
         training.has_ended = end.code != ExitCode.REQUEUE
         training.past = attempt.controller.job.state.past
         training.idle_attempts += not attempt.stop_codes

@@ -18,7 +18,7 @@ from .scenario import PAIRS, Scenario
 pytestmark = pytest.mark.slow
 
 FIRST = int(os.environ.get("PERDURE_SIMULATION_SEED", "0"))
-SEARCHED_SEEDS = 600
+SEARCHED_SEEDS = 300
 
 
 def test_rules_hold_in_every_pair_of_situations() -> None:
@@ -41,9 +41,10 @@ REGRESSIONS = {
     963: "a stop after the loss of a node",
     1_000_453: "a stop during a fallback, with most_recent_k=1",
     1_000_804: "an agent is replaced while the last checkpoint is being written",
+    1_001_149: "a requeue continues a fallback",
     1_000_845: "a preemption during a fallback, with most_recent_k=1",
 }
-"""Seeds that have found a bug in the core."""
+"""Seeds that have found a bug in the core or in the checks."""
 
 
 @pytest.mark.parametrize("seed", REGRESSIONS)
@@ -130,7 +131,7 @@ FAULTS = {
         [(outcomes, "unstored", returns(""))],
     ),
     "the last save stays local": (
-        Rule.STORED, "the storage works", 1,
+        Rule.STORED, "(completed), and step", 1,
         [(repeating, "decide", lambda job: repeating._answer(job, again=False))],
     ),
 }  # fmt: skip

@@ -52,6 +52,7 @@ class Training:
     saves_after_loop: the script calls `save(last=True)` after its loop, which may have saved that step already.
     inherited: the checkpoints that the user has copied from another training.
     quarantined: the checkpoints that a job has quarantined.
+    left_behind: those of them whose fallback was stopped by request, and is continued by the next attempt.
     branch: the number of rollbacks that the user has asked for.
     has_ended: the latest attempt has ended without asking for a requeue.
     furthest_step, furthest_save: the highest step that was reached, and saved, since the user last submitted the job.
@@ -68,6 +69,7 @@ class Training:
     has_syntax_error: bool = False
     inherited: set[SaveId] = field(default_factory=set)
     quarantined: set[SaveId] = field(default_factory=set)
+    left_behind: set[SaveId] = field(default_factory=set)
     branch: int = 0
     past: Past = field(default_factory=Past)
     has_ended: bool = False
@@ -93,4 +95,6 @@ class Training:
     def best(self) -> Checkpoint | None:
         """Return the highest intact checkpoint that was stored after the latest rollback."""
         current = (each for each in self.stored() if each.branch == self.branch and each.is_intact)
-        return max(current, key=lambda each: each.save, default=None)
+        return max(
+            (each for each in current if each.save not in self.left_behind), default=None, key=lambda each: each.save
+        )
