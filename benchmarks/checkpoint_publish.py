@@ -20,7 +20,7 @@ from perdure.checkpoint_io.folder.catalog import read_sidecar
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import committed_name, data_name, saving_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, VERSION, DataFile, Item, Sidecar, digest_of, encode_sidecar
-from perdure.protocol.checkpoints import Publish, SaveId, checkpoint_digest
+from perdure.protocol.checkpoints import CommitOrder, SaveId, checkpoint_digest
 
 SAVE = SaveId(100, 1, 0)
 FRAME = 4096
@@ -47,16 +47,16 @@ def write_shard(folder: Path, rank: int, ranks: int, tensors: int, shapes: int) 
     return digest_of(data)
 
 
-def ours(root: Path, order: Publish) -> None:
+def ours(root: Path, order: CommitOrder) -> None:
     publish(root, order, created=0.0)
 
 
-def limit(root: Path, order: Publish) -> None:
+def limit(root: Path, order: CommitOrder) -> None:
     for rank in range(order.world_size):
         read_sidecar(root / committed_name(SAVE.step), rank)
 
 
-def timed(side: Callable[[Path, Publish], None], root: Path, order: Publish) -> tuple[float, float, float]:
+def timed(side: Callable[[Path, CommitOrder], None], root: Path, order: CommitOrder) -> tuple[float, float, float]:
     """Run `side` and return the values listed in `METRICS`."""
     began, cpu = time.perf_counter(), time.process_time()
     side(root, order)
@@ -65,13 +65,13 @@ def timed(side: Callable[[Path, Publish], None], root: Path, order: Publish) -> 
 
 
 def measure(ranks: int, tensors: int, shapes: int, runs: int) -> list[Row]:
-    found: dict[Callable[[Path, Publish], None], list[tuple[float, float, float]]] = {ours: [], limit: []}
+    found: dict[Callable[[Path, CommitOrder], None], list[tuple[float, float, float]]] = {ours: [], limit: []}
     with tempfile.TemporaryDirectory(prefix="perdure-bench-") as name:
         root = Path(name)
         folder = root / saving_name(SAVE)
         folder.mkdir()
         digests = [write_shard(folder, rank, ranks, tensors, shapes) for rank in range(ranks)]
-        order, written = Publish(SAVE, ranks, checkpoint_digest(digests)), set(folder.iterdir())
+        order, written = CommitOrder(SAVE, ranks, checkpoint_digest(digests)), set(folder.iterdir())
         for _ in range(runs):
             os.sync()  # as the ranks' writers have done
             for side, figures in found.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Direct
+from perdure.controller.core.state.commands import SendDirective
 from perdure.controller.core.state.events import Attached, Event, LinkLost, Opened, Reported, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import Fault, FaultKind
@@ -21,7 +21,7 @@ class Crowd:
     def __init__(self, agents: int, per_agent: int, settings: Settings | None = None) -> None:
         self.job = Job()
         self.now = 0.0
-        self.directed: list[Direct] = []
+        self.directed: list[SendDirective] = []
         self.settings = settings or Settings()
         self.agents = [AgentName(f"n{number:04}") for number in range(agents)]
         self.states: dict[AgentName, tuple[SlotState, ...]] = {
@@ -34,7 +34,7 @@ class Crowd:
         self.now += 0.001
         for event in events:
             for command in self.job.on(event, self.now):
-                if isinstance(command, Direct):
+                if isinstance(command, SendDirective):
                     self.directed.append(command)
 
     def join(self) -> None:

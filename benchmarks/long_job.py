@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from perdure.bin.launch.controller_command import COLLECT_AFTER
 from perdure.controller import service
-from perdure.controller.core.state.events import Attached, Event, LinkLost, Opened, SavesReported, Stocked
+from perdure.controller.core.state.events import Attached, Event, InventoryReceived, LinkLost, Opened, SavesReported
 from perdure.controller.garbage import collect_garbage
 from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
@@ -88,7 +88,7 @@ class ModelledJob:
             crowd.states[name] = tuple(SlotState(s.slot, s.index, 1, Stage.STARTING) for s in crowd.states[name])
         hellos = [hello for hello in crowd.hellos() if hello.agent not in others]
         await self._take([Attached(replace(h, process=ProcessId("boot", h.order, self._processes))) for h in hellos])
-        await self._take([Stocked(name, f"tcp://{name}:1", ()) for name in names])
+        await self._take([InventoryReceived(name, f"tcp://{name}:1", ()) for name in names])
         crowd.lost = others
         await self._take(crowd.change(stage=Stage.GATE, port=9000))
         crowd.lost = set()

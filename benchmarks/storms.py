@@ -19,12 +19,12 @@ from perdure.bin.launch.controller_command import COLLECT_AFTER
 from perdure.controller.core.state.events import (
     Attached,
     Event,
+    InventoryReceived,
     LinkLost,
     Opened,
     ProgressReported,
     Reported,
     SavesReported,
-    Stocked,
     StopAsked,
 )
 from perdure.controller.core.state.phase import JobPhase
@@ -53,7 +53,7 @@ def running(agents: int, **settings: Any) -> Crowd:
 
 
 def inventories(crowd: Crowd) -> list[Event]:
-    return [Stocked(name, f"tcp://{name}", ()) for name in crowd.agents]
+    return [InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents]
 
 
 def shards(crowd: Crowd, step: int, tier: Tier) -> list[SavesReported]:

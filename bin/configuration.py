@@ -23,7 +23,7 @@ from ..protocol.config.rules import ConfigurationError, UnreadableConfiguration,
 from ..protocol.config.values import PathContext
 from ..protocol.host.folder_trial import TRIAL_S, check_writable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
-from ..protocol.messages.controller_agent import Given
+from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, Settings
 from .options import nearest
 
@@ -97,9 +97,11 @@ class Configuration(msgspec.Struct, frozen=True):
         return {name: text for name, text in self.chosen.items() if getattr(self.settings, name) != KNOBS[name].default}
 
     @property
-    def given(self) -> tuple[Given, ...]:
+    def given(self) -> tuple[ExplicitSetting, ...]:
         """The explicitly given settings, which the controller compares with its own."""
-        return tuple(Given(name, getattr(self.settings, name), source) for name, source in self.sources.items())
+        return tuple(
+            ExplicitSetting(name, getattr(self.settings, name), source) for name, source in self.sources.items()
+        )
 
     def command_line(self) -> list[str]:
         """Return the settings from the command line as options for another command."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from ..protocol.checkpoints import JobIdentity
 from ..protocol.config.section_limits import LearnedLimits
 from ..protocol.settings import Settings
-from .core.state.retries import Past
+from .core.state.retries import AttemptCarryover
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class ControllerOptions:
     """Signals that arrived before the controller installed its handlers."""
     sources: Mapping[str, str] = field(default_factory=dict[str, str])
     """The origin of each setting that does not have its default value."""
-    past: Past = field(default_factory=Past)
+    past: AttemptCarryover = field(default_factory=AttemptCarryover)
     """The outcome of the job's earlier attempts."""
     limits: tuple[LearnedLimits, ...] = ()
     """The timeouts that earlier runs have learned."""

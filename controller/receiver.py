@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from ..protocol.checkpoints import BadFolder, ControllerTerm
+from ..protocol.checkpoints import ControllerTerm, UnusableDirectory
 from ..protocol.control.chaos import ChaosPlan
 from ..protocol.control.operator_request import OperatorRequest
 from ..protocol.messages.codec import (
@@ -192,7 +192,7 @@ class MessageReceiver:
             case LogLine():
                 self._log_line(agent, message)
                 return []
-            case Unwritable(folders=(BadFolder(fenced=ControllerTerm() as term, why=why),)):
+            case Unwritable(folders=(UnusableDirectory(fenced=ControllerTerm() as term, why=why),)):
                 if term == self._sender.term:
                     raise Superseded(f"agent {agent} reports that {why}")
                 return []  # the report was meant for an earlier controller

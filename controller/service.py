@@ -36,7 +36,7 @@ from ..protocol.host.syscalls import pidfd_open
 from ..protocol.log_events.job import EndedEvent, InspectEvent, LimitsEvent, NoticeEvent, TimeLimitEvent
 from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent
 from ..protocol.messages.controller_agent import (
-    Harm,
+    InjectFault,
 )
 from ..protocol.run_files.endpoint import Endpoint
 from ..protocol.run_files.keys import JobKeys
@@ -49,10 +49,21 @@ from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
 from .core.policies.script_requests import merged
 from .core.state import wording
-from .core.state.commands import Accept, Answer, Command, Direct, Finished, KeepLimits, Log, Refuse, Strike, need_sync
+from .core.state.commands import (
+    Accept,
+    Answer,
+    Command,
+    Finished,
+    KeepLimits,
+    Log,
+    Refuse,
+    SendDirective,
+    SendFault,
+    need_sync,
+)
 from .core.state.events import (
     Event,
-    Missed,
+    InjectionMissed,
     Opened,
     Orphaned,
     ScriptConfigured,
@@ -95,7 +106,7 @@ GATHER_S = 0.05
 many seconds. Batching matters then, because each iteration with a Hello syncs the journal."""
 
 
-Item = Received | Disconnected | StopAsked | Orphaned | Missed | Tick
+Item = Received | Disconnected | StopAsked | Orphaned | InjectionMissed | Tick
 """An entry in the main loop's inbox."""
 
 
@@ -355,13 +366,15 @@ class Controller:
             if not self._memory.is_safe:  # waiting for the disk counts toward no timeout, and is logged already
                 self._clock.exclude_suspension(self._woke_at)
         kinds = {*map(type, commands)}
-        is_last = Finished in kinds or (Strike in kinds and any(type(c) is Strike and not c.agent for c in commands))
+        is_last = Finished in kinds or (
+            SendFault in kinds and any(type(c) is SendFault and not c.agent for c in commands)
+        )
         if is_last:  # this process is about to end, or to kill itself
             self._monitor.decided(events, commands, at)
             await self._monitor.flush()
         if Finished in kinds:
             await self._write_verdict(next(command for command in commands if type(command) is Finished))
-        if Log in kinds and kinds <= {Accept, Direct, Log}:  # send first, so that no rank waits for logging
+        if Log in kinds and kinds <= {Accept, SendDirective, Log}:  # send first, so that no rank waits for logging
             self._execute_all([command for command in commands if type(command) is not Log])
             commands = [command for command in commands if type(command) is Log]
         self._execute_all(commands)
@@ -390,7 +403,7 @@ class Controller:
 
     def _execute(self, command: Command) -> None:
         match command:
-            case Direct():
+            case SendDirective():
                 self._sender.direct(command.agent, command.directive)
             case Log():
                 self._log.write(command)
@@ -403,7 +416,7 @@ class Controller:
                 self._sender.refuse(command.agent, command.reason)
             case Answer():
                 self._receiver.answer_request(command.name, command.refusal, is_final=command.is_final)
-            case Strike():
+            case SendFault():
                 self._inject_fault(command)
             case Finished():
                 self._finished = command
@@ -423,13 +436,13 @@ class Controller:
         verdict = JobEnd(end.code, end.reason.partition("\n")[0], end.reason, time.time(), end.safe_step)
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 
-    def _inject_fault(self, order: Strike) -> None:
+    def _inject_fault(self, order: SendFault) -> None:
         if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again
-            self._inbox.put(Missed(order.fault.number, "the journal could not be synced to disk"))
+            self._inbox.put(InjectionMissed(order.fault.number, "the journal could not be synced to disk"))
             return
         if not order.agent:
             os.kill(os.getpid(), signal.SIGKILL)
-        self._sender.send_once(order.agent, Harm(order.fault, order.slot, order.generation))
+        self._sender.send_once(order.agent, InjectFault(order.fault, order.slot, order.generation))
 
     # ---- shutdown ---------------------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 A checkpoint (`SaveId`) is one attempt to save one step, and has one *shard* per rank. A shard is *written* once its
 bytes are synced to storage. A checkpoint is *complete* on a tier once all its shards are written there. A complete
-checkpoint on the durable tier is *committed* (`Publish`) by renaming its directory to `iter_NNNNNNN`.
+checkpoint on the durable tier is *committed* (`CommitOrder`) by renaming its directory to `iter_NNNNNNN`.
 """
 
 import hashlib
@@ -188,7 +188,7 @@ class ControllerTerm(msgspec.Struct, frozen=True, array_like=True):
         return counters >= others and self.started_ms > other.started_ms
 
 
-class BadFolder(msgspec.Struct, frozen=True, array_like=True):
+class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
     """A node cannot use the checkpoint directory of a storage tier.
 
     why: the operation that failed and its error, or the job that owns the directory.
@@ -331,7 +331,7 @@ def holders_of(places: Iterable[ShardPlace]) -> tuple[ShardHolder, ...]:
 # ---- orders for an agent's checkpoint daemon ------------------------------------------------------------------
 
 
-class Publish(msgspec.Struct, frozen=True, array_like=True):
+class CommitOrder(msgspec.Struct, frozen=True, array_like=True):
     """Commit a complete durable checkpoint by giving it its final name.
 
     digest: The result of `checkpoint_digest`.
@@ -384,7 +384,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     training: The record that the daemon stores, from the first round on.
     """
 
-    publish: tuple[Publish, ...] = ()
+    publish: tuple[CommitOrder, ...] = ()
     prune: tuple[Prune, ...] = ()
     certify: tuple[Certify, ...] = ()
     replicate: tuple[Replicate, ...] = ()

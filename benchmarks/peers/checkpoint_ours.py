@@ -18,7 +18,7 @@ import torch.distributed as dist
 from checkpoint_method import Method, State
 
 from perdure.checkpoint_io.format.names import local_name
-from perdure.checkpoint_io.restore.restore import Where, restore
+from perdure.checkpoint_io.restore.restore import ShardLocations, restore
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
@@ -35,7 +35,7 @@ class Ours(Method):
     """Writes only to the durable tier, on the same disk as the peers."""
 
     SETTING = "save"
-    """The field of `CheckpointSettings` and `Where` that receives the checkpoint directory."""
+    """The field of `CheckpointSettings` and `ShardLocations` that receives the checkpoint directory."""
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
@@ -81,7 +81,7 @@ class Ours(Method):
         save, folder = SaveId(step, EPOCH, ROUND), self.place.folder
         durable = self.SETTING == "save"
         resume = Resume(save, self.place.world_size, digest, durable=durable, local=not durable)
-        where = Where(rank=self.place.rank, world_size=self.place.world_size, **{self.SETTING: folder})
+        where = ShardLocations(rank=self.place.rank, world_size=self.place.world_size, **{self.SETTING: folder})
         restore(into, resume, where)
 
     def close(self) -> None:

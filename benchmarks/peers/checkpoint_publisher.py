@@ -12,7 +12,7 @@ from pathlib import Path
 
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveId
 
 
 def announce(folder: Path, step: int, digest: bytes) -> None:
@@ -41,7 +41,7 @@ def main() -> None:
             digest = checkpoint_digest(shards[rank] for rank in range(options.world_size))
             save = SaveId(report["step"], options.epoch, options.round)
             if options.folder is not None:
-                publish(options.folder, Publish(save, options.world_size, digest), created=time.time())
+                publish(options.folder, CommitOrder(save, options.world_size, digest), created=time.time())
             announce(options.published, save.step, digest)
 
 

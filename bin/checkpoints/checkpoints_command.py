@@ -50,7 +50,7 @@ class Stopped(BaseException):
     """A signal asked this process to end. Its argument is the signal's number."""
 
 
-class TierFolders(msgspec.Struct, frozen=True):
+class TierDirectories(msgspec.Struct, frozen=True):
     """The checkpoint directories of the durable and the local tier; None for a tier that is not used."""
 
     save: Path | None
@@ -138,7 +138,7 @@ def main(args: argparse.Namespace) -> int:
         return 128 + int(stopped.args[0])
 
 
-def find_folders(args: argparse.Namespace) -> TierFolders:
+def find_folders(args: argparse.Namespace) -> TierDirectories:
     """Return the checkpoint directories given on the command line, or else the configured ones."""
     save, local = getattr(args, "save", None), getattr(args, "local", None)
     named = save is not None or local is not None
@@ -148,8 +148,8 @@ def find_folders(args: argparse.Namespace) -> TierFolders:
     if save is None and local is None:
         fix = "pass --save or --local, or run this command in the directory of perdure.toml"
         raise Failure(f"no checkpoint directory is configured; {fix}", ExitCode.USAGE)
-    folders = TierFolders(existing_directory(save, named), existing_directory(local, named))
-    if folders == TierFolders(None, None):
+    folders = TierDirectories(existing_directory(save, named), existing_directory(local, named))
+    if folders == TierDirectories(None, None):
         raise Failure("no checkpoint directory exists yet; the job's first checkpoint creates them")
     return folders
 
@@ -182,12 +182,12 @@ def existing_directory(folder: str | None, named: bool) -> Path | None:
 # ---- actions --------------------------------------------------------------------------------------------------
 
 
-def do_list(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
+def do_list(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     show(select_rows(folders, getattr(args, "step", None)), args, folders)
     return ExitCode.COMPLETED
 
 
-def do_verify(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
+def do_verify(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     rows = select_rows(folders, args.step)
     with tqdm(total=sum(map(bytes_to_read, rows)), unit="B", unit_scale=True, disable=None, leave=False) as bar:
         for row in rows:
@@ -202,7 +202,7 @@ def do_verify(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     return ExitCode.COMPLETED if all(row.good for row in rows) else ExitCode.FAILED
 
 
-def do_prune(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
+def do_prune(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     rows = read_rows(folders.save, folders.local)
     if args.step is None:
         to_delete = outdated(rows, args.keep)
@@ -226,7 +226,7 @@ def do_prune(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
 
-def do_copy(args: argparse.Namespace, folders: TierFolders) -> ExitCode:
+def do_copy(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     to = directory(args.to)
     if folders.save is None:
         raise Failure("only durable checkpoints can be copied; pass their directory with --save")
@@ -254,7 +254,7 @@ def refuse_owned(directories: Iterable[Path], fix: str) -> None:
             raise Failure(f"{text}: {fix}, or add --force", ExitCode.DIRECTORY_IN_USE)
 
 
-HANDLERS: dict[str, Callable[[argparse.Namespace, TierFolders], ExitCode]] = {
+HANDLERS: dict[str, Callable[[argparse.Namespace, TierDirectories], ExitCode]] = {
     "list": do_list,
     "verify": do_verify,
     "prune": do_prune,
@@ -279,7 +279,7 @@ def stop(number: int, _frame: FrameType | None) -> NoReturn:
     raise Stopped(number)
 
 
-def select_rows(folders: TierFolders, step: int | None) -> list[Row]:
+def select_rows(folders: TierDirectories, step: int | None) -> list[Row]:
     rows = read_rows(folders.save, folders.local)
     if step is None:
         return rows
@@ -299,7 +299,7 @@ def bytes_to_read(row: Row) -> int:
     return sum(found.nbytes for found in row.found)
 
 
-def show(rows: list[Row], args: argparse.Namespace, folders: TierFolders) -> None:
+def show(rows: list[Row], args: argparse.Namespace, folders: TierDirectories) -> None:
     if getattr(args, "json", False):
         print_lines(*encode(rows))
     elif rows:

@@ -17,7 +17,7 @@ from typing import cast
 import msgspec
 import trio
 
-from ...controller.core.state.retries import Past
+from ...controller.core.state.retries import AttemptCarryover
 from ...controller.exporter.task import check_webhook
 from ...controller.journal.counts import past_of
 from ...controller.journal.format import JournalDamaged, JournalError
@@ -35,7 +35,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.folder_trial import let_trials_finish
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
-from ...protocol.log_events.processes import DeputyEvent, LeaseEvent, ReplacedEvent
+from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent
 from ...protocol.names import are_random_ids
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
@@ -357,15 +357,15 @@ def _run_controller(
             known = memory.job.state
             chosen = configuration.Configuration(known.settings, dict(known.sources))
             text = f"the job had lost its controller: the agent on {find_node(os.environ)} has started this one"
-            logbook.line(DeputyEvent(text, level="warning"))
+            logbook.line(FailoverControllerEvent(text, level="warning"))
             if "SLURM_STEP_ID" in os.environ:
                 text = (
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
-                logbook.line(DeputyEvent(text))
+                logbook.line(FailoverControllerEvent(text))
         where = (listen_address(args, chosen.settings, os.environ), args.port, args.advertise, args.owner)
         is_first = not memory.job.state.incarnation
-        past = past_of(directory, logbook) if is_first else Past()
+        past = past_of(directory, logbook) if is_first else AttemptCarryover()
         file = None
         if chosen.settings.calc_ft_timeouts:
             folder = Path(chosen.settings.ft_state_dir or directory.path)

@@ -12,7 +12,7 @@ from typing import Any, SupportsIndex, cast
 from ...protocol.patching.declared import CHECKPOINTS
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
-from ..restore.restore import Where, fill
+from ..restore.restore import ShardLocations, fill
 from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat, Uninitialized
@@ -105,7 +105,7 @@ class Checkpointer(Saver):
         self._end_fetching()
         if resume.local:
             self._fetching = Fetching(settings, context, self._send_report)
-        where = Where(
+        where = ShardLocations(
             save=Path(settings.save) if settings.save is not None else None,
             local=Path(settings.local) if settings.local is not None else None,
             node=settings.node,

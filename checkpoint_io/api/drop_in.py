@@ -24,7 +24,7 @@ from typing import Any, ClassVar, cast, overload
 import torch.distributed as dist
 from torch.distributed.checkpoint.metadata import Metadata
 
-from ...protocol.checkpoints import Publish, SaveId
+from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
 from ..drop_in_reports import report, track
 from ..folder.publish import publish
@@ -106,7 +106,7 @@ class _Group:
             is_alone = self.store is None and os.environ.get("RANK", "").isdecimal()
             report(save, int(os.environ["RANK"]) if is_alone else min(self.of.ranks, default=0), text)
 
-    def _publish(self, order: Publish) -> Manifest:
+    def _publish(self, order: CommitOrder) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
         final = self.folders[order.save]
         aside = temporary_directory(final, order.save)

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.planner import ReadItem
 
 from ..format.names import DCP_METADATA
 from ..format.structure import Node, Sharding, TensorNode, ValueNode, from_paths
-from ..restore.plan import Misfit, convert_into, loses
+from ..restore.plan import MismatchReasons, convert_into, loses
 from ..restore.restore import Untrusted
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
@@ -49,7 +49,7 @@ class _ConvertingPlanner(default_planner.DefaultLoadPlanner):
     """Converts dtypes by the rules of perdure's own restore. torch would truncate and overflow silently."""
 
     def __init__(self, saved: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], *, partial: bool) -> None:
-        """saved: the checkpoint's `state_dict_metadata`. Raises Misfit if a conversion loses more than precision."""
+        """saved: DCP's `state_dict_metadata`. Raises MismatchReasons if a conversion loses more than precision."""
         super().__init__(allow_partial_load=partial)
         dtypes = {name: saved[name].properties.dtype for name in tensors if hasattr(saved.get(name), "size")}
         self._converted = {name: dtype for name, dtype in dtypes.items() if dtype != tensors[name].dtype}
@@ -58,7 +58,7 @@ class _ConvertingPlanner(default_planner.DefaultLoadPlanner):
             for name, dtype in self._converted.items()
             if loses(dtype, tensors[name].dtype)
         ]:
-            raise Misfit(problems)
+            raise MismatchReasons(problems)
 
     def resolve_tensor(self, read_item: ReadItem) -> torch.Tensor:
         dtype = self._converted.get(read_item.dest_index.fqn)
@@ -73,7 +73,8 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
     """Fill `state` in place, on this rank alone, whether or not a process group exists.
 
     Returns the names of saved tensors inside the restored entries that the state lacks. torch does not record which
-    rank saved a name, so they may be those of another pipeline stage. Raises Misfit, and the errors of torch's `load`.
+    rank saved a name, so they may be those of another pipeline stage. Raises MismatchReasons, and the errors of
+    torch's `load`.
     """
     _require_trust(folder, trust)
     if (sharded := ShardedState(state)).entries:
@@ -93,7 +94,9 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
             warnings.simplefilter("ignore", UserWarning)
             _load(flat, checkpoint_id=folder, no_dist=True, planner=planner)
     except api.CheckpointException as error:
-        raise next((cause for cause, _ in error.failures.values() if isinstance(cause, Misfit)), error) from None
+        raise next(
+            (cause for cause, _ in error.failures.values() if isinstance(cause, MismatchReasons)), error
+        ) from None
     target.deliver({name: flat[name] for name in target.flat.values if name in metadata.state_dict_metadata})
     return [] if partial else target.left_out
 

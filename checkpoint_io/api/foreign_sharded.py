@@ -13,7 +13,7 @@ from torch.distributed.checkpoint import filesystem, metadata, planner, planner_
 from ...protocol.checkpoints import SaveId
 from ..format.names import named
 from ..format.pieces import COMMON, parse_piece
-from ..restore.plan import Misfit, Need, convert_into, loses, needs_of
+from ..restore.plan import MismatchReasons, RequiredTensor, convert_into, loses, needs_of
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
 from ..state.boxes import Box, intersection
@@ -30,14 +30,14 @@ class _Reads:
         self.items: list[planner.ReadItem] = []
         self.values: dict[str, Any] = {}
         self._saved = saved
-        self._needs: dict[int, Need] = {}
+        self._needs: dict[int, RequiredTensor] = {}
         """The piece that each read item fills, by the item's `id`."""
 
     def add_value(self, name: str) -> None:
         index, zero = metadata.MetadataIndex(name), torch.Size((0,))
         self.items.append(planner.ReadItem(planner.LoadItemType.BYTE_IO, index, zero, index, zero, zero))
 
-    def add_piece(self, key: str, need: Need, *, padded: bool) -> str:
+    def add_piece(self, key: str, need: RequiredTensor, *, padded: bool) -> str:
         """Add the reads of a piece. Return why the piece does not fit, or an empty string."""
         saved = self._saved[key]
         if not hasattr(saved, "size"):
@@ -68,7 +68,7 @@ class _Reads:
 
 
 def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
-    """Fill `state` in place. Raises Misfit.
+    """Fill `state` in place. Raises MismatchReasons.
 
     partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
     """
@@ -89,7 +89,7 @@ def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
             " top-level entry"
         )
     if problems := [*filter(None, problems), *(f"{name!r} is in the state, and was not saved" for name in unsaved)]:
-        raise Misfit(problems)
+        raise MismatchReasons(problems)
     _load_common(folder / COMMON, state.rest, partial=partial)
     for name in padded.intersection(needs):
         if keys[name] in saved:
@@ -114,7 +114,7 @@ def _load_common(file: Path, rest: dict[str, Any], *, partial: bool) -> None:
         )
     ]
     if problems:
-        raise Misfit(problems)
+        raise MismatchReasons(problems)
     for name in target.flat.tensors.keys() & common.tensors.keys():
         convert_into(name, target.flat.tensors[name].detach(), common.tensors[name])
     target.deliver({name: common.values[name] for name in target.flat.values if name in common.values})

@@ -23,8 +23,8 @@ from ..format.names import MANIFEST, committed_name, committed_step, named
 from ..format.pieces import COMMON, as_chunk
 from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
-from ..restore.plan import Misfit
-from ..restore.restore import RestoreError, StateMismatch, Where, read, restore
+from ..restore.plan import MismatchReasons
+from ..restore.restore import RestoreError, ShardLocations, StateMismatch, read, restore
 from .dcp_arguments import is_distributed
 from .foreign import is_foreign, load_foreign, read_foreign
 
@@ -55,12 +55,12 @@ def load_from(
         step = committed_step(folder.name)
         try:
             left_out = load_foreign(folder, state, trust=trust, partial=partial)
-        except Misfit as misfit:
+        except MismatchReasons as misfit:
             raise StateMismatch(SaveId(step or 0, 0, 0), misfit.reasons) from misfit.__cause__
         notes = [f"{named(left_out)}: in the checkpoint but not in this rank's state"] if left_out else []
     else:
         resume = _resume_from(folder)
-        where = Where(rank=rank, world_size=world_size, named=folder)
+        where = ShardLocations(rank=rank, world_size=world_size, named=folder)
         step, notes = resume.step, restore(state, resume, where, trust=trust, partial=partial).notes
     for text in notes:
         warnings.warn(f"perdure: {folder}: {text}", RuntimeWarning, stacklevel=2)
@@ -93,9 +93,9 @@ def read_back(
         weights = perdure.checkpoint_io.read_back("/shared/run", step=100)["model"]
     """
     folder = _folder(local_path(path, "path"), step)
-    where = Where(named=folder)
+    where = ShardLocations(named=folder)
     if rank is not None:
-        where = Where(rank=rank, world_size=_saving_world(folder, rank), named=folder)
+        where = ShardLocations(rank=rank, world_size=_saving_world(folder, rank), named=folder)
     elif not (folder / MANIFEST).exists() and is_foreign(folder):
         return read_foreign(folder, trust=trust)
     resume = _resume_from(folder)
@@ -112,7 +112,7 @@ def read_back(
     return state
 
 
-def _items(resume: Resume, where: Where) -> dict[str, Item]:
+def _items(resume: Resume, where: ShardLocations) -> dict[str, Item]:
     """Return one sidecar item per name that any rank saved in a checkpoint, or that `where.rank` saved if given."""
     items: dict[str, Item] = {}
     own: Sidecar | None = None

@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
-from ...protocol.checkpoints import Publish, SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.checkpoints import CommitOrder, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.errors import PerdureError
 from ...protocol.host.forking import ForkSafeProxy
 from ..format.sidecar import Manifest, checkpoint_digest
@@ -48,7 +48,7 @@ class Committer:
         rank: int,
         world_size: int,
         connect: Callable[[], Store] | None,
-        publish: Callable[[Publish], Manifest],
+        publish: Callable[[CommitOrder], Manifest],
         limit_s: float,
         folder_of: Callable[[SaveId], object] = str,
     ) -> None:
@@ -218,7 +218,7 @@ class Committer:
                     "directory (a timestamp in its name may differ between ranks)"
                 )
         digest = checkpoint_digest(bytes.fromhex(each) for each, _, _ in written)
-        return self._publisher(Publish(save, self._world_size, digest))
+        return self._publisher(CommitOrder(save, self._world_size, digest))
 
 
 def _settle(future: "Future[Manifest | None]", outcome: Manifest | Exception | None) -> None:

@@ -29,10 +29,10 @@ import trio
 
 from ...protocol.checkpoints import (
     Certify,
+    CommitOrder,
     ControllerTerm,
     DepotOrders,
     Prune,
-    Publish,
     Replicate,
     SaveEvent,
     SaveId,
@@ -151,7 +151,7 @@ class Work:
         """The deadline of each order that has been started."""
         self._changed = trio.Event()
         """Set when the orders change or the job ends."""
-        self._lanes = {Publish: _Lane(1), Prune: _Lane(1), Certify: _Lane(1), Replicate: _Lane(REPLICAS_AT_ONCE)}
+        self._lanes = {CommitOrder: _Lane(1), Prune: _Lane(1), Certify: _Lane(1), Replicate: _Lane(REPLICAS_AT_ONCE)}
         self._quiet = trio.Event()
         self._finishing = False
         """Whether the job is ending, so that failures are no longer retried."""
@@ -179,7 +179,7 @@ class Work:
         self._finishing = True
         os.eventfd_write(self._over, 1)
         self._notify_change()
-        await self._until_done(Publish, Prune, Certify)
+        await self._until_done(CommitOrder, Prune, Certify)
         for order in self._sweeps:
             await trio.to_thread.run_sync(self._sweep, order, abandon_on_cancel=True)
         await self._until_done(Replicate)  # a cancelled transfer removes its files
@@ -257,7 +257,7 @@ class Work:
                 return self._failed(order, call.why)
             if is_first:
                 self._log("warning", f"checkpoint daemon: cannot {describe(order)}: {call.why}; retrying")
-            if isinstance(order, Publish) and call.error not in FULL and self._tried_s(order) >= DELAYED_S:
+            if isinstance(order, CommitOrder) and call.error not in FULL and self._tried_s(order) >= DELAYED_S:
                 self._report((SaveReport(order.save, SaveEvent.DELAYED, Tier.DURABLE, why=call.why),))
             return None
         call.abandoned = True
@@ -333,7 +333,7 @@ def carry_out(
     Raises OrderFailed, PublishFailed, FetchError, BadFormat, OSError.
     """
     match order:
-        case Publish():
+        case CommitOrder():
             return _publish(order, begin, on_report, warn, guard)
         case Prune():
             return _prune(order, begin, warn, guard)
@@ -345,7 +345,7 @@ def carry_out(
 
 
 def _publish(
-    order: Publish,
+    order: CommitOrder,
     begin: Begin,
     on_report: Callable[[tuple[str, ...]], None],
     warn: Callable[[str], None],

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.checkpoints import BadFolder, ControllerTerm, Tier
+from ...protocol.checkpoints import ControllerTerm, Tier, UnusableDirectory
 from ...protocol.messages.agent_depot import Begin
 from ..folder.claim import EXPIRY_S, REFRESH_S, DirectoryClaim, DirectoryInUse
 from ..folder.fence import Fence, Fenced
@@ -37,7 +37,9 @@ class Ownership:
         log: Receives the level and the text of a log line, in the trio thread.
     """
 
-    def __init__(self, begin: Begin, report: Callable[[BadFolder], None], log: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, begin: Begin, report: Callable[[UnusableDirectory], None], log: Callable[[str, str], None]
+    ) -> None:
         self._begin = begin
         self.term: ControllerTerm | None = None
         """The controller that this daemon serves."""
@@ -46,7 +48,7 @@ class Ownership:
         self._report = report
         self._log = log
         self._token = trio.lowlevel.current_trio_token()
-        self._conflicts: dict[Tier, BadFolder] = {}
+        self._conflicts: dict[Tier, UnusableDirectory] = {}
         self._claims: dict[Tier, DirectoryClaim] = {}
         if begin.job is not None and begin.agent is not None:
             if begin.save is not None:
@@ -92,7 +94,7 @@ class Ownership:
     def _note_fenced(self, term: ControllerTerm, error: Fenced) -> None:
         if term == self.term != self._fenced:
             self._fenced = term
-            self._report(BadFolder(Tier.DURABLE, str(error), fenced=term))
+            self._report(UnusableDirectory(Tier.DURABLE, str(error), fenced=term))
 
     async def fence_off_predecessors(self) -> None:
         """Stop the orders of older controllers. Errors are ignored here, because each order checks the fence again."""
@@ -164,7 +166,7 @@ class Ownership:
 
     def _note_conflict(self, tier: Tier, error: DirectoryInUse) -> None:
         if tier not in self._conflicts:
-            self._conflicts[tier] = BadFolder(tier, str(error), in_use=True)
+            self._conflicts[tier] = UnusableDirectory(tier, str(error), in_use=True)
             self._report(self._conflicts[tier])
 
     async def release(self) -> None:

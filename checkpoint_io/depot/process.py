@@ -26,17 +26,17 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier, UnusableDirectory
 from ...protocol.host.folder_trial import TRIAL_S, check_writable
 from ...protocol.log_events.checkpoints import DepotEvent
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
+    DirectoryProblems,
     FinishDepot,
     FoundSaves,
     FromDepot,
     Order,
-    Tried,
     decode_to_depot,
     encode,
     in_parts,
@@ -76,7 +76,7 @@ class _Scan:
         self.done = trio.Event()
 
 
-class Depot:
+class CheckpointDaemon:
     """The checkpoint daemon, from the agent's first message until exit."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -108,7 +108,7 @@ class Depot:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_all)
             await self._start_server(begin, nursery)
-            ownership = Ownership(begin, lambda conflict: self._send(Tried((conflict,))), self._log)
+            ownership = Ownership(begin, lambda conflict: self._send(DirectoryProblems((conflict,))), self._log)
             nursery.start_soon(ownership.keep)
             keeper = TrainingKeeper(begin, nursery, ownership.check, self._log)
             work = Work(begin, nursery, self._done, self._log, keeper.before_change, ownership.check_term)
@@ -209,7 +209,7 @@ class Depot:
         checkpoint."""
         local = None if begin.local is None else f"{begin.local}/{begin.node}"
         self._tried = trio.Event()
-        bad: list[BadFolder] = []
+        bad: list[UnusableDirectory] = []
         for tier, where in ((Tier.DURABLE, begin.save), (Tier.LOCAL, local)):
             if where is None:
                 continue
@@ -219,10 +219,10 @@ class Depot:
                     check_writable, Path(where), abandon_on_cancel=True, limiter=self._scan_limiter
                 )
             if why:
-                bad.append(BadFolder(tier, why))
+                bad.append(UnusableDirectory(tier, why))
         self._tried.set()
         if bad:
-            self._send(Tried(tuple(bad)))
+            self._send(DirectoryProblems(tuple(bad)))
         return {folder.tier for folder in bad}
 
     async def _scan(self, scan: "_Scan", begin: Begin) -> None:
@@ -299,7 +299,7 @@ def found(address: str, reports: Iterable[SaveReport]) -> list[FoundSaves]:
 async def _main(descriptor: int) -> None:
     sock = socket.socket(fileno=descriptor)
     sock.setblocking(False)
-    await Depot(trio.SocketStream(trio.socket.from_stdlib_socket(sock))).run()
+    await CheckpointDaemon(trio.SocketStream(trio.socket.from_stdlib_socket(sock))).run()
 
 
 def main() -> None:

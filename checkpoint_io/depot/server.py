@@ -15,7 +15,17 @@ import msgspec
 import trio
 
 from ...protocol.checkpoints import ShardPlace, ShardTable, places_of
-from ...protocol.messages.agent_depot import LOCATIONS, SIDECAR, WINDOW, BadFrame, No, Piece, Read, decode_read, encode
+from ...protocol.messages.agent_depot import (
+    LOCATIONS,
+    SIDECAR,
+    WINDOW,
+    BadFrame,
+    Piece,
+    Read,
+    ReadRefused,
+    decode_read,
+    encode,
+)
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.router import AuthenticatedRouter
 from ...protocol.transport.trio_socket import UnknownPeer
@@ -85,10 +95,10 @@ class DepotServer:
             read = decode_read(event.frame)
         except BadFrame as error:
             self._log("warning", f"checkpoint daemon: refused {error}")
-            self._send(event.peer, No(-1, str(error)))
+            self._send(event.peer, ReadRefused(-1, str(error)))
             return
         if self._unanswered[event.peer] >= WINDOW:
-            self._send(event.peer, No(read.id, f"more than {WINDOW} requests at once"))
+            self._send(event.peer, ReadRefused(read.id, f"more than {WINDOW} requests at once"))
             return
         self._unanswered[event.peer] += 1
         nursery.start_soon(self._answer, event.peer, read)
@@ -102,7 +112,7 @@ class DepotServer:
                 del self._unanswered[peer]
         self._send(peer, reply)
 
-    async def _reply(self, read: Read) -> Piece | No:
+    async def _reply(self, read: Read) -> Piece | ReadRefused:
         if read.number == LOCATIONS:
             is_known = self._table is not None and self._table.save == read.save
             data = msgspec.msgpack.encode(self._places.get(read.rank, []) if is_known else [])
@@ -114,10 +124,10 @@ class DepotServer:
                 )
                 return Piece(read.id, size, data)
         except CannotRead as error:
-            return No(read.id, str(error))
-        return No(read.id, f"the disk of {self._folder} did not answer within {READ_S:g} s")
+            return ReadRefused(read.id, str(error))
+        return ReadRefused(read.id, f"the disk of {self._folder} did not answer within {READ_S:g} s")
 
-    def _send(self, peer: bytes, reply: Piece | No) -> None:
+    def _send(self, peer: bytes, reply: Piece | ReadRefused) -> None:
         try:
             self.wire.send(peer, encode(reply))
         except UnknownPeer:

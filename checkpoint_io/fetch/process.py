@@ -33,9 +33,9 @@ from ...protocol.messages.agent_depot import (
     SIDECAR,
     WINDOW,
     BadFrame,
-    No,
     Piece,
     Read,
+    ReadRefused,
     decode_reply,
     encode,
 )
@@ -238,7 +238,7 @@ class _Client:
             reply = decode_reply(frame)
         except BadFrame as error:
             raise FetchError(f"{self.what}: {error}") from None
-        if isinstance(reply, No):
+        if isinstance(reply, ReadRefused):
             raise FetchError(f"{self.what}: {reply.why}")
         return reply
 

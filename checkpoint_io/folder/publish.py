@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from ...protocol.checkpoints import Publish, SaveId
+from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.errors import PerdureError
 from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_directory, write_atomic
 from ..format.bundle import new_bundle
@@ -76,7 +76,7 @@ def unguarded() -> None:
 
 def publish(
     save_dir: Path,
-    order: Publish,
+    order: CommitOrder,
     *,
     created: float,
     on_report: Callable[[tuple[str, ...]], None] = _ignore,
@@ -121,7 +121,7 @@ class _Publishing(NamedTuple):
     created, on_report, guard: see `publish`.
     """
 
-    order: Publish
+    order: CommitOrder
     ours: Path
     final: Path
     created: float

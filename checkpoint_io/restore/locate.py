@@ -40,7 +40,7 @@ Fetch = Callable[[SaveId, ShardPlace], None]
 
 
 @dataclass(frozen=True)
-class Where:
+class ShardLocations:
     """The locations from which one rank can read a checkpoint's shards.
 
     save: the durable tier's directory.
@@ -140,7 +140,7 @@ class Shards:
     `look` yields each sidecar once and does not keep it, because those of 10,000 ranks may not fit in memory.
     """
 
-    def __init__(self, resume: Resume, where: Where, wanted: Container[str] | None = None) -> None:
+    def __init__(self, resume: Resume, where: ShardLocations, wanted: Container[str] | None = None) -> None:
         """wanted: the names whose metadata is validated in each sidecar; None means all. Opens no file."""
         self.resume = resume
         self.same_world = where.rank >= 0 and where.world_size == resume.world_size

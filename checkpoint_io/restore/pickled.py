@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from .plan import Misfit, overlaps_itself
+from .plan import MismatchReasons, overlaps_itself
 
 
 def entries_of(value: Any) -> Mapping[Any, Any]:
@@ -32,7 +32,7 @@ def merged(name: str, given: Any, saved: Any, filled: set[int] | None) -> Any:
 
     filled: the addresses of the tensors that are already filled, which must keep their contents. None: only check.
 
-    Raises Misfit.
+    Raises MismatchReasons.
     """
     if not contains_tensors(given):
         return saved
@@ -42,7 +42,7 @@ def merged(name: str, given: Any, saved: Any, filled: set[int] | None) -> Any:
         return given if filled is None else _filled(given, saved, filled)
     own, entries = entries_of(given), entries_of(saved)
     if not own or any(key not in entries and contains_tensors(each) for key, each in own.items()):
-        raise Misfit([f"{name!r} contains tensors that do not fit the saved ones in number, shape or dtype"])
+        raise MismatchReasons([f"{name!r} contains tensors that do not fit the saved ones in number, shape or dtype"])
     entries = {key: merged(name, own.get(key), each, filled) for key, each in entries.items()}
     return saved if filled is None else _with_entries(saved, entries)
 

@@ -42,7 +42,7 @@ class StateMismatch(RestoreError):
     """The checkpoint is intact but does not fit the state. The job ends, because older ones would not fit either."""
 
 
-class Misfit(Exception):
+class MismatchReasons(Exception):
     """The reasons for a `StateMismatch`, raised by code that does not know which checkpoint is being read."""
 
     def __init__(self, reasons: list[str]) -> None:
@@ -50,7 +50,7 @@ class Misfit(Exception):
         self.reasons = reasons
 
 
-class Need:
+class RequiredTensor:
     """One tensor that a restore must fill from a checkpoint.
 
     target: this rank's part of the tensor.
@@ -92,7 +92,7 @@ class ChunkRead(msgspec.Struct, frozen=True, gc=False):
     parts: the boxes to copy, in coordinates of the whole tensor.
     """
 
-    need: Need
+    need: RequiredTensor
     item: Item
     parts: list[Box]
 
@@ -105,7 +105,7 @@ class _Offer(NamedTuple):
     misfits: for each name that does not fit the state, the reason.
     """
 
-    items: list[tuple[Item, Need | None]]
+    items: list[tuple[Item, RequiredTensor | None]]
     nbytes: int
     misfits: dict[str, str]
 
@@ -168,7 +168,7 @@ class Plan:
         self._padded = padded
         self._padding: list[torch.Tensor] = []
         """The parts of padded tensors that lie outside the saved shape."""
-        self._pieces: dict[str, list[Need]] = {}
+        self._pieces: dict[str, list[RequiredTensor]] = {}
         """The wanted pieces, by the key of the whole tensor."""
         for need in self._needs.values():
             if piece := parse_piece(need.fqn):
@@ -178,7 +178,7 @@ class Plan:
         """Whether a saved item of this name may be read."""
         return bool(self._wanting(str(name)))
 
-    def _wanting(self, name: str) -> Sequence[Need | None]:
+    def _wanting(self, name: str) -> Sequence[RequiredTensor | None]:
         """Return the tensors that the saved item of this name may fill, or `[None]` if it is a wanted value."""
         need, piece = self._needs.get(name), parse_piece(name)
         if piece is None and name not in self._pieces:
@@ -199,7 +199,7 @@ class Plan:
         if sidecar.rank == self._kin:
             self._add_own(sidecar)
         nbytes = 0
-        items: list[tuple[Item, Need | None]] = []
+        items: list[tuple[Item, RequiredTensor | None]] = []
         misfits: dict[str, str] = {}
         for item in sidecar.items:
             fqn = item.fqn
@@ -251,7 +251,7 @@ class Plan:
         """Return the names of the tensors and values to restore that are in no sidecar so far."""
         return [fqn for fqn, need in self._needs.items() if not need.seen] + sorted(self._unseen_values)
 
-    def _misfit(self, item: Item, need: Need | None) -> str:
+    def _misfit(self, item: Item, need: RequiredTensor | None) -> str:
         """Return why the saved item does not fit the state, or an empty string if it fits."""
         fqn = item.fqn
         if need is None:
@@ -276,7 +276,7 @@ class Plan:
             self._fitting.add(fqn)
         return ""
 
-    def _trim(self, need: Need, shape: tuple[int, ...]) -> None:
+    def _trim(self, need: RequiredTensor, shape: tuple[int, ...]) -> None:
         """Limit a padded tensor to the shape with which it was saved."""
         saved = Box((0,) * len(shape), shape)
         self._padding += map(need.part, subtract(need.left, saved))
@@ -308,7 +308,7 @@ class Plan:
                     if not only_sources or self._sources.get(item.fqn) == rank:
                         self._take(rank, item, need)
 
-    def _take(self, rank: int, item: Item, need: Need | None) -> None:
+    def _take(self, rank: int, item: Item, need: RequiredTensor | None) -> None:
         fqn = item.fqn
         if need is None and fqn in self._values_left:
             self._values_left.discard(fqn)
@@ -342,7 +342,7 @@ class Plan:
                 ],
             )
 
-    def _choose_parts(self, item: Item, need: Need) -> list[Box]:
+    def _choose_parts(self, item: Item, need: RequiredTensor) -> list[Box]:
         """Return the parts of a saved chunk that are still missing, and mark them as assigned."""
         if not need.left or item.offsets is None:
             return []
@@ -407,12 +407,12 @@ def _placed(item: Item) -> Item:
     return item if chunk is item else msgspec.structs.replace(item, shape=chunk.shape, offsets=chunk.offsets)
 
 
-def _may_be_weights(need: Need) -> bool:
+def _may_be_weights(need: RequiredTensor) -> bool:
     is_matrix = len(need.shape) > 1 and (need.dtype.is_floating_point or need.dtype.is_complex)
     return is_matrix or need.box.sizes != need.shape or prod(need.shape) * need.dtype.itemsize > SMALL_BYTES
 
 
-def _wanted_bytes(item: Item, need: Need | None) -> int:
+def _wanted_bytes(item: Item, need: RequiredTensor | None) -> int:
     if need is None or item.offsets is None:
         return item.length
     if need.box.sizes == item.shape or need.box == (item.offsets, item.sizes):
@@ -424,9 +424,9 @@ def _wanted_bytes(item: Item, need: Need | None) -> int:
 # ---- the tensors to fill --------------------------------------------------------------------------------------
 
 
-def needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Need]:
-    """Return a `Need` for each local tensor. Raises StateMismatch, listing all that cannot be filled."""
-    needs: dict[str, Need] = {}
+def needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, RequiredTensor]:
+    """Return a `RequiredTensor` for each local tensor. Raises StateMismatch, listing all that cannot be filled."""
+    needs: dict[str, RequiredTensor] = {}
     problems: list[str] = []
     known: dict[Any, Chunk | None] = {}
     for fqn, tensor in tensors.items():
@@ -444,7 +444,7 @@ def needs_of(save: SaveId, tensors: Mapping[str, torch.Tensor]) -> dict[str, Nee
                 continue
             target, offsets = part
             box = Box(offsets, tuple(target.shape))
-        need = needs[fqn] = Need(fqn, target, shape, box)
+        need = needs[fqn] = RequiredTensor(fqn, target, shape, box)
         if not need.contiguous and overlaps_itself(target):
             problems.append(
                 f"{fqn!r} of shape {list(target.shape)} and strides {list(target.stride())} in the state has elements "
@@ -499,14 +499,14 @@ def loses(saved: torch.dtype, wanted: torch.dtype) -> bool:
 
 
 def convert_into(name: str, target: torch.Tensor, saved: torch.Tensor) -> None:
-    """Copy saved elements into `target`. Raises Misfit if a finite number is too large for the target's dtype."""
+    """Copy saved elements into `target`. Raises MismatchReasons if a finite number is too large for its dtype."""
     if saved.dtype != target.dtype and (saved.is_floating_point() or saved.is_complex()):
         limit = torch.finfo(target.dtype).max
         if torch.finfo(saved.dtype).max > limit:
             parts = torch.view_as_real(saved) if saved.is_complex() else saved
             sizes = parts.double().abs()
             if (too_large := sizes[(sizes > limit) & sizes.isfinite()]).numel():
-                raise Misfit(
+                raise MismatchReasons(
                     [
                         f"{name!r} was saved as {saved.dtype} and has the magnitude {float(too_large.max()):g}, which"
                         f" overflows the state's {target.dtype}; restore it into a wider dtype"
@@ -528,9 +528,9 @@ def overlaps_itself(tensor: torch.Tensor) -> bool:
     return False
 
 
-def _share_no_memory(needs: Iterable[Need]) -> None:
+def _share_no_memory(needs: Iterable[RequiredTensor]) -> None:
     """Turn off direct reads for tensors that share memory: filling one would change another during verification."""
-    extents: list[tuple[int, int, Need]] = []
+    extents: list[tuple[int, int, RequiredTensor]] = []
     for need in needs:
         target = need.target
         if target.is_cpu and need.left:

@@ -33,14 +33,14 @@ from ..format.sidecar import Item, Sidecar
 from ..state.flatten import Flat
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object
-from .locate import BadShard, FoundShard, RestoreError, Shards, Where
-from .plan import Misfit, Plan, StateMismatch
+from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
+from .plan import MismatchReasons, Plan, StateMismatch
 from .read_watch import RESUME_WATCH
 from .saved_state import of_missing_ranks, saved_state
 from .shard_reader import ShardReader
 from .target import Target, refuse_lacking_shards
 
-__all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "Where", "fill", "restore"]
+__all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocations", "fill", "restore"]
 
 _SHOWN = 5
 _T = TypeVar("_T")
@@ -80,7 +80,12 @@ class Restored:
 
 
 def restore(
-    state: MutableMapping[str, Any], resume: Resume, where: Where, *, trust: bool = False, partial: bool = False
+    state: MutableMapping[str, Any],
+    resume: Resume,
+    where: ShardLocations,
+    *,
+    trust: bool = False,
+    partial: bool = False,
 ) -> Restored:
     """Fill `state` in place from the checkpoint that `resume` names, by the rules in `target.py`.
 
@@ -96,7 +101,7 @@ def restore(
 def fill(
     state: MutableMapping[str, Any],
     resume: Resume,
-    where: Where,
+    where: ShardLocations,
     *,
     trust: bool,
     partial: bool = False,
@@ -125,7 +130,7 @@ def fill(
 
     try:
         passes, target = _from_committed_tier(Shards(resume, where), attempt)
-    except Misfit as misfit:
+    except MismatchReasons as misfit:
         raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
     notes = passes.notes()
     if target.left_out and not partial:
@@ -140,7 +145,7 @@ def fill(
 
 
 def read(
-    tensors: Mapping[str, torch.Tensor], values: Collection[str], resume: Resume, where: Where, *, trust: bool
+    tensors: Mapping[str, torch.Tensor], values: Collection[str], resume: Resume, where: ShardLocations, *, trust: bool
 ) -> dict[str, object]:
     """Fill tensors from a checkpoint by their flattened names, and return the saved values with the given names."""
     RESUME_WATCH.note_read(resume.save)

@@ -8,7 +8,7 @@ from functools import cache, partial
 from ...protocol.checkpoints import Resume
 from ..format.sidecar import BadFormat, Item, Sidecar
 from ..format.structure import MappingNode, Node, Sharding, TensorNode, ValueNode, decode_structure, from_paths
-from .locate import RestoreError, Shards, Where
+from .locate import RestoreError, ShardLocations, Shards
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,9 @@ class SavedState:
     saved_by_all: Callable[[str], bool]
 
 
-def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str], *, same_world: bool) -> SavedState:
+def saved_state(
+    own: Sidecar, resume: Resume, where: ShardLocations, parts: Container[str], *, same_world: bool
+) -> SavedState:
     """Describe the saved state of the rank that wrote the sidecar `own`. parts: the top-level keys being restored."""
     try:
         root = decode_structure(own.structure) if own.structure else _of_format_1(own, resume, where, parts)
@@ -37,7 +39,7 @@ def saved_state(own: Sidecar, resume: Resume, where: Where, parts: Container[str
     return SavedState(root, same_world, lambda name: name in counts(), lambda name: counts()[name] == resume.world_size)
 
 
-def of_missing_ranks(resume: Resume, where: Where, parts: Container[str], wanted: Container[str]) -> list[str]:
+def of_missing_ranks(resume: Resume, where: ShardLocations, parts: Container[str], wanted: Container[str]) -> list[str]:
     """After the world has shrunk, return the names inside `parts` that only ranks beyond the new world saved."""
     if where.rank != 0 or not 0 < where.world_size < resume.world_size:
         return []
@@ -51,7 +53,7 @@ def of_missing_ranks(resume: Resume, where: Where, parts: Container[str], wanted
     return sorted(name for name in missing - present if name not in wanted)
 
 
-def _of_format_1(own: Sidecar, resume: Resume, where: Where, parts: Container[str]) -> MappingNode:
+def _of_format_1(own: Sidecar, resume: Resume, where: ShardLocations, parts: Container[str]) -> MappingNode:
     """Rebuild a rank's state tree from item paths, which are all that format 1 has. Some are in other sidecars."""
     items = {item.fqn: item for item in own.items}
     writers = dict(zip(own.held, own.writers, strict=False))
@@ -79,7 +81,7 @@ def prefixes(name: str) -> Iterable[str]:
     yield name
 
 
-def _count_names(resume: Resume, where: Where) -> Counter[str]:
+def _count_names(resume: Resume, where: ShardLocations) -> Counter[str]:
     """Return, for each saved name and each prefix of a name, the number of ranks that saved it."""
     shards = Shards(resume, where, wanted=())
     sidecars = shards.look(range(resume.world_size))

@@ -32,7 +32,7 @@ from ..format.sidecar import CHUNK, DataFile, Item, digest_of
 from ..state.boxes import Box, span, strides_of
 from ..state.memory import view_of
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
-from .plan import ChunkRead, Need, convert_into
+from .plan import ChunkRead, RequiredTensor, convert_into
 
 _BUFFERS_AT_ONCE = 512
 """Buffers per system call; the kernel accepts at most 1024."""
@@ -324,7 +324,11 @@ def _copy_run(name: str, target: torch.Tensor, dtype: torch.dtype, data: torch.T
 
 
 def _copy_parts(
-    need: Need, dtype: torch.dtype, strides: tuple[int, ...], pieces: Sequence[tuple[Box, int]], data: torch.Tensor
+    need: RequiredTensor,
+    dtype: torch.dtype,
+    strides: tuple[int, ...],
+    pieces: Sequence[tuple[Box, int]],
+    data: torch.Tensor,
 ) -> None:
     """Copy bytes just read into a tensor. pieces: boxes, each with the index of its first element in `data`."""
     elements = data.view(dtype)

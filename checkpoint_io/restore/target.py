@@ -31,7 +31,7 @@ from ..state.flatten import Path, flatten, is_one_value, is_same_view
 from ..state.statefuls import is_stateful, refuse_hidden_state
 from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by, with_saved_flags
 from .pickled import contains_tensors, entries_of, merged, reused
-from .plan import Misfit, overlaps_itself
+from .plan import MismatchReasons, overlaps_itself
 from .saved_state import SavedState, prefixes
 
 _ABSENT: Any = object()
@@ -83,7 +83,7 @@ class Target:
     def __init__(self, state: Mapping[str, Any], saved: SavedState, *, partial: bool) -> None:
         """partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
 
-        Raises Misfit, or TypeError or ValueError for a state that could not be saved either. Changes nothing.
+        Raises MismatchReasons, or TypeError or ValueError for a state that could not be saved either. Changes nothing.
         """
         self.left_out: list[str] = []
         self._saved = saved
@@ -120,7 +120,7 @@ class Target:
         self.flat = flatten(self.tree)
         self._refuse_lacking()
         if self._problems:
-            raise Misfit(self._problems)
+            raise MismatchReasons(self._problems)
 
     def check(self, values: Mapping[str, object]) -> None:
         """Raise Misfit if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
@@ -128,10 +128,12 @@ class Target:
             merged(name, self._pickled[name], values[name], None)
 
     def deliver(self, values: Mapping[str, object]) -> None:
-        """Update the caller's state, once the tensors of `tree` are filled. Raises Misfit."""
+        """Update the caller's state, once the tensors of `tree` are filled. Raises MismatchReasons."""
         for name, tensor, other_name, other in self._twins:
             if not torch.equal(_bytes_of(tensor), _bytes_of(other)):
-                raise Misfit([f"{other_name!r} and {name!r} share memory in the state, but differ in the checkpoint"])
+                raise MismatchReasons(
+                    [f"{other_name!r} and {name!r} share memory in the state, but differ in the checkpoint"]
+                )
         filled = set(self._uses)
         for name, value in values.items():
             container, key = self._slots[name]
@@ -363,7 +365,7 @@ def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node
         assert isinstance(saved, MappingNode)
         inner = saved.entries.get(str(key))
         if inner is not None and str(key) not in containers:
-            raise Misfit(
+            raise MismatchReasons(
                 [
                     f"{name + str(key)!r} was saved as a sharded state dict, but has no sharded entry in the state;"
                     " build it with sharded_state_dict(), and for an optimizer pass is_loading=True"
@@ -426,7 +428,7 @@ def _load(stateful: Any, container: Any, key: Any, name: str, reshaped: bool) ->
         # Errors of devices and collectives are subclasses, and are not about the state.
         if not reshaped or type(error).__module__ != "builtins":
             raise
-        raise Misfit(
+        raise MismatchReasons(
             [f"{name!r} rejects the state that it saved, which is not like its present one: {error!r}"]
         ) from error
 

@@ -39,7 +39,7 @@ class StagingError(RuntimeError):
     """Staging memory cannot be allocated, or does not match the state."""
 
 
-class Image:
+class StagingBuffer:
     """A staging buffer. Not thread-safe: `Staging` gives it to one thread at a time.
 
     size: its size in bytes once it is laid out, which the writer maps. It only grows.

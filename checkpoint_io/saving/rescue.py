@@ -33,7 +33,7 @@ from ..writer.messages import WriteSave
 from ..writer.shard_contents import ShardContents
 from ..writer.shard_file import ByteMemory, write_shard
 from .buffers import Buffers, describe_layout
-from .image import Image
+from .image import StagingBuffer
 from .staging import Staging
 
 
@@ -54,7 +54,7 @@ class RescueWriter:
     began: float
     until: float
     report: Callable[[SaveReport], None]
-    _buffer: tuple[Staging, Image] | None = None
+    _buffer: tuple[Staging, StagingBuffer] | None = None
     _staged: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     """The large tensors in the buffer. The next shard has the same ones, so they are copied and hashed only once."""
     _checksums: dict[str, bytes] = field(default_factory=dict[str, bytes])
@@ -107,7 +107,7 @@ class RescueWriter:
         if not self._left_s:
             raise self._late()
 
-    def _acquire(self, flat: Flat) -> Image:
+    def _acquire(self, flat: Flat) -> StagingBuffer:
         if self._buffer is None:
             staging = self.buffers.wait(flat, self.context, self._left_s).staging
             if (image := staging.acquire(self._left_s)) is None:
@@ -116,7 +116,7 @@ class RescueWriter:
             self._buffer = staging, image
         return self._buffer[1]
 
-    def _stage(self, rank: int, flat: Flat) -> tuple[Layout, Image]:
+    def _stage(self, rank: int, flat: Flat) -> tuple[Layout, StagingBuffer]:
         """Copy the tensors into the buffer. Another rank's share of the DTensors needs another layout."""
         image, context = self._acquire(flat), self.context
         layout = image.layout
@@ -135,7 +135,7 @@ class RescueWriter:
         self._staged = {name: tensor for name, tensor in sources.items() if tensor.nbytes > SMALL_BYTES}
         return layout, image
 
-    def _assign_writers(self, layout: Layout, contents: ShardContents, image: Image) -> None:
+    def _assign_writers(self, layout: Layout, contents: ShardContents, image: StagingBuffer) -> None:
         checksums, sizes = contents.hash(image.memory(), lambda: False, self._checksums)
         self._checksums = dict(zip((layout.items[number].fqn for number in layout.shareable), checksums, strict=True))
         if checksums and self.writers:
@@ -144,7 +144,7 @@ class RescueWriter:
             contents.assign([assigned[each] for each in checksums])
 
     def _write_files(
-        self, rank: int, contents: ShardContents, image: Image, tiers: Sequence[Tier], *, seal: bool
+        self, rank: int, contents: ShardContents, image: StagingBuffer, tiers: Sequence[Tier], *, seal: bool
     ) -> None:
         settings, memory = self.settings, image.memory()
         key = make_key(Path(settings.save or settings.local or "")) if seal else None

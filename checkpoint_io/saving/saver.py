@@ -38,7 +38,7 @@ from .buffers import Buffers, Unavailable
 from .cadence import Cadence
 from .due_steps import DueSteps
 from .handle import Saving
-from .image import Image, StagingError
+from .image import StagingBuffer, StagingError
 from .replicas import ReplicaFinder
 from .rescue import RescueWriter
 from .writer_client import Outcome, Writer
@@ -261,7 +261,7 @@ class Saver:
                 self._log("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
 
-    def _warn_about_buffers(self, image: Image, shortage: str) -> None:
+    def _warn_about_buffers(self, image: StagingBuffer, shortage: str) -> None:
         if image.pinning.failure:
             self._warn_once(
                 "pinning",
@@ -308,7 +308,14 @@ class Saver:
             self._replicas.abstain(save)
 
     def _order(
-        self, asked: _SaveRequest, flat: Flat, layout: int, image: Image, values: Mapping[str, bytes], *, seal: bool
+        self,
+        asked: _SaveRequest,
+        flat: Flat,
+        layout: int,
+        image: StagingBuffer,
+        values: Mapping[str, bytes],
+        *,
+        seal: bool,
     ) -> WriteSave:
         """Build the request to the writer process, which carries everything that is not in the staging buffer."""
         return WriteSave(

@@ -10,7 +10,7 @@ from time import monotonic
 
 from ...protocol.host.memory import room
 from ..state.layout import Layout
-from .image import Image, StagingError
+from .image import StagingBuffer, StagingError
 
 READY_S = 60.0
 READY_S_PER_BYTE = 1e-8
@@ -58,7 +58,7 @@ class Staging:
         _check_room(layout, [0] * images)
         self._layout = layout
         self._changed = threading.Condition()
-        self.images = tuple(Image(index) for index in range(images))
+        self.images = tuple(StagingBuffer(index) for index in range(images))
         for image in self.images:
             image.reserve(layout)
         self._states = [_State.PENDING] * images
@@ -97,13 +97,13 @@ class Staging:
                     self._laid_out(image, error)
                 self._changed.notify_all()
 
-    def _laid_out(self, image: Image, error: StagingError | None) -> None:
+    def _laid_out(self, image: StagingBuffer, error: StagingError | None) -> None:
         if error is not None and any(other.layout is self._layout for other in self.images):
             self._states[image.index], self.shortage = _State.UNAVAILABLE, str(error)
         else:
             self._states[image.index], self._error = _State.PENDING if error else _State.FREE, error
 
-    def acquire(self, patience_s: float = 0.0) -> Image | None:
+    def acquire(self, patience_s: float = 0.0) -> StagingBuffer | None:
         """Take a free staging buffer until `release` or `take_back`. None if all stay busy for `patience_s` seconds."""
         if patience_s:
             self.wait_free(patience_s)
@@ -122,7 +122,7 @@ class Staging:
                         "s; the machine is short of memory"
                     )
 
-    def _take(self) -> Image | None:
+    def _take(self) -> StagingBuffer | None:
         if self._closing:
             raise StagingError("staging is closed")
         if self._error is not None:
@@ -140,7 +140,7 @@ class Staging:
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states), timeout
             )
 
-    def hold(self, image: Image) -> None:
+    def hold(self, image: StagingBuffer) -> None:
         """Mark an acquired staging buffer as busy. From now on the caller must make sure that it is released."""
         with self._changed:
             self._states[image.index] = _State.BUSY

@@ -133,7 +133,7 @@ class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
     writers: tuple[int, ...] = ()
 
 
-class Large(msgspec.Struct, frozen=True, tag="large"):
+class LargeMessage(msgspec.Struct, frozen=True, tag="large"):
     """Stands in for a large message, which is in the accompanying memfd."""
 
     size: int
@@ -198,7 +198,7 @@ class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
     wait_s: float
 
 
-ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | AssignWriters | Large
+ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | AssignWriters | LargeMessage
 FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed
 
 LAYOUTS = 4
@@ -206,7 +206,9 @@ LAYOUTS = 4
 
 _encoder = msgspec.msgpack.Encoder()
 _to_writer: msgspec.msgpack.Decoder[ToWriter] = msgspec.msgpack.Decoder(cast(Any, ToWriter))
-_from_writer: msgspec.msgpack.Decoder[FromWriter | Large] = msgspec.msgpack.Decoder(cast(Any, FromWriter | Large))
+_from_writer: msgspec.msgpack.Decoder[FromWriter | LargeMessage] = msgspec.msgpack.Decoder(
+    cast(Any, FromWriter | LargeMessage)
+)
 
 
 def encode(message: ToWriter | FromWriter) -> bytes:
@@ -227,7 +229,7 @@ def send(end: socket.socket, data: bytes, descriptor: int = -1) -> None:
     memory = memfd_create("perdure-message")
     try:
         write_all(memory, data)
-        _send_packet(end, _encoder.encode(Large(len(data))), memory)
+        _send_packet(end, _encoder.encode(LargeMessage(len(data))), memory)
     finally:
         os.close(memory)
 
@@ -249,7 +251,7 @@ def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
         return None
     descriptor = descriptors[0] if descriptors else -1
     order = _decode(_to_writer, packet)
-    if not isinstance(order, Large):
+    if not isinstance(order, LargeMessage):
         return order, descriptor
     try:
         return _decode(_to_writer, _read(descriptor, order.size)), -1
@@ -262,7 +264,7 @@ def receive_reply(end: socket.socket) -> FromWriter | None:
     packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1)
     try:
         reply = _decode(_from_writer, packet) if packet else None
-        if isinstance(reply, Large):
+        if isinstance(reply, LargeMessage):
             return cast("FromWriter", _decode(_from_writer, _read(descriptors[0], reply.size)))
         return reply
     finally:

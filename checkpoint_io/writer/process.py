@@ -91,7 +91,7 @@ class Dropped(Exception):
     """The checkpoint was cancelled."""
 
 
-class Late(Exception):
+class WriteTimeout(Exception):
     """The deadline for writing a shard has passed."""
 
 
@@ -141,7 +141,7 @@ class SaveTask:
         if self.dropped:
             raise Dropped
         if monotonic() >= self.due:
-            raise Late
+            raise WriteTimeout
 
 
 class ShardWriter:
@@ -363,7 +363,7 @@ class ShardWriter:
             shard = write_shard(task.folder(tier), order.rank, sources, sidecar, task.check)
         except ShardUnwritable as error:
             return error
-        except Late:
+        except WriteTimeout:
             late = f"not written within {order.deadline_s:g} s of the save; the disk is too slow for it"
             return ShardUnwritable(f"{task.folder(tier)}: {late}")
         except DamagedCopy as error:

@@ -35,7 +35,7 @@ class JobEvent(msgspec.Struct, frozen=True):
     text: str
 
 
-class NewsFinder:
+class NotificationFinder:
     """Returns each event after the Unix time `since` once. `is_first` adds the start of the attempt."""
 
     def __init__(self, since: float, *, is_first: bool) -> None:

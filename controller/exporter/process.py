@@ -30,7 +30,7 @@ from ..history.records import HistoryError
 from ..model.build import build_model
 from ..model.types import HealthState, JobModel
 from .metrics import JOB_LABEL
-from .news import JobEvent, NewsFinder
+from .news import JobEvent, NotificationFinder
 from .senders import Destination, NotifyCommand, post_to_webhook
 from .server import MetricsServer
 from .task import LAST_MESSAGE_S, ExportTask
@@ -111,7 +111,7 @@ class Exporter:
 
     def __init__(self, task: ExportTask, settings: Settings) -> None:
         self._task, self._reader = task, HistoryReader(Path(task.run_dir))
-        self._finder = NewsFinder(task.since, is_first=task.is_first)
+        self._finder = NotificationFinder(task.since, is_first=task.is_first)
         self._events = EVENTS if settings.notify_on == "all" else settings.notify_on.split(",")
         self._metrics = self._command = None
         if settings.metrics_port is not None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from .records import (
+    AssignmentRecord,
     AttemptEnded,
     ControllerReplaced,
     HistoryHeader,
@@ -18,14 +19,13 @@ from .records import (
     ProcessExited,
     ProgressSample,
     RankFailure,
+    RanksAssigned,
     RankTimes,
     RecordsLost,
     ResumedFrom,
     RoundBegan,
     RoundEntered,
     RoundFailed,
-    SeatRecord,
-    SeatsAssigned,
 )
 
 END_IS_MISSING = "the attempt's last records are missing"
@@ -61,7 +61,7 @@ class RoundHistory:
     omitted: dict[str, int] = field(default_factory=dict[str, int])
     """The number of lines of each event that the rate limit left out."""
     progress: list[ProgressSample] = field(default_factory=list[ProgressSample])
-    assignment: SeatsAssigned | None = None
+    assignment: RanksAssigned | None = None
     """Read this through `AttemptHistory.seats`."""
 
     @property
@@ -108,7 +108,7 @@ class AttemptHistory:
         """Why a part of the stored history is unreadable; empty if all is readable."""
         self._by_index: dict[int, RoundHistory] = {}
         self._exits: dict[tuple[str, int, int], ProcessEnd] = {}
-        self._seats: tuple[RoundHistory | None, dict[int, SeatRecord]] = None, {}
+        self._seats: tuple[RoundHistory | None, dict[int, AssignmentRecord]] = None, {}
         if header.incarnation > 1:
             self.gaps.append(RecordsLost(header.at, header.at, "the records of earlier controllers are missing"))
 
@@ -133,7 +133,7 @@ class AttemptHistory:
         """Return how the failed process ended, in its round or later."""
         return failure.exit or self._exits.get((failure.slot, failure.generation, failure.pid))
 
-    def seats(self, round: RoundHistory) -> dict[int, SeatRecord]:
+    def seats(self, round: RoundHistory) -> dict[int, AssignmentRecord]:
         """Return the known rank assignments of `round`. Asking for rounds in ascending order is fastest."""
         cached, seats = self._seats
         chain: list[RoundHistory] = []
@@ -160,7 +160,7 @@ class AttemptHistory:
                 self._round(record.round, record.at).progress.append(record)
             case JobCounters():
                 self._add_counters(record)
-            case RoundBegan() | RoundEntered() | SeatsAssigned() | RoundFailed() | LinesOmitted():
+            case RoundBegan() | RoundEntered() | RanksAssigned() | RoundFailed() | LinesOmitted():
                 self._add_to_round(self._round(record.round, record.at), record)
             case RankTimes():
                 self.rank_times.append(record)
@@ -223,7 +223,7 @@ class AttemptHistory:
 
     @staticmethod
     def _add_to_round(
-        round: RoundHistory, record: RoundBegan | RoundEntered | SeatsAssigned | RoundFailed | LinesOmitted
+        round: RoundHistory, record: RoundBegan | RoundEntered | RanksAssigned | RoundFailed | LinesOmitted
     ) -> None:
         match record:
             case RoundBegan():
@@ -231,7 +231,7 @@ class AttemptHistory:
             case RoundEntered():
                 if round.entered is None:
                     round.entered, round.spares = record.at, record.spares
-            case SeatsAssigned():
+            case RanksAssigned():
                 round.assignment = round.assignment or record
             case RoundFailed():
                 round.failure = record if round.failure is None else _merged(round.failure, record)

@@ -20,6 +20,7 @@ from ..log.logbook import STRUCTURED_NAME
 from .attempt import AttemptHistory, RoundHistory
 from .records import (
     VERSION,
+    AssignmentRecord,
     AttemptEnded,
     HistoryError,
     HistoryHeader,
@@ -27,11 +28,10 @@ from .records import (
     ProcessEnd,
     ProcessExited,
     RankFailure,
+    RanksAssigned,
     RecordsLost,
     ResumedFrom,
     RoundFailed,
-    SeatRecord,
-    SeatsAssigned,
 )
 
 _COLUMNS = ("time", "seq", "level", "job", "round", "rank", "slot", "host", "event", "text")
@@ -229,7 +229,7 @@ def _complete_rounds(history: AttemptHistory, reports: _Reports) -> None:
             elif line.event in ("checkpoint", "local_save"):
                 saves.setdefault(line.fields["step"], []).append(line)
         seats = _seats(round, history.seats(before) if before else None, reports)
-        history.add(SeatsAssigned(round.began, round.index, None, seats))
+        history.add(RanksAssigned(round.began, round.index, None, seats))
         before = round
     for round in history.rounds:
         failure = _failure(history, round, reports)
@@ -256,7 +256,9 @@ def _enter(round: RoundHistory, line: LoggedLine, saves: dict[int, list[LoggedLi
     )
 
 
-def _seats(round: RoundHistory, before: dict[int, SeatRecord] | None, reports: _Reports) -> tuple[SeatRecord, ...]:
+def _seats(
+    round: RoundHistory, before: dict[int, AssignmentRecord] | None, reports: _Reports
+) -> tuple[AssignmentRecord, ...]:
     """Return the rank assignments that follow from the log. Those that it leaves open are missing."""
     assert round.index is not None
     states = {slot: each[0] for slot, each in reports.ranks_of(round.index).items()}
@@ -271,7 +273,7 @@ def _seats(round: RoundHistory, before: dict[int, SeatRecord] | None, reports: _
         if line.event == "fault" and line.rank is not None and line.slot and _is_of_round(line, reports):
             slots[line.rank] = line.slot
     return tuple(
-        SeatRecord(rank, slot, states[slot].generation, max(each.pid for each in reported), agents[slot].host)
+        AssignmentRecord(rank, slot, states[slot].generation, max(each.pid for each in reported), agents[slot].host)
         for rank, slot in sorted(slots.items())
         if slot in agents and rank < round.world_size
         for reported in [[s for s in reports.states[round.index][slot] if s.generation == states[slot].generation]]

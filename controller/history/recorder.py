@@ -28,6 +28,7 @@ from ..core.state.round import RoundState
 from .records import (
     ALIVE_INTERVAL_S,
     VERSION,
+    AssignmentRecord,
     AttemptEnded,
     HistoryHeader,
     HistoryRecord,
@@ -37,12 +38,11 @@ from .records import (
     ProcessEnd,
     ProcessExited,
     RankFailure,
+    RanksAssigned,
     ResumedFrom,
     RoundBegan,
     RoundEntered,
     RoundFailed,
-    SeatRecord,
-    SeatsAssigned,
 )
 
 DETAILED = 32
@@ -83,7 +83,7 @@ class HistoryRecorder:
         self._job = job
         self._open: list[_OpenRound] = []
         self._recorded_round = -1
-        self._seats: tuple[int, dict[SlotRecord, int], list[SeatRecord]] | None = None
+        self._seats: tuple[int, dict[SlotRecord, int], list[AssignmentRecord]] | None = None
         """The index, `rank_of` and seats of the last round whose rank assignment was recorded."""
         self._survivors: dict[SlotRecord, int] = {}
         """The generation of each process that outlived its recorded failure."""
@@ -223,16 +223,16 @@ class HistoryRecorder:
                 self._open.remove(each)
                 yield from self._failure(each, is_final=True)
 
-    def _seats_of(self, each: _OpenRound, at: float) -> SeatsAssigned:
+    def _seats_of(self, each: _OpenRound, at: float) -> RanksAssigned:
         round = each.state
-        base, rank_of, before = self._seats or (None, None, list[SeatRecord]())
+        base, rank_of, before = self._seats or (None, None, list[AssignmentRecord]())
         # A round shares `rank_of` with its predecessor if no process has changed.
         seats = before if rank_of is round.rank_of else [_seat(each, rank) for rank in range(round.size)]
         self._seats = round.index, round.rank_of, seats
         if seats is before:
-            return SeatsAssigned(at, round.index, base, ())
+            return RanksAssigned(at, round.index, base, ())
         changed = tuple(seat for seat in seats if seat.rank >= len(before) or seat != before[seat.rank])
-        return SeatsAssigned(at, round.index, base, changed)
+        return RanksAssigned(at, round.index, base, changed)
 
     def _failure(self, each: _OpenRound, *, is_final: bool) -> Iterator[RoundFailed]:
         """Yield the record of a failed round. A preliminary one has only DETAILED failures, and only if it has news."""
@@ -278,10 +278,10 @@ def _state_of(each: _OpenRound, record: SlotRecord, generation: int) -> SlotStat
     return each.exits.get((record, generation)) or (record.state if record.state.generation == generation else None)
 
 
-def _seat(each: _OpenRound, rank: int) -> SeatRecord:
+def _seat(each: _OpenRound, rank: int) -> AssignmentRecord:
     record, generation = each.state.seats[rank], each.state.generations[rank]
     state = _state_of(each, record, generation)
-    return SeatRecord(rank, record.slot, generation, state.pid if state else 0, record.agent.host)
+    return AssignmentRecord(rank, record.slot, generation, state.pid if state else 0, record.agent.host)
 
 
 def _end(exit: ExitRecord) -> ProcessEnd:

@@ -101,7 +101,7 @@ class RoundEntered(_Record, tag="entered", frozen=True):
     spares: int
 
 
-class SeatRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AssignmentRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The process that has a rank. `pid` is 0 if unknown."""
 
     rank: int
@@ -111,12 +111,12 @@ class SeatRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     host: str
 
 
-class SeatsAssigned(_Record, tag="seats", frozen=True):
+class RanksAssigned(_Record, tag="seats", frozen=True):
     """A round's rank assignment, as its differences from that of round `base`, or in full if `base` is None."""
 
     round: int
     base: int | None
-    seats: tuple[SeatRecord, ...]
+    seats: tuple[AssignmentRecord, ...]
 
 
 class ProcessEnd(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -252,7 +252,7 @@ HistoryRecord = (
     | LinesOmitted
     | RoundBegan
     | RoundEntered
-    | SeatsAssigned
+    | RanksAssigned
     | RoundFailed
     | ProcessExited
     | JobCounters

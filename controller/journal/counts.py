@@ -18,7 +18,7 @@ from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
 from ..core.state.job_state import JobState
-from ..core.state.retries import Past, Retries
+from ..core.state.retries import AttemptCarryover, Retries
 from ..log.logbook import Logbook
 from .format import JournalError
 from .journal import read_header, read_records
@@ -35,7 +35,7 @@ REJECTED_RESULT_CODES = (ExitCode.RESUME_TO_DISAMBIGUATE, ExitCode.FAILED_VALIDA
 class StoredCounts(msgspec.Struct, frozen=True):
     """The content of `retries.json`."""
 
-    past: Past
+    past: AttemptCarryover
     version: int = 1
 
 
@@ -45,13 +45,13 @@ def encode_counts(state: JobState) -> bytes:
     return encode_readable(StoredCounts(past))
 
 
-def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
+def past_of(directory: RunDirectory, logbook: Logbook) -> AttemptCarryover:
     """Return the state that this attempt inherits from earlier attempts."""
     folder = directory.last_attempt()
     try:
         end = JobEnd.read(folder / directory.verdict.name) if folder is not None else None
         if folder is None or end is None or end.code not in (*REQUEUE_CODES, *REJECTED_RESULT_CODES):
-            return Past()
+            return AttemptCarryover()
         counts, journal = folder / directory.counts.name, folder / directory.journal.name
         if not counts.exists() and read_header(journal).format == 1:
             past = _counts_of_format_1(journal, folder / directory.log_json.name)
@@ -60,13 +60,13 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
     except (OSError, JournalError, msgspec.MsgspecError) as error:
         text = f"the retry count is reset, because that of the previous attempt cannot be read: {error}"
         logbook.line(JournalEvent(text, level="warning"))
-        return Past()
+        return AttemptCarryover()
     if end.unfinished:
         counts = f"job retries {past.retries}, rank faults {past.rank_faults}, restarts {past.restarts}"
         logbook.line(JournalEvent(f"{end.reason}; this attempt continues its counts: {counts}", level="warning"))
         return past
     if end.code in REJECTED_RESULT_CODES:
-        return Past(cases=past.cases)
+        return AttemptCarryover(cases=past.cases)
     return msgspec.structs.replace(past, rank_faults=0, restarts=0)
 
 
@@ -74,7 +74,7 @@ def past_of(directory: RunDirectory, logbook: Logbook) -> Past:
 
 
 class _FirstEvent(msgspec.Struct):
-    past: Past = Past()
+    past: AttemptCarryover = AttemptCarryover()
 
 
 class _OldLogLine(msgspec.Struct):
@@ -90,11 +90,11 @@ class _OldLogLine(msgspec.Struct):
 class _OldCounts:
     """Accumulates an attempt's counts from its log."""
 
-    def __init__(self, inherited: Past) -> None:
+    def __init__(self, inherited: AttemptCarryover) -> None:
         self._inherited, self._retries = inherited, Retries()
         self._retries.follow(inherited)
         self._reached: tuple[int, int] = (0, -1)
-        """The function and step, as in `Past`."""
+        """The function and step, as in `AttemptCarryover`."""
         self._reached_at_restart: tuple[int, int] = (0, -1)
         self._running_since: datetime | None = None
         self._rank_faults = self._restarts = 0
@@ -121,7 +121,7 @@ class _OldCounts:
             self._retries.ask(None, self._reached)
         self._has_injected = self._has_injected or line.event == "chaos"
 
-    def result(self) -> Past:
+    def result(self) -> AttemptCarryover:
         return msgspec.structs.replace(
             self._retries.for_next_attempt(self._reached),
             simulated=self._inherited.simulated or self._has_injected,
@@ -131,9 +131,11 @@ class _OldCounts:
         )
 
 
-def _counts_of_format_1(journal: Path, log: Path) -> Past:
+def _counts_of_format_1(journal: Path, log: Path) -> AttemptCarryover:
     first = next((payload for _, payload in read_records(journal)), None)
-    counts = _OldCounts(msgspec.msgpack.decode(first, type=tuple[float, _FirstEvent])[1].past if first else Past())
+    counts = _OldCounts(
+        msgspec.msgpack.decode(first, type=tuple[float, _FirstEvent])[1].past if first else AttemptCarryover()
+    )
     if log.exists():
         with log.open("rb") as lines:
             for line in filter(None, map(_decode_line, lines)):

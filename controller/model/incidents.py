@@ -13,7 +13,7 @@ from ...protocol.host.text import signal_name
 from ...protocol.reports.position import STOPPED
 from ..core.state import wording
 from ..history.records import RankFailure
-from .timeline import Setback, started_again_at
+from .timeline import IncidentCost, started_again_at
 from .types import Incident
 
 ATTEMPT_LOST = "attempt_lost"
@@ -42,7 +42,7 @@ def as_fault(failure: RankFailure) -> Fault:
     return msgspec.convert(fields, Fault)
 
 
-def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...], dict[str, int]]:
+def describe_incidents(setbacks: Sequence[IncidentCost]) -> tuple[tuple[Incident, ...], dict[str, int]]:
     """Return the incidents, and the number of incidents of each node that caused several.
 
     Faults that were injected on purpose do not count against a node. Neither does anything in a single-node job, where
@@ -58,7 +58,7 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
     for cause in real:
         nodes_at.setdefault(cause.place, set()).add(cause.node)
 
-    def action(setback: Setback, cause: RankFailure) -> str:
+    def action(setback: IncidentCost, cause: RankFailure) -> str:
         if _is_injected(setback):
             return "none: the fault was injected"
         if cause.kind == FaultKind.EXIT and cause.code == ExitCode.REQUEUE:
@@ -82,7 +82,7 @@ def describe_incidents(setbacks: Sequence[Setback]) -> tuple[tuple[Incident, ...
     return incidents, repeated
 
 
-def _cause(setback: Setback) -> RankFailure | None:
+def _cause(setback: IncidentCost) -> RankFailure | None:
     """Return the root cause; None if all processes were lost together, which is no fault of one rank or node."""
     round = setback.round
     if round is None or round.failure is None or started_again_at(setback.attempt, round):
@@ -90,7 +90,7 @@ def _cause(setback: Setback) -> RankFailure | None:
     return round.failure.cause
 
 
-def _is_injected(setback: Setback) -> bool:
+def _is_injected(setback: IncidentCost) -> bool:
     round = setback.round
     if round is None or round.failure is None:
         return False
@@ -100,12 +100,12 @@ def _is_injected(setback: Setback) -> bool:
     return any(line.slot == cause.slot or (is_lost and line.fields.get("node") == cause.node) for line in injected)
 
 
-def _has_several_agents(setback: Setback) -> bool:
+def _has_several_agents(setback: IncidentCost) -> bool:
     attempt = setback.attempt
     return len({seat.slot.rpartition("/")[0] for seat in attempt.seats(attempt.rounds[0]).values()}) > 1
 
 
-def _incident(setback: Setback, action: str) -> Incident:
+def _incident(setback: IncidentCost, action: str) -> Incident:
     round = setback.round
     incident = Incident(
         attempt=setback.attempt.header.attempt,

@@ -35,7 +35,7 @@ REPORT_DELAY_S = 3.0
 
 
 @dataclass(slots=True)
-class Setback:
+class IncidentCost:
     """The times and lost steps of an incident. `round` has no failure if the whole attempt was lost."""
 
     attempt: AttemptHistory
@@ -55,7 +55,7 @@ class Timeline:
         self.points: list[list[StepPoint]] = []
         """The pings of each round that has any."""
         self.rollbacks: list[Rollback] = []
-        self.setbacks: list[Setback] = []
+        self.setbacks: list[IncidentCost] = []
         self.step_s: float | None = None
         """The usual time per step in the last round that has one."""
         self._began = self._cursor = attempts[0].began
@@ -66,7 +66,7 @@ class Timeline:
         """The highest step so far of each resilient function."""
         self._position: tuple[int, int] | None = None
         """The function and step at which training last was."""
-        self._unresumed: Setback | None = None
+        self._unresumed: IncidentCost | None = None
         """The setback that ended the training at `_position`, until the next round's first step is known."""
         self._has_pings = any(each.pings(round) for each in attempts for round in each.rounds)
         for attempt, following in zip(attempts, [*attempts[1:], None], strict=True):
@@ -126,7 +126,7 @@ class Timeline:
         if attempt.end is None or attempt.end.code == ExitCode.CONTROLLER_LOST:
             round = attempt.rounds[-1] if attempt.rounds else None
             if round is not None and round.failure is None and round.left is None:
-                self._begin_setback(Setback(attempt, round, attempt.alive_at, attempt.alive_at))
+                self._begin_setback(IncidentCost(attempt, round, attempt.alive_at, attempt.alive_at))
             # The attempt died at some time before its next sign of life was due.
             interval_s = ALIVE_INTERVAL_S if attempt.live is None else STATUS_INTERVAL_S
             self._book(min(attempt.alive_at + interval_s, following.began), Part.UNKNOWN)
@@ -148,7 +148,7 @@ class Timeline:
             self._position, self._unresumed = (round.function, reached), None
             self._highest[round.function] = max(self._highest.get(round.function, -1), reached)
         if failure is not None:
-            self._begin_setback(Setback(attempt, round, min(began, failure.at), failure.at))
+            self._begin_setback(IncidentCost(attempt, round, min(began, failure.at), failure.at))
 
     def _walk_training(self, attempt: AttemptHistory, round: RoundHistory, samples: list[ProgressSample]) -> None:
         assert round.index is not None
@@ -212,7 +212,7 @@ class Timeline:
 
     # ---- setbacks ---------------------------------------------------------------------------------------------
 
-    def _begin_setback(self, setback: Setback) -> None:
+    def _begin_setback(self, setback: IncidentCost) -> None:
         if self._has_pings:
             self._end_setback(setback.began)
         if self._unresumed is None:

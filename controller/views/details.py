@@ -16,7 +16,7 @@ from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted, signal_name
 from ..core.state import wording
 from ..history.attempt import AttemptHistory, RoundHistory
-from ..history.records import LoggedLine, ProcessEnd, RankFailure, ResumedFrom, RoundFailed, SeatRecord
+from ..history.records import AssignmentRecord, LoggedLine, ProcessEnd, RankFailure, ResumedFrom, RoundFailed
 from ..log.lines import one_line
 from ..model.incidents import as_fault
 from .frames import without_own_frames
@@ -220,10 +220,10 @@ def _of(count: int, limit: int | None, word: str, setting: str) -> str:
     return counted(count, word) if limit is None else f"{count} of {limit} {word}s ({setting})"
 
 
-def _seating(seats: Iterable[SeatRecord]) -> str:
+def _seating(seats: Iterable[AssignmentRecord]) -> str:
     """Describe a rank assignment: `ranks 0-7: n0/0-7, rank 8: n4/0`."""
 
-    def run_of(seat: SeatRecord) -> tuple[str, int]:
+    def run_of(seat: AssignmentRecord) -> tuple[str, int]:
         agent, _, index = seat.slot.rpartition("/")
         return agent, int(index) - seat.rank
 

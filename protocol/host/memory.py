@@ -52,7 +52,7 @@ def memory_group(pid: int | str = "self", root: Path = Path("/")) -> MemoryGroup
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class AvailableMemory:
     """An amount of available memory."""
 
     nbytes: int
@@ -60,7 +60,7 @@ class Room:
     """The machine or cgroup that imposes the limit, as text for messages."""
 
 
-def room(root: Path = Path("/")) -> Room:
+def room(root: Path = Path("/")) -> AvailableMemory:
     """Return the smallest available memory among the machine and all enclosing cgroups. `root` contains proc/, sys/."""
     rooms = [_free_on_machine(root)]
     if group := memory_group(root=root):
@@ -69,15 +69,15 @@ def room(root: Path = Path("/")) -> Room:
     return min(rooms, key=lambda each: each.nbytes)
 
 
-def _free_on_machine(root: Path) -> Room:
+def _free_on_machine(root: Path) -> AvailableMemory:
     for line in (root / "proc/meminfo").read_text().splitlines():
         name, _, rest = line.partition(":")
         if name == "MemAvailable":
-            return Room(int(rest.split()[0]) << 10, "the machine (MemAvailable)")
-    return Room(_UNLIMITED, "the machine (MemAvailable not reported)")
+            return AvailableMemory(int(rest.split()[0]) << 10, "the machine (MemAvailable)")
+    return AvailableMemory(_UNLIMITED, "the machine (MemAvailable not reported)")
 
 
-def _free_in_cgroup(folder: Path, version: int) -> Room | None:
+def _free_in_cgroup(folder: Path, version: int) -> AvailableMemory | None:
     limit_file, used_file, reclaimable = _CGROUP_FILES[version]
     try:
         limit = int((folder / limit_file).read_text())
@@ -89,4 +89,4 @@ def _free_in_cgroup(folder: Path, version: int) -> Room | None:
         return None
     # Inactive file pages count as free, because the kernel reclaims them before it kills a process.
     free = dict(zip(stat[::2], stat[1::2], strict=False)).get(reclaimable, "0")
-    return Room(max(limit - used + int(free), 0), f"the control group {folder} (limit {limit:,} bytes)")
+    return AvailableMemory(max(limit - used + int(free), 0), f"the control group {folder} (limit {limit:,} bytes)")

@@ -130,7 +130,7 @@ class BadSaveEvent(LogEvent, tag="bad_save", frozen=True, kw_only=True):
     """`local` or `durable`."""
 
 
-class StruckEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
+class QuarantinedEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
     """A checkpoint is quarantined, because it may hold corrupted state or keeps failing.
 
     Action: Examine the checkpoint before you delete it.
@@ -189,11 +189,11 @@ class CommitLateEvent(LogEvent, tag="commit_late", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
-class StockWaitEvent(LogEvent, tag="stock_wait", frozen=True):
+class InventoryWaitEvent(LogEvent, tag="stock_wait", frozen=True):
     """A round waits for nodes to report which checkpoints they hold."""
 
 
-class StockLateEvent(LogEvent, tag="stock_late", frozen=True):
+class InventoryLateEvent(LogEvent, tag="stock_late", frozen=True):
     """A round starts without the checkpoints of nodes that did not report them in time.
 
     Action: Check the file systems of those nodes.

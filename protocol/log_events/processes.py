@@ -23,7 +23,7 @@ class ControllerBackEvent(LogEvent, tag="controller_back", frozen=True):
     """
 
 
-class DeputyEvent(LogEvent, tag="deputy", frozen=True):
+class FailoverControllerEvent(LogEvent, tag="deputy", frozen=True):
     """An agent started a failover controller.
 
     Action: Find out why the previous controller was lost.

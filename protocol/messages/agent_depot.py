@@ -13,19 +13,19 @@ from typing import Any, cast
 import msgspec
 
 from ..checkpoints import (
-    BadFolder,
     Certify,
+    CommitOrder,
     ControllerTerm,
     DepotOrders,
     JobIdentity,
     Prune,
-    Publish,
     Replicate,
     SaveEvent,
     SaveId,
     SaveReport,
     SaveReports,
     Tier,
+    UnusableDirectory,
 )
 from ..host.process_id import ProcessId
 from ..host.text import clean
@@ -121,7 +121,7 @@ class FinishDepot(msgspec.Struct, frozen=True, tag="finish"):
 
 
 class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
-    """A checkpoint daemon's list of the checkpoints that it has found; see `controller_agent.Stock`."""
+    """A checkpoint daemon's list of the checkpoints that it has found; see `controller_agent.InventoryPart`."""
 
     address: str
     reports: tuple[SaveReport, ...]
@@ -129,15 +129,15 @@ class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
     training: TrainingScan | None = None
 
 
-class Tried(msgspec.Struct, frozen=True, tag="tried"):
+class DirectoryProblems(msgspec.Struct, frozen=True, tag="tried"):
     """Checkpoint directories that this node cannot write, or that another job owns. Sent before `FoundSaves`."""
 
-    bad: tuple[BadFolder, ...]
+    bad: tuple[UnusableDirectory, ...]
 
 
-AnOrder = Publish | Prune | Certify | Replicate
+AnOrder = CommitOrder | Prune | Certify | Replicate
 ToDepot = Begin | Order | FinishDepot
-FromDepot = FoundSaves | Tried | SaveReports | LogLine
+FromDepot = FoundSaves | DirectoryProblems | SaveReports | LogLine
 
 # ---- client <-> checkpoint daemon -----------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
     data: bytes
 
 
-class No(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class ReadRefused(msgspec.Struct, frozen=True, array_like=True, tag=3):
     id: int
     why: str
 
@@ -171,7 +171,7 @@ class No(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 def describe(order: AnOrder) -> str:
     match order:
-        case Publish():
+        case CommitOrder():
             return f"publish {order.save}"
         case Prune():
             return f"delete {order.save} from the {order.tier.value} tier"
@@ -185,7 +185,7 @@ def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport
     """Return reports of a checkpoint daemon's failed commits and replications. A failed deletion needs none."""
     reports: list[SaveReport] = []
     for order in orders:
-        if isinstance(order, Publish):
+        if isinstance(order, CommitOrder):
             reports.append(
                 SaveReport(order.save, SaveEvent.UNPUBLISHED, Tier.DURABLE, world_size=order.world_size, why=why)
             )
@@ -205,10 +205,10 @@ _encoder = msgspec.msgpack.Encoder()
 _to_depot: msgspec.msgpack.Decoder[ToDepot] = msgspec.msgpack.Decoder(cast(Any, ToDepot))
 _from_depot: msgspec.msgpack.Decoder[FromDepot] = msgspec.msgpack.Decoder(cast(Any, FromDepot))
 _reads = msgspec.msgpack.Decoder(Read)
-_replies: msgspec.msgpack.Decoder[Piece | No] = msgspec.msgpack.Decoder(cast(Any, Piece | No))
+_replies: msgspec.msgpack.Decoder[Piece | ReadRefused] = msgspec.msgpack.Decoder(cast(Any, Piece | ReadRefused))
 
 
-def encode(message: ToDepot | FromDepot | Read | Piece | No) -> bytes:
+def encode(message: ToDepot | FromDepot | Read | Piece | ReadRefused) -> bytes:
     """Encode a checkpoint daemon message, escaping any non-UTF-8 file names in its error texts."""
     try:
         return _encoder.encode(message)
@@ -220,8 +220,10 @@ def _cleaned(message: Any) -> Any:
     if isinstance(message, FoundSaves | SaveReports):
         reports = tuple(msgspec.structs.replace(report, why=clean(report.why)) for report in message.reports)
         return msgspec.structs.replace(message, reports=reports)
-    if isinstance(message, Tried):
-        return Tried(tuple(msgspec.structs.replace(folder, why=clean(folder.why)) for folder in message.bad))
+    if isinstance(message, DirectoryProblems):
+        return DirectoryProblems(
+            tuple(msgspec.structs.replace(folder, why=clean(folder.why)) for folder in message.bad)
+        )
     texts = {name: getattr(message, name) for name in ("why", "text") if hasattr(message, name)}
     return msgspec.structs.replace(message, **{name: clean(text) for name, text in texts.items()})
 
@@ -248,7 +250,7 @@ def decode_read(data: bytes) -> Read:
     return read
 
 
-def decode_reply(data: bytes) -> Piece | No:
+def decode_reply(data: bytes) -> Piece | ReadRefused:
     return _decoded(_replies, data)
 
 

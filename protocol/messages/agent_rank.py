@@ -141,7 +141,7 @@ class Exiting(msgspec.Struct, frozen=True, tag="exiting"):
     code: int
 
 
-class Lingers(msgspec.Struct, frozen=True, tag="lingers"):
+class StillRunning(msgspec.Struct, frozen=True, tag="lingers"):
     """The process is still alive outside perdure's functions. `where` describes what its main thread is doing."""
 
     where: str
@@ -324,7 +324,7 @@ FromRank = (
     | Leaving
     | Recovering
     | Exiting
-    | Lingers
+    | StillRunning
     | SaveReports
     | LogLine
     | Imported

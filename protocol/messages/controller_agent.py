@@ -16,7 +16,6 @@ import msgspec
 from ..checkpoints import (
     NO_FAULTS,
     NO_ORDERS,
-    BadFolder,
     ControllerTerm,
     DepotOrders,
     FaultRate,
@@ -25,6 +24,7 @@ from ..checkpoints import (
     SaveId,
     SaveReport,
     SaveReports,
+    UnusableDirectory,
 )
 from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
@@ -161,7 +161,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
 # ---- agent -> controller --------------------------------------------------------------------------------------
 
 
-class Given(msgspec.Struct, frozen=True, array_like=True):
+class ExplicitSetting(msgspec.Struct, frozen=True, array_like=True):
     """A setting that was set explicitly for an agent. `source` is the file, variable or option that set it."""
 
     name: str
@@ -201,7 +201,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     pending: tuple[SlotState, ...] = ()
     saves: tuple[SaveReport, ...] = ()
     group: str = ""
-    given: tuple[Given, ...] = ()
+    given: tuple[ExplicitSetting, ...] = ()
     program: str = ""
     port: int = 0
     min_agents: int = 0
@@ -260,7 +260,7 @@ class StopRequest(msgspec.Struct, frozen=True, tag="stop"):
     drains: bool = False
 
 
-class Stock(msgspec.Struct, frozen=True, tag="stock"):
+class InventoryPart(msgspec.Struct, frozen=True, tag="stock"):
     """The list of checkpoints that this agent's checkpoint daemon has found.
 
     It covers the node's local tier and, if the daemon was chosen to scan them, the committed checkpoints. It is sent
@@ -282,7 +282,7 @@ class Stock(msgspec.Struct, frozen=True, tag="stock"):
 class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     """Checkpoint directories that this node cannot write, or that another job owns. Sent before the inventory."""
 
-    folders: tuple[BadFolder, ...]
+    folders: tuple[UnusableDirectory, ...]
 
 
 class InjectionFailed(msgspec.Struct, frozen=True, tag="unharmed"):
@@ -325,7 +325,7 @@ class Phase(str, Enum):
     """The job is over, with `code`."""
 
 
-class Seat(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SlotAssignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A slot's rank assignment for a round. It is valid only for the process with this `generation`."""
 
     slot: Slot
@@ -379,7 +379,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
 
     round: int
     phase: Phase
-    seats: tuple[Seat, ...] = ()
+    seats: tuple[SlotAssignment, ...] = ()
     world_size: int = 0
     local_world_size: int = 0
     group_rank: int = 0
@@ -429,7 +429,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
 
 
-class Harm(msgspec.Struct, frozen=True, tag="harm"):
+class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
     """Inject a planned fault immediately and once, only into the process with this `slot` and `generation`."""
 
     fault: PlannedFault
@@ -480,7 +480,7 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
 Delivered = (
     Report
     | SaveReports
-    | Stock
+    | InventoryPart
     | Unwritable
     | SectionTimes
     | StopRequest
@@ -545,7 +545,7 @@ class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     seq: int
     ack: int
     directive: int = 0
-    seats: tuple[Seat, ...] = ()
+    seats: tuple[SlotAssignment, ...] = ()
     group_rank: int = 0
 
 
@@ -574,7 +574,7 @@ keys and send no Hello."""
 FromController = (
     Welcome
     | Directive
-    | Harm
+    | InjectFault
     | RequestParameterHashes
     | Refused
     | InProgress

@@ -18,7 +18,7 @@ from perdure.checkpoint_io.format.sidecar import (
     digest_of,
     encode_sidecar,
 )
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveId
 from perdure.protocol.host.files import write_atomic
 
 
@@ -70,11 +70,11 @@ def small_shard(folder: Path, save: SaveId, rank: int, world_size: int) -> bytes
     return write_shard(folder, save, 0, world_size, [row, lone], noise.randbytes(4096), noise.randbytes(70))
 
 
-def written_save(save_dir: Path, save: SaveId, world_size: int = 2) -> Publish:
+def written_save(save_dir: Path, save: SaveId, world_size: int = 2) -> CommitOrder:
     """Write all shards of a checkpoint on the durable tier, and return the order to commit it."""
     folder = save_dir / saving_name(save)
     digests = [small_shard(folder, save, rank, world_size) for rank in range(world_size)]
-    return Publish(save, world_size, checkpoint_digest(digests))
+    return CommitOrder(save, world_size, checkpoint_digest(digests))
 
 
 def local_save_of(local_dir: Path, node: str, save: SaveId, ranks: Sequence[int], world_size: int = 2) -> Path:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from perdure.bin.main import main
-from perdure.controller.core.state.events import SavesReported, Stocked
+from perdure.controller.core.state.events import InventoryReceived, SavesReported
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.model.build import build_model
@@ -90,7 +90,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     job.attached()
     job.wait(16.0)
     assert job.health()[1] == "waiting for the checkpoint inventory of n0 (17 s so far)"
-    job.write(Stocked("n0", "tcp://n0", ()))
+    job.write(InventoryReceived("n0", "tcp://n0", ()))
     job.entered(0, 0, 2)
     assert job.health()[1].startswith("waiting for rank 1 to enter the training function")
     job.entered(0, 1)
@@ -157,7 +157,7 @@ def test_a_trainer_that_restores_and_never_pings_is_not_stalled(watch):
     job = watch(save="/saves")
     job.opened()
     job.attached()
-    job.write(Stocked("n0", "tcp://n0", ()))
+    job.write(InventoryReceived("n0", "tcp://n0", ()))
     job.entered(0, 0, 1, 2)
     job.saved(10, 0)
     job.recover(step=-1)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from perdure.controller.peers import Peer, Peers
 from perdure.controller.relays import SETTLE_S, Relays
 from perdure.protocol.messages.codec import encode_body, pack
-from perdure.protocol.messages.controller_agent import Acknowledge, Directive, Phase, Seat
+from perdure.protocol.messages.controller_agent import Acknowledge, Directive, Phase, SlotAssignment
 from perdure.protocol.names import AgentName, slot_name
 from perdure.protocol.transport.relay import Relay
 
@@ -61,7 +61,7 @@ def test_a_shared_directive_is_sent_once_and_each_member_gets_its_own_frame() ->
         relay.gather(member.routing_id, pack("job", 4, member.session, 0, 0, encode_body(Acknowledge())), 0.0)
         member.reports.acked = 20 + number
         slot = slot_name(member.agent, 0)
-        plan = Directive(3, Phase.RUN, (Seat(slot, 1, number),), world_size=5, group_rank=number)
+        plan = Directive(3, Phase.RUN, (SlotAssignment(slot, 1, number),), world_size=5, group_rank=number)
         directive = {0: None, 4: replace(plan, generations={slot: 2})}.get(number, plan)
         relays.add(chosen, member, number, directive)
         body = encode_body(directive or Acknowledge())

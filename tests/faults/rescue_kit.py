@@ -140,7 +140,7 @@ def _with_places(function, before, after=None):
 def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None, inside=lambda seen: None):
     """plans: for each round its faults, which occur in its third step. change, inside: run after and in each block."""
     Training.inside = staticmethod(inside)
-    capsules.CapsuleExchange._exchange = _with_places(capsules.CapsuleExchange._exchange, "capsule")
+    capsules.BackupExchange._exchange = _with_places(capsules.BackupExchange._exchange, "capsule")
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     capsules.maximum = _with_places(capsules.maximum, "gate", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")

@@ -65,10 +65,10 @@ def test_saving_from_other_devices_does_not_initialise_cuda(run_script):
     run_script(
         """
         from perdure.checkpoint_io.collective_errors import check_collectives
-        from perdure.checkpoint_io.saving.image import Image
+        from perdure.checkpoint_io.saving.image import StagingBuffer
         check_collectives()
         target = torch.zeros(2)
-        Image(0)._fill_from({torch.device("meta"): ([target], [torch.ones(2)])})
+        StagingBuffer(0)._fill_from({torch.device("meta"): ([target], [torch.ones(2)])})
         assert target.tolist() == [1.0, 1.0]
         assert not torch.cuda.is_initialized()
         """

@@ -16,10 +16,10 @@ from perdure.protocol.messages.controller_agent import (
     ExitRecord,
     Heartbeat,
     Hello,
+    InventoryPart,
     Refused,
     Report,
     SlotState,
-    Stock,
     StopRequest,
     Welcome,
 )
@@ -262,7 +262,7 @@ class SimAgent:
         self._send(0, encode_body(hello))
         self.clock.after(HELLO_AGAIN_S, lambda: self._say_hello(session))
 
-    def push(self, message: Report | StopRequest | SaveReports | Stock) -> None:
+    def push(self, message: Report | StopRequest | SaveReports | InventoryPart) -> None:
         self._queue.push(encode_body(message), self.clock.now)
         self._poke()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Accept, Command, Direct, Finished, Log, Refuse, need_sync
+from perdure.controller.core.state.commands import Accept, Command, Finished, Log, Refuse, SendDirective, need_sync
 from perdure.controller.core.state.events import (
     Attached,
     Event,
@@ -121,7 +121,7 @@ class SimController:
             return
         if need_sync(commands):
             self.synced = len(self.journal)
-        elif any(isinstance(command, Direct) for command in commands):
+        elif any(isinstance(command, SendDirective) for command in commands):
             self.world.directed_unsynced()
         for command in commands:
             self._carry_out(command)
@@ -151,7 +151,7 @@ class SimController:
 
     def _carry_out(self, command: Command) -> None:
         match command:
-            case Direct():
+            case SendDirective():
                 peer = self._peers.agent(command.agent)
                 if peer is not None:
                     seq = peer.orders.sent(command.directive, self.clock.now)

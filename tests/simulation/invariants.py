@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from perdure.controller.core.state.phase import ENDING, JobPhase
-from perdure.controller.core.state.roster import ALIVE, Standing
+from perdure.controller.core.state.roster import ALIVE, SlotStatus
 from perdure.controller.core.state.round import RoundState
 from perdure.protocol.messages.controller_agent import Phase
 
@@ -71,7 +71,7 @@ def check_indexes(world: World) -> None:
     roster, slots = job.roster, list(job.roster.slots())
     counted = {(record, standing) for standing, records in roster.census.of.items() for record in records}
     assert counted == {(record, record.standing) for record in slots if record.standing in roster.census.of}
-    assert roster.census.ready == sum(record.standing is Standing.READY for record in slots)
+    assert roster.census.ready == sum(record.standing is SlotStatus.READY for record in slots)
     there = {agent for agent in roster.agents.values() if not agent.lost}
     assert roster.attached == there - roster.away == {agent for agent in there if agent.attached}
     assert roster.without_inventory == {agent for agent in there if not agent.has_inventory}

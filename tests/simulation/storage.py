@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
+    CommitOrder,
     DepotOrders,
     Prune,
-    Publish,
     Replicate,
     Resume,
     SaveEvent,
@@ -25,13 +25,13 @@ from perdure.protocol.checkpoints import (
     Tier,
     checkpoint_digest,
 )
-from perdure.protocol.messages.controller_agent import Stock
+from perdure.protocol.messages.controller_agent import InventoryPart
 
 if TYPE_CHECKING:
     from .agents import SimAgent
     from .world import World
 
-AnOrder = Publish | Prune | Replicate
+AnOrder = CommitOrder | Prune | Replicate
 
 
 def digest_of(save: SaveId, rank: int) -> bytes:
@@ -128,7 +128,7 @@ class Storage:
             record = saves.records.get(save)
             assert record is None or not (record.local.complete or record.durable.complete), f"{record} is given up"
 
-    def _check_publish(self, order: Publish) -> None:
+    def _check_publish(self, order: CommitOrder) -> None:
         save = order.save
         job = self.world.controller.job.state
         # One message from a reconnecting agent may both complete a checkpoint and start the next round.
@@ -185,7 +185,7 @@ class SimDepot:
     def _take_stock(self) -> None:
         if self._agent.alive:
             address = f"tcp://{self._agent.node}"
-            self._agent.push(Stock(address, self._storage.stock_of(self._agent.node)))
+            self._agent.push(InventoryPart(address, self._storage.stock_of(self._agent.node)))
 
     def order(self, orders: DepotOrders) -> None:
         self._orders = orders
@@ -206,7 +206,7 @@ class SimDepot:
         self._pending.discard(order)
         self._answered.add(order)
         match order:
-            case Publish():
+            case CommitOrder():
                 report = self._publish(order)
             case Prune():
                 report = self._prune(order)
@@ -217,7 +217,7 @@ class SimDepot:
         )
         self._agent.push(SaveReports((report,)))
 
-    def _publish(self, order: Publish) -> SaveReport:
+    def _publish(self, order: CommitOrder) -> SaveReport:
         storage, save = self._storage, order.save
         there = storage.published.get(save.step)
         if there is not None and there != order.over:

@@ -10,7 +10,7 @@ import msgspec
 
 from perdure.controller.core.state.commands import Command
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.names import AgentName, Slot
 from perdure.protocol.settings import Settings
 
@@ -60,7 +60,7 @@ class World:
         functions: int = 1,
         function_s: float = 10.0,
         plain: bool = False,
-        past: Past | None = None,
+        past: AttemptCarryover | None = None,
         wrong: WrongResult | None = None,
         tracing: bool = False,
     ) -> None:
@@ -70,7 +70,7 @@ class World:
         self.functions = functions
         self.plain = plain
         """Whether the job runs an unmodified script."""
-        self.past = past or Past()
+        self.past = past or AttemptCarryover()
         self.wrong = wrong
         self.weather = Weather()
         self.crash_chance = 0.0

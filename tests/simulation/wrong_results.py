@@ -16,7 +16,7 @@ from collections.abc import Callable
 from enum import Enum
 from random import Random
 
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.core.state.verdicts import Case, Verdict
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.reports.checked_step import PEER_REJECTED, REJECTED, CheckedStep, Rejection
@@ -137,7 +137,7 @@ class Owner:
         )
         step = chance.choice((chance.randint(1, 45), SAVE_EVERY + 1))
         self.wrong = WrongResult(kind, step, chance.randrange(self.ranks), worsens=chance.random() < 0.3)
-        self.past = Past()
+        self.past = AttemptCarryover()
         self.worlds: list[World] = []
 
     def run_attempt(self) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.journal.counts import past_of
 from perdure.controller.journal.format import FORMAT
 from perdure.controller.journal.identity import job_identity
@@ -45,9 +45,9 @@ def test_the_files_open_and_a_requeue_continues_the_retry_count(tmp_path: Path, 
     assert read_holder(run.lock).who == "controller of job sample"
     if attempt > 1:
         assert JobEnd.read(run.path / "attempt-2" / "verdict.json").code == 75
-        assert past_of(run, lines) == Past(retries=2, step=7, failed_at=7)
+        assert past_of(run, lines) == AttemptCarryover(retries=2, step=7, failed_at=7)
     assert attempt_number(run, {"SLURM_RESTART_COUNT": str(attempt)}.get) == attempt + 1
-    assert past_of(run, lines) == Past(retries=attempt - 1, step=7, failed_at=7)
+    assert past_of(run, lines) == AttemptCarryover(retries=attempt - 1, step=7, failed_at=7)
     assert lines == []
 
 
@@ -111,7 +111,7 @@ def test_an_upgrade_under_a_running_job_requests_a_requeue(tmp_path: Path) -> No
         job.kill_everything()
     assert job.reason() == "another version of perdure left attempt 3 unfinished"
     run.rotate_finished()
-    assert past_of(run, Lines()) == Past(retries=2, step=7, failed_at=7, rank_faults=2, restarts=2)
+    assert past_of(run, Lines()) == AttemptCarryover(retries=2, step=7, failed_at=7, rank_faults=2, restarts=2)
 
 
 NEWER = "has format version 2, and this perdure reads versions up to 1"

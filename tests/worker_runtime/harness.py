@@ -20,10 +20,10 @@ from perdure.protocol.messages.agent_rank import (
     Finish,
     FromRank,
     Interrupt,
-    Lingers,
     Raised,
     Ready,
     Recovering,
+    StillRunning,
     ToRank,
 )
 from perdure.protocol.messages.log_line import LogLine
@@ -58,7 +58,7 @@ class Rank:
         self.page.write_timeouts(settings, 1)
         self.notes: list[LogLine] = []
         self.steps: list[Recovering] = []
-        self.lingers: list[Lingers] = []
+        self.lingers: list[StillRunning] = []
         self._decoder: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
         self._ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         head += "import os, sys, time, threading\nimport perdure\n"
@@ -102,7 +102,7 @@ class Rank:
             message = self._decoder.decode(packet)
             if isinstance(message, LogLine):
                 self.notes.append(message)
-            elif isinstance(message, Lingers):
+            elif isinstance(message, StillRunning):
                 self.lingers.append(message)
             elif isinstance(message, Recovering):
                 self.steps.append(message)

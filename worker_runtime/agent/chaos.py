@@ -18,7 +18,7 @@ from ...protocol.control.chaos import TRAINER_FAULTS, ChaosKind, PlannedFault
 from ...protocol.log_events.faults import ChaosEvent
 from ...protocol.messages.agent_rank import InjectInRank
 from ...protocol.messages.codec import encode_rank
-from ...protocol.messages.controller_agent import Harm, InjectionFailed
+from ...protocol.messages.controller_agent import InjectFault, InjectionFailed
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import Slot
 from ...protocol.settings import Settings
@@ -41,7 +41,7 @@ class InjectionError(Exception):
     """The fault could not be injected. The message gives the reason."""
 
 
-async def inject(order: Harm, context: AgentContext, processes: Mapping[Slot, RankProcess], token: str) -> None:
+async def inject(order: InjectFault, context: AgentContext, processes: Mapping[Slot, RankProcess], token: str) -> None:
     """Inject a fault, or report to the controller why that fails. token: marks this agent's descendants"""
     fault, process = order.fault, processes.get(order.slot)
     try:

@@ -34,9 +34,9 @@ from ...protocol.messages.controller_agent import (
     Directive,
     Forward,
     FromController,
-    Harm,
     Heartbeat,
     Hello,
+    InjectFault,
     Refused,
     Relayed,
     RelayOpen,
@@ -87,7 +87,7 @@ class Handlers:
     welcomed: Callable[[Welcome], None]
     directed: Callable[[int, Directive], None]
     """Called with the controller's incarnation and the desired state."""
-    harm: Callable[[Harm], None]
+    harm: Callable[[InjectFault], None]
     """Called with a fault to inject."""
     ask: Callable[[RequestParameterHashes], None]
     """Called with a request to forward to a rank."""
@@ -436,7 +436,7 @@ class ControllerLink:
         self.wakeup.set()
 
     def _dispatch(self, envelope: Envelope, message: FromController) -> None:
-        if isinstance(message, Harm):
+        if isinstance(message, InjectFault):
             self._on.harm(message)
         elif isinstance(message, RequestParameterHashes):
             self._on.ask(message)

@@ -21,10 +21,10 @@ import trio
 from ...checkpoint_io.depot.stream import Frames, send_frame
 from ...protocol.checkpoints import (
     NO_ORDERS,
+    CommitOrder,
     ControllerTerm,
     DepotOrders,
     JobIdentity,
-    Publish,
     Replicate,
     SaveEvent,
     SaveReport,
@@ -36,15 +36,15 @@ from ...protocol.host.syscalls import pidfd_open
 from ...protocol.messages.agent_depot import (
     BadFrame,
     Begin,
+    DirectoryProblems,
     FinishDepot,
     FoundSaves,
     Order,
-    Tried,
     decode_from_depot,
     encode,
     failures,
 )
-from ...protocol.messages.controller_agent import Stock, Unwritable
+from ...protocol.messages.controller_agent import InventoryPart, Unwritable
 from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.settings import Settings
@@ -77,7 +77,7 @@ class DepotLink:
     def __init__(
         self,
         environ: Mapping[str, str],
-        deliver: Callable[[SaveReports | Stock | Unwritable], None],
+        deliver: Callable[[SaveReports | InventoryPart | Unwritable], None],
         write: Callable[[str, str], None],
     ) -> None:
         """
@@ -95,7 +95,7 @@ class DepotLink:
         self._orders_term: ControllerTerm | None = None
         """The controller that gave `_orders`. It differs from `_term` until a new controller's first directive."""
         self._orders = NO_ORDERS
-        self._publishing: set[Publish] = set()
+        self._publishing: set[CommitOrder] = set()
         """The commit orders that have no reply yet."""
         self._finishing = False
         self._changed = False
@@ -191,7 +191,7 @@ class DepotLink:
         pause = f"restarting it in {BACKOFF_S:g} s; until then this agent cannot commit or replicate checkpoints"
         self._write("error", f"{why}; {pause}")
         assert self._begin is not None
-        reported: frozenset[Publish | Replicate] = frozenset()
+        reported: frozenset[CommitOrder | Replicate] = frozenset()
         until = trio.current_time() + BACKOFF_S
         while not self._finishing and trio.current_time() < until:
             orders = (*self._orders.publish, *self._orders.replicate)
@@ -282,10 +282,10 @@ class DepotLink:
         match message:
             case FoundSaves():
                 durable = self._begin is not None and self._begin.durable
-                self._deliver(Stock(message.address, message.reports, durable, message.last, message.training))
+                self._deliver(InventoryPart(message.address, message.reports, durable, message.last, message.training))
             case SaveReports():
                 self._forward_reports(message.reports)
-            case Tried():
+            case DirectoryProblems():
                 self._deliver(Unwritable(message.bad))
             case LogLine():
                 self._write(message.level, message.text)

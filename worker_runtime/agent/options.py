@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...protocol.messages.controller_agent import Given
+from ...protocol.messages.controller_agent import ExplicitSetting
 from ...protocol.names import AgentName
 from ...protocol.settings import Settings
 from ..shared.environment_rules import Stack
@@ -36,7 +36,7 @@ class AgentOptions:
     slots: int
     settings: Settings
     """The locally configured settings. The controller's settings replace them when it accepts the agent."""
-    given: tuple[Given, ...] = ()
+    given: tuple[ExplicitSetting, ...] = ()
     """The settings that are not defaults, with their sources."""
     stack: Stack = NO_STACK
     """The software installed on this host."""

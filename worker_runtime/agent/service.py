@@ -32,8 +32,8 @@ from ...protocol.log_events.checkpoints import DepotEvent
 from ...protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
     Directive,
-    Harm,
     Hello,
+    InjectFault,
     Phase,
     Report,
     SlotState,
@@ -323,7 +323,7 @@ class Agent:
         if directive.watched_step >= 0:
             self._heartbeats.watch_step(directive.round, directive.watched_step)
 
-    def _inject_fault(self, order: Harm) -> None:
+    def _inject_fault(self, order: InjectFault) -> None:
         self._context.nursery.start_soon(inject, order, self._context, self._ranks.processes, self._token)
 
     def _forward_request(self, request: RequestParameterHashes) -> None:

@@ -1,7 +1,7 @@
 """The health checks of a rank: before its first rank assignment, and after every round.
 
-A failure raises `Unfit`, and the process is replaced. `DeviceFault` means that a new process would not help either, so
-the controller leaves the slot empty.
+A failure raises `ProcessUnusable`, and the process is replaced. `DeviceFault` means that a new process would not help
+either, so the controller leaves the slot empty.
 """
 
 import os
@@ -15,13 +15,13 @@ from ...protocol.settings import KNOBS
 from .abort import Hook, bounded, name_of
 from .deadlines import StepDeadlines
 from .gpu_health import GpuMonitor
-from .teardown import Unfit
+from .teardown import ProcessUnusable
 
 CHECK_LIMIT_S = 60.0
 """How long one health check may take, or the initialisation of NVML."""
 
 
-class DeviceFault(Unfit):
+class DeviceFault(ProcessUnusable):
     """The rank's GPU is broken."""
 
     error = DEVICE_FAULT
@@ -56,15 +56,18 @@ class HealthChecks:
                 raise DeviceFault(f"{problem}; a job that uses no GPU can set gpu_health_check=false")
 
     def run_users(self) -> None:
-        """Run the user's health checks. Raises Unfit if one fails."""
+        """Run the user's health checks. Raises ProcessUnusable if one fails."""
         for hook in self._users:
             if _call(name_of(hook), hook) is False:
-                raise Unfit(f"health check {name_of(hook)} failed")
+                raise ProcessUnusable(f"health check {name_of(hook)} failed")
 
     def run_devices(
         self, devices: Sequence[int], deadlines: StepDeadlines, warn: Callable[[str], None], *, nvml: bool
     ) -> None:
-        """Check `used_devices()` for a sticky CUDA error, and the first of them with NVML if `nvml`. Raises Unfit."""
+        """Check `used_devices()` for a sticky CUDA error, and the first of them with NVML if `nvml`.
+
+        Raises ProcessUnusable.
+        """
         if not devices:
             return
         cuda: Any = sys.modules["torch.cuda"]
@@ -75,7 +78,7 @@ class HealthChecks:
                 if problem := _call("gpu", lambda: monitor.gpu_problem(gpu)):
                     raise DeviceFault(str(problem))
                 if problem := _call("nic", lambda: monitor.nic_problem(gpu)):
-                    raise Unfit(str(problem))
+                    raise ProcessUnusable(str(problem))
             _call("cuda", lambda: [cuda.synchronize(device) for device in devices])
 
     def _open(self, warn: Callable[[str], None]) -> GpuMonitor | None:
@@ -106,4 +109,4 @@ def _call(name: str, check: Hook) -> object:
     try:
         return bounded(check, CHECK_LIMIT_S, f"health check {name}")
     except Exception as error:
-        raise Unfit(f"health check {name} failed: {type(error).__name__}: {error}") from error
+        raise ProcessUnusable(f"health check {name} failed: {type(error).__name__}: {error}") from error

@@ -367,7 +367,7 @@ class _Meshes:
         self.any_made = False
         """Whether this round has created a mesh. Compiled code may refer to a mesh even after it was freed."""
         self._expiries = 0
-        self._now = _Now()
+        self._now = _CurrentAssignment()
 
     def watch(self, module: ModuleType) -> None:
         kind: Any = getattr(module, "DeviceMesh", None)
@@ -452,7 +452,7 @@ def _reduced(mesh: Any, kind: Any, protocol: int) -> Any:
     return make, (kind, object, None), state
 
 
-class _Now:
+class _CurrentAssignment:
     """The current rank assignment, for the methods of expired meshes."""
 
     def __init__(self) -> None:
@@ -461,7 +461,7 @@ class _Now:
         self.warned = False
 
 
-def _guard_expired(original: Callable[..., Any], now: _Now) -> Callable[..., Any]:
+def _guard_expired(original: Callable[..., Any], now: _CurrentAssignment) -> Callable[..., Any]:
     """Wrap the DeviceMesh method `original` so that it raises or warns when called on a mesh of an earlier round."""
 
     @functools.wraps(original)

@@ -1,6 +1,6 @@
 """Cleans up between rounds: destroys process groups, runs finalize hooks and releases cached GPU memory.
 
-After a failure here (`Unfit`) the process exits, because it would fail the next round for all ranks.
+After a failure here (`ProcessUnusable`) the process exits, because it would fail the next round for all ranks.
 """
 
 import gc
@@ -39,21 +39,24 @@ STALE_LIMIT = 3
 """How many rounds' process groups may stay uncollected. A full garbage collection is too slow to run every round."""
 
 
-class Unfit(Exception):
+class ProcessUnusable(Exception):
     """This process must not take part in another round."""
 
     error = ""
     """The `error` of the fault that is reported."""
 
 
-class TeardownFailed(Unfit):
+class TeardownFailed(ProcessUnusable):
     """The process groups could not be destroyed."""
 
     error = RECOVERY_FAILED
 
 
 def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
-    """Destroy every process group. They are already aborted, so this does not wait for other ranks. Raises Unfit."""
+    """Destroy every process group. They are already aborted, so this does not wait for other ranks.
+
+    Raises ProcessUnusable.
+    """
     distributed: Any = sys.modules.get("torch.distributed")
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     if distributed is None or c10d is None:
@@ -146,12 +149,12 @@ def _restore_excepthook() -> None:
 
 
 def run_finalize(hooks: Sequence[Hook]) -> None:
-    """Run the user's finalize hooks in the main thread. `recovery_timeout` does not limit them. Raises Unfit."""
+    """Run the user's finalize hooks in the main thread, outside of `recovery_timeout`. Raises ProcessUnusable."""
     for hook in hooks:
         try:
             hook()
         except Exception as error:
-            raise Unfit(f"finalize hook {name_of(hook)} failed: {type(error).__name__}: {error}") from error
+            raise ProcessUnusable(f"finalize hook {name_of(hook)} failed: {type(error).__name__}: {error}") from error
 
 
 def release_gpu_memory(devices: Sequence[int], deadlines: StepDeadlines) -> None:

@@ -22,7 +22,7 @@ from typing import Any, NoReturn, cast
 import msgspec
 
 from ...protocol.host.text import clean
-from ...protocol.messages.agent_rank import Exiting, Lingers
+from ...protocol.messages.agent_rank import Exiting, StillRunning
 from ..shared import beat_page as beats
 from ..shared.beat_page import BeatPage
 from .failure import exit_status, is_user_code
@@ -114,7 +114,7 @@ class ExitWatch:
         self._send(Exiting(self._code()))
         self._changed.set()
         if self._thread is None:  # no resilient function was called yet, so no thread reports the place
-            self._send(Lingers(describe_main_thread(exiting=True)))
+            self._send(StillRunning(describe_main_thread(exiting=True)))
 
     def _code(self) -> int:
         """Return the expected exit code. The code of a direct `raise SystemExit` in the script is not visible here."""
@@ -138,10 +138,10 @@ class ExitWatch:
                 return
             if getattr(threading, "_SHUTTING_DOWN", False):
                 self.begins()
-            self._send(Lingers(describe_main_thread(exiting=self._reported)))
+            self._send(StillRunning(describe_main_thread(exiting=self._reported)))
             pause = min(pause * 2, LONGEST_PAUSE_S)
 
-    def _send(self, message: Exiting | Lingers) -> None:
+    def _send(self, message: Exiting | StillRunning) -> None:
         with suppress(OSError):  # the agent is gone, or does not read its messages
             end = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, fileno=self._fd)
             try:

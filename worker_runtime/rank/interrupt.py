@@ -71,7 +71,7 @@ from ..collectives.devices import await_queued_work
 from .agreed_stop import AgreedStop
 from .failure import frame_in_collective, user_place
 from .safe_points import HoldReason, codes_of_handlers, finishes, hold, imported
-from .swallow import Spot, spots, swallower
+from .swallow import FrameLocation, spots, swallower
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -190,7 +190,7 @@ class FunctionCall:
         self._wake = wake
         self._step = step
         self._lock = threading.Lock()
-        self._stack: list[Spot] = []
+        self._stack: list[FrameLocation] = []
         self._raised_at = 0.0
         self._outer: BaseException | None = None
         """The exception that was already being handled when the function was called. It does not indicate cleanup."""

@@ -51,7 +51,7 @@ from ..collectives.health import HealthChecks
 from ..collectives.hooks import TorchHooks
 from ..collectives.memories import MESH_MODULE, GlobalCaches
 from ..collectives.store import Port, host_store
-from ..collectives.teardown import Unfit, destroy_groups, release_gpu_memory, run_finalize
+from ..collectives.teardown import ProcessUnusable, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..shared import beat_page as beats
@@ -132,13 +132,17 @@ class RankRuntime:
         self._compatibility.check_python()
         try:
             self.hooks.health.run_first(self._local_rank, self.link.warn_once)
-        except Unfit as error:
+        except ProcessUnusable as error:
             return Ready(fault=self.unfit(error, NO_ROUND))
         return Ready()
 
     def unfit(self, error: Exception, round: int) -> Fault:
         """Return the fault of a process whose teardown or health check has raised `error`."""
-        text, kind = (str(error), error.error) if isinstance(error, Unfit) else (f"{type(error).__name__}: {error}", "")
+        text, kind = (
+            (str(error), error.error)
+            if isinstance(error, ProcessUnusable)
+            else (f"{type(error).__name__}: {error}", "")
+        )
         fault = self.faults.unhealthy(text, str(error.__cause__ or ""), round, self.page.words[W_STEP])
         return msgspec.structs.replace(fault, error=kind)
 

@@ -18,7 +18,7 @@ from .failure import name_of_frame
 _EVENT_LOOP = os.path.join(sysconfig.get_path("stdlib"), "asyncio", "")
 
 
-class Spot(NamedTuple):
+class FrameLocation(NamedTuple):
     """The location of one stack frame."""
 
     identity: int
@@ -27,16 +27,16 @@ class Spot(NamedTuple):
     place: str
 
 
-def spots(frame: FrameType | None) -> list[Spot]:
+def spots(frame: FrameType | None) -> list[FrameLocation]:
     """Return the locations of a frame and all its callers, innermost first."""
-    found: list[Spot] = []
+    found: list[FrameLocation] = []
     while frame is not None:
-        found.append(Spot(id(frame), frame.f_code, frame.f_lasti, name_of_frame(frame)))
+        found.append(FrameLocation(id(frame), frame.f_code, frame.f_lasti, name_of_frame(frame)))
         frame = frame.f_back
     return found
 
 
-def swallower(then: list[Spot], now: list[Spot]) -> str:
+def swallower(then: list[FrameLocation], now: list[FrameLocation]) -> str:
     """Return the `file:line` that caught the exception raised at stack `then`, or an empty string if unknown."""
     there = {(spot.identity, spot.code) for spot in now}
     gone = list(takewhile(lambda spot: (spot.identity, spot.code) not in there, then))
@@ -47,7 +47,7 @@ def swallower(then: list[Spot], now: list[Spot]) -> str:
     return "" if left is None or left.code.co_filename.startswith(_EVENT_LOOP) else left.place
 
 
-def _catches(spot: Spot) -> bool:
+def _catches(spot: FrameLocation) -> bool:
     # Typeshed lacks `exception_entries`. If a later Python drops it, no `except` is found.
     bytecode: Any = dis.Bytecode(spot.code)
     instructions = {each.offset: each for each in bytecode}

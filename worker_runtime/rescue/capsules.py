@@ -37,7 +37,7 @@ class Replica(NamedTuple):
     node: int
 
 
-class Gate(NamedTuple):
+class UpdateBarrierResult(NamedTuple):
     """What all ranks learn at the gate.
 
     first, last: the lowest and the highest step of any rank.
@@ -69,7 +69,7 @@ def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
     return holders
 
 
-class CapsuleExchange:
+class BackupExchange:
     """One rank's replicas in a round, and the capsules that it keeps for them.
 
     replicas: the ranks with the same parameters, optimizer state and gradients, including this one.
@@ -109,14 +109,14 @@ class CapsuleExchange:
         self._capacity = nbytes + nbytes // 4
         return True
 
-    def pass_gate(self, step: int, capsule: bytes, fingerprint: int, *, refused: bool) -> Gate:
+    def pass_gate(self, step: int, capsule: bytes, fingerprint: int, *, refused: bool) -> UpdateBarrierResult:
         """Exchange the capsules of `step`, and wait for all ranks. This is a collective call."""
         while True:
             diverged = self._exchange(step, capsule, fingerprint)
             nbytes = len(capsule) if len(capsule) <= CAPSULE_LIMIT else 0
             first, last, *rest = maximum([-step, step, nbytes, diverged, refused], self._device)
             self._check()
-            gate = Gate(-first, last, rest[0], bool(rest[1]), bool(rest[2]))
+            gate = UpdateBarrierResult(-first, last, rest[0], bool(rest[1]), bool(rest[2]))
             if not self._grow(gate.nbytes):
                 return gate
 

@@ -25,7 +25,7 @@ from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
-from .capsules import CAPSULE_LIMIT, CapsuleExchange, Gate
+from .capsules import CAPSULE_LIMIT, BackupExchange, UpdateBarrierResult
 from .merging import first_difference, merged, require_evidence
 from .snapshot import Snapshot, Snapshots, rewound, small_tree
 from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
@@ -96,7 +96,7 @@ class Updates:
         self._hooks = hooks
         self._snapshots = Snapshots()
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
-        self._exchange: CapsuleExchange | None = None
+        self._exchange: BackupExchange | None = None
         self._finished: _Finished | None = None
         self._open: tuple[int, State, Snapshot] | None = None
         """The update that is running or was torn."""
@@ -150,7 +150,7 @@ class Updates:
         if name := finished.after.changed_schedule():
             self._hooks.refuse(f"changes {name!r} outside of round.update: move its step or update into the block")
 
-    def _pass_gate(self, step: int, before: Snapshot, fingerprint: int) -> Gate | None:
+    def _pass_gate(self, step: int, before: Snapshot, fingerprint: int) -> UpdateBarrierResult | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
         call = self._hooks.call
         exchange = self._exchange or self._begin(before)
@@ -170,7 +170,7 @@ class Updates:
             return None
         return gate
 
-    def _begin(self, before: Snapshot) -> CapsuleExchange:
+    def _begin(self, before: Snapshot) -> BackupExchange:
         hooks = self._hooks
         if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
             raise RuntimeError(
@@ -178,12 +178,14 @@ class Updates:
                 "torch.distributed.init_process_group() first"
             )
         self._large_buffers = hash_large_buffers(before)
-        self._exchange = CapsuleExchange(
+        self._exchange = BackupExchange(
             hooks.rank, hooks.node, compute_device(referenced(before)), hooks.call.await_device
         )
         return self._exchange
 
-    def _communicate(self, exchange: CapsuleExchange, step: int, before: Snapshot, fingerprint: int) -> Gate:
+    def _communicate(
+        self, exchange: BackupExchange, step: int, before: Snapshot, fingerprint: int
+    ) -> UpdateBarrierResult:
         refused = bool(self._hooks.refusal)
         if self._searches:
             gate = exchange.pass_gate(step, before.data, fingerprint, refused=refused)

@@ -19,11 +19,11 @@ from ....protocol.checkpoints import (
     Tier,
 )
 from ....protocol.exit_codes import ExitCode
-from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, Seat, Stage
+from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, SlotAssignment, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
 from ..saves.orders import first_rank
-from ..state.commands import Direct
+from ..state.commands import SendDirective
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
@@ -46,7 +46,7 @@ PRUNES_AT_ONCE = 1000
 _RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
 
 
-def changed_directives(job: JobState) -> list[Direct]:
+def changed_directives(job: JobState) -> list[SendDirective]:
     """Return a directive for each agent in `job.touched` whose desired state differs from the last one sent to it."""
     shared, saves = _shared(job), job.saves
     round = job.preview if shared.phase is Phase.HOLD and job.preview is not None else job.round
@@ -55,7 +55,7 @@ def changed_directives(job: JobState) -> list[Direct]:
     depots_work = any(orders) or shared.phase is Phase.END
     tables = _tables(job)
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
-    out: list[Direct] = []
+    out: list[SendDirective] = []
     for name, agent in job.touched.items():
         if not agent.attached or job.roster.agents[name] is not agent:
             continue
@@ -68,7 +68,7 @@ def changed_directives(job: JobState) -> list[Direct]:
             directive = msgspec.structs.replace(directive, depot=depot)
         if (before := job.sent.get(name)) != directive:
             job.sent[name] = directive
-            out.append(Direct(name, directive, is_witnessed and _only_aborts(before, directive)))
+            out.append(SendDirective(name, directive, is_witnessed and _only_aborts(before, directive)))
     job.touched.clear()
     return out
 
@@ -150,7 +150,9 @@ def _training_record(job: JobState) -> TrainingRecord | None:
     return record
 
 
-def _with_seats(directive: Directive, round: RoundState, agent: AgentRecord, seats: tuple[Seat, ...]) -> Directive:
+def _with_seats(
+    directive: Directive, round: RoundState, agent: AgentRecord, seats: tuple[SlotAssignment, ...]
+) -> Directive:
     node, plan = agent.node, round.resumes_from
     resume = None if plan is None else plan.for_node(node, tuple(seat.rank for seat in seats))
     return msgspec.structs.replace(

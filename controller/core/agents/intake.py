@@ -22,7 +22,7 @@ from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
 from ..state.job_state import Death, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
-from ..state.roster import AgentRecord, SlotRecord, Standing
+from ..state.roster import AgentRecord, SlotRecord, SlotStatus
 from ..state.round import RoundState
 from . import results
 
@@ -30,7 +30,7 @@ NEVER_BEGAN = frozenset({2, 126, 127})
 """The exit codes of a script with bad arguments and of a command that cannot be run."""
 
 # Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_GATE, _RUNNING, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, Standing.READY, Standing.INSIDE
+_GATE, _RUNNING, _READY, _INSIDE = Stage.GATE, Stage.RUNNING, SlotStatus.READY, SlotStatus.INSIDE
 _RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
 
 
@@ -89,7 +89,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         record.ready_since = job.now
     if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
         job.gathered.add(record)
-    if agent.has_slot_orders and record.standing in (Standing.CONDEMNED, Standing.AWAITED):
+    if agent.has_slot_orders and record.standing in (SlotStatus.CONDEMNED, SlotStatus.AWAITED):
         job.touch(agent)
     _pass_barriers(job.round, record)
     _record_position(job, record)

@@ -7,10 +7,10 @@ from ..agents import intake
 from ..policies import escalation, learned_limits, rerun_elsewhere, round_summary, stopping
 from ..saves import certified, quarantine, rescue
 from ..state import wording
-from ..state.blame import Blame, is_bare_death
+from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
-from ..state.roster import LEAVING, Standing
+from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
 from . import planning
@@ -25,7 +25,7 @@ def on_barrier_timeout(job: JobState) -> bool:
     if round.to_settle:  # these have waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)
         rescue.decide(job, may_wait=False)
-    unfit = [rank for rank, record in round.seats.items() if record.standing is Standing.UNFIT]
+    unfit = [rank for rank, record in round.seats.items() if record.standing is SlotStatus.UNFIT]
     intake.give_up(job, unfit, f"failed its health check and did not exit {limit}")
     return True
 
@@ -110,5 +110,5 @@ def _close(job: JobState, round: RoundState) -> bool:
     return escalation.escalate(job, blame)
 
 
-def _describe_cause(blame: Blame) -> str:
+def _describe_cause(blame: RootCause) -> str:
     return wording.describe(blame.cause.fault, blame.cause.rank)

@@ -4,7 +4,7 @@ import math
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import counted
-from ....protocol.log_events.checkpoints import StockLateEvent
+from ....protocol.log_events.checkpoints import InventoryLateEvent
 from ....protocol.log_events.job import FormingLateEvent
 from ....protocol.training import home_of
 from ..agents.intake import exit_status
@@ -14,7 +14,7 @@ from ..saves.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
-from ..state.roster import COMING, LEAVING, SlotRecord, Standing
+from ..state.roster import COMING, LEAVING, SlotRecord, SlotStatus
 
 
 def _is_complete(job: JobState) -> bool:
@@ -68,7 +68,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
     if Timer.ENOUGH in job.timers or ready < needed or orders.publishers(job):
         return False
     for agent in job.roster.without_inventory if job.keeps_saves else ():
-        ready -= sum(record.standing is Standing.READY for record in agent.slots.values())
+        ready -= sum(record.standing is SlotStatus.READY for record in agent.slots.values())
         if ready < needed:
             return False
     if not has_waited:
@@ -94,7 +94,7 @@ def start_when_complete(job: JobState) -> bool:
 
 def _end_if_function_not_called(job: JobState) -> bool:
     """End the job if processes exited without calling a resilient function. Return whether it ends."""
-    dead = job.roster.census.of[Standing.DEAD]
+    dead = job.roster.census.of[SlotStatus.DEAD]
     if len(dead) < job.roster.not_lost() and not any(map(_exited_with_zero, dead)):
         return False
     slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
@@ -146,7 +146,7 @@ def _inventories_done(job: JobState) -> bool:
     else:
         saves = wording.listing(map(str, job.saves.publications))
         text = f"an earlier job's {saves} could not be committed within {INVENTORY_TIMEOUT_S:g} s; starting anyway"
-        job.log(StockLateEvent(text, level="warning"))
+        job.log(InventoryLateEvent(text, level="warning"))
     return True
 
 

@@ -17,7 +17,7 @@ from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
-from ..state.roster import ALIVE, SlotRecord, Standing, is_on_its_way
+from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_on_its_way
 from ..state.round import RoundState
 from ..state.round_records import RoundValidation, Times
 
@@ -226,7 +226,7 @@ def _describe_shortage(job: JobState, ready: list[SlotRecord]) -> str:
     slots = list(job.roster.slots())
     gone = [record for record in slots if record.standing not in ALIVE]
     chosen = set(ready)
-    healthy = [record for record in slots if record.standing is Standing.READY and not record.suspect]
+    healthy = [record for record in slots if record.standing is SlotStatus.READY and not record.suspect]
     out = [record for record in healthy if record not in chosen]
     text = f"dead: {wording.listing(map(_describe_dead, gone)) if gone else 'none'}"
     if out and job.settings.granularity == "node":

@@ -8,9 +8,9 @@ from ..saves import copies, orders, outcomes, passing
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
-from ..state.roster import ALIVE, SlotRecord, Standing
+from ..state.roster import ALIVE, SlotRecord, SlotStatus
 
-_ABSENT = frozenset(Standing) - ALIVE - {Standing.DYING}
+_ABSENT = frozenset(SlotStatus) - ALIVE - {SlotStatus.DYING}
 
 
 def end_when_all_exited(job: JobState) -> bool:

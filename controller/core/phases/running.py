@@ -12,7 +12,7 @@ from ..saves import outcomes
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
-from ..state.roster import Standing
+from ..state.roster import SlotStatus
 from ..state.round import RoundState
 from . import reconfiguring, straggler_actions
 
@@ -116,7 +116,7 @@ def complete_when_all_returned(job: JobState) -> bool:
         reconfiguring.cancel(job)
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
-    if late := [record.slot for record in job.roster.slots() if record.standing is Standing.STARTING]:
+    if late := [record.slot for record in job.roster.slots() if record.standing is SlotStatus.STARTING]:
         job.log(
             WaitingEvent(f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(late)}")
         )

@@ -18,8 +18,8 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.faults import ChaosEvent, ChaosOverEvent, ChaosPlanEvent
 from ..state import wording
 from ..state.chaos import LastInjection
-from ..state.commands import Answer, Strike
-from ..state.events import Missed, Planned, StepFaultInjected
+from ..state.commands import Answer, SendFault
+from ..state.events import InjectionMissed, Planned, StepFaultInjected
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import SlotRecord
@@ -61,7 +61,7 @@ def on_plan(job: JobState, event: Planned) -> None:
     job.commands.append(Answer(plan.name))
 
 
-def missed(job: JobState, event: Missed) -> None:
+def missed(job: JobState, event: InjectionMissed) -> None:
     """Log a fault that could not be injected, and let the next one proceed."""
     chaos = job.chaos
     fault = _pop_step_fault(job, event.number)
@@ -145,10 +145,10 @@ def _announce(job: JobState) -> None:
         rank = fault.rank_in(round.size)
         record = round.seats.get(rank)
         if record is None or record.state.plain:
-            missed(job, Missed(fault.number, _why_not_injectable(rank, round.size, record)))
+            missed(job, InjectionMissed(fault.number, _why_not_injectable(rank, round.size, record)))
         elif fault not in round.chaos:
             round.chaos += (fault,)
-            job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
+            job.commands.append(SendFault(fault, record.agent.name, record.slot, record.state.generation))
 
 
 def _why_not_injectable(rank: int, size: int, record: SlotRecord | None) -> str:
@@ -200,16 +200,16 @@ def _inject(job: JobState, fault: PlannedFault) -> None:
     rank = fault.rank_in(round.size)
     record = round.seats.get(rank)
     if record is None or (record.state.plain and fault.kind in TRAINER_FAULTS):
-        missed(job, Missed(fault.number, _why_not_injectable(rank, round.size, record)))
+        missed(job, InjectionMissed(fault.number, _why_not_injectable(rank, round.size, record)))
     elif fault.kind is ChaosKind.CONTROLLER_LOSS:
         _log(job, fault, f"kills controller incarnation {job.incarnation}")
-        job.commands.append(Strike(fault))
+        job.commands.append(SendFault(fault))
     elif fault.kind is ChaosKind.NODE_LOSS:
         _inject_into_node(job, fault, rank, record)
     else:
         target = f"node {record.agent.node}" if fault.kind in NODE_FAULTS else f"rank {rank} ({record.slot})"
         _log(job, fault, f"injected into {target}", rank, record)
-        job.commands.append(Strike(fault, record.agent.name, record.slot, record.state.generation))
+        job.commands.append(SendFault(fault, record.agent.name, record.slot, record.state.generation))
 
 
 def _inject_into_node(job: JobState, fault: PlannedFault, rank: int, record: SlotRecord) -> None:
@@ -221,7 +221,7 @@ def _inject_into_node(job: JobState, fault: PlannedFault, rank: int, record: Slo
         return
     _log(job, fault, f"injected into node {node}: {wording.listing(agent.name for agent in agents)}", rank, record)
     for agent in agents:
-        job.commands.append(Strike(fault, agent.name))
+        job.commands.append(SendFault(fault, agent.name))
 
 
 def _log(

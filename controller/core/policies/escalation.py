@@ -21,7 +21,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RestartModeEvent
 from ..saves import quarantine
 from ..state import script_errors, wording
-from ..state.blame import Blame
+from ..state.blame import RootCause
 from ..state.budget import SAME_FAILURE_LIMIT
 from ..state.job_state import JobState
 
@@ -39,10 +39,10 @@ class _Remedy(NamedTuple):
     """Something to try, and how long a possible outage must have lasted before that."""
 
     after_s: float
-    apply: Callable[[JobState, Blame], None]
+    apply: Callable[[JobState, RootCause], None]
 
 
-def escalate(job: JobState, blame: Blame) -> bool:
+def escalate(job: JobState, blame: RootCause) -> bool:
     """Choose the remedy for the round that has just failed, or end the job. Return whether the job ends."""
     budget, streak, cause = job.budget, job.budget.streak, blame.cause.fault
     if not streak.is_continued_by(cause):  # the first loss of an agent is not part of the earlier failures
@@ -67,7 +67,7 @@ def escalate(job: JobState, blame: Blame) -> bool:
     return end_if_out_of_restarts(job, blame)
 
 
-def end_if_out_of_restarts(job: JobState, blame: Blame) -> bool:
+def end_if_out_of_restarts(job: JobState, blame: RootCause) -> bool:
     """End the job if `num_in_job_restarts` is exceeded. Return whether it ends."""
     text = job.budget.out_of_restarts(job.settings)
     return bool(text) and job.end(ExitCode.NO_PROGRESS, text, retry=not _is_script_error(job, blame))
@@ -88,7 +88,7 @@ def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
 # ---- the remedies ---------------------------------------------------------------------------------------------
 
 
-def _remedies(job: JobState, blame: Blame) -> list[_Remedy]:
+def _remedies(job: JobState, blame: RootCause) -> list[_Remedy]:
     """Return the remedies that are left for the round's failure, in order."""
     cause = blame.cause.fault
     remedies = [_Remedy(RETRY_S, _renew_processes)] if _may_need_new_processes(job) else []
@@ -112,7 +112,7 @@ def _may_need_new_processes(job: JobState) -> bool:
     return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
 
 
-def _may_need_spare(job: JobState, blame: Blame) -> bool:
+def _may_need_spare(job: JobState, blame: RootCause) -> bool:
     """Whether the failure always comes from one slot that a hot spare can replace, and no remaining rank has it too."""
     cause = blame.cause.fault
     record = None if cause.of_job else job.round.seats.get(blame.cause.rank)
@@ -122,13 +122,13 @@ def _may_need_spare(job: JobState, blame: Blame) -> bool:
     return alike <= {each.slot for each in job.excluded_with(record)} and job.has_spare_for(record)
 
 
-def _renew_processes(job: JobState, _: Blame) -> None:
+def _renew_processes(job: JobState, _: RootCause) -> None:
     job.budget.recovery.renew_after(job.round.index)
     times = counted(job.budget.streak.count, "time")
     job.log(RestartModeEvent(f"the same failure {times} in a row: restarting all processes once", level="warning"))
 
 
-def _exclude_slot(job: JobState, blame: Blame) -> None:
+def _exclude_slot(job: JobState, blame: RootCause) -> None:
     streak, record = job.budget.streak, job.round.seats[blame.cause.rank]
     why = f"{counted(streak.count, 'identical failure')} in {record.slot} without progress"
     job.leave_out(job.excluded_with(record), why)
@@ -136,13 +136,13 @@ def _exclude_slot(job: JobState, blame: Blame) -> None:
     job.budget.skip_backoff()
 
 
-def _fall_back(job: JobState, blame: Blame) -> None:
+def _fall_back(job: JobState, blame: RootCause) -> None:
     if job.budget.streak.after_restore > 1:
         quarantine.fall_back(job, blame.cause.fault)
         job.budget.skip_backoff()  # an outage that ended during a backoff would seem to confirm the quarantine
 
 
-def _skip_unreadable(job: JobState, blame: Blame) -> None:
+def _skip_unreadable(job: JobState, blame: RootCause) -> None:
     quarantine.skip_unreadable(job, blame.cause.fault)
     job.budget.refund()
 
@@ -156,7 +156,7 @@ def _may_progress_unseen(job: JobState) -> bool:
     return job.round.is_plain and job.budget.furthest_step < 0 and is_limit_set
 
 
-def _end_loop(job: JobState, blame: Blame) -> bool:
+def _end_loop(job: JobState, blame: RootCause) -> bool:
     step = job.budget.furthest_step
     no_steps = "" if job.round.is_plain else " without any step (round.ping)"
     progress = f" without progress beyond step {step}" if step >= 0 else no_steps
@@ -164,12 +164,12 @@ def _end_loop(job: JobState, blame: Blame) -> bool:
     return job.end(ExitCode.NO_PROGRESS, text, retry=_may_be_one_node(job, blame))
 
 
-def _may_be_one_node(job: JobState, blame: Blame) -> bool:
+def _may_be_one_node(job: JobState, blame: RootCause) -> bool:
     """Whether a faulty node may explain a repeated failure. If several slots fail, the program is the cause."""
     return job.budget.streak.same_slot and not blame.companions and not _is_script_error(job, blame)
 
 
-def _is_script_error(job: JobState, blame: Blame) -> bool:
+def _is_script_error(job: JobState, blame: RootCause) -> bool:
     """Whether the failure would recur on other nodes, by its type or because it recurs at one step or on many ranks."""
     streak, cause = job.budget.streak, blame.cause.fault
     if script_errors.is_bug(cause, repeated=job.budget.has_recurred(cause)):
@@ -180,5 +180,5 @@ def _is_script_error(job: JobState, blame: Blame) -> bool:
     return is_reproduced and not script_errors.may_come_from_node(cause)
 
 
-def _describe(blame: Blame) -> str:
+def _describe(blame: RootCause) -> str:
     return wording.describe(blame.cause.fault, blame.cause.rank)

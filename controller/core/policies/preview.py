@@ -22,7 +22,7 @@ from ..agents import sizing
 from ..saves import orders
 from ..state.job_state import JobState
 from ..state.phase import Timer
-from ..state.roster import Standing
+from ..state.roster import SlotStatus
 from ..state.round import RoundState
 from ..state.round_records import Times
 from .placement import CannotPlace, place, world_size
@@ -78,7 +78,7 @@ def adopt_unmodified_script(job: JobState) -> bool:
     roster = job.roster
     if job.preview is None or not job.preview.seats[0].state.port or Timer.ATTACH in job.timers:
         return False
-    starting, dead = roster.census.of[Standing.STARTING], roster.census.of[Standing.DEAD]
+    starting, dead = roster.census.of[SlotStatus.STARTING], roster.census.of[SlotStatus.DEAD]
     if len(starting) + len(dead) < roster.not_lost() or not job.preview.rank_of.keys().isdisjoint(dead):
         return False  # only a hot spare may be missing
     if job.preview.seats[0] not in starting:

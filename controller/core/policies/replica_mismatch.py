@@ -17,7 +17,7 @@ from ..state import wording
 from ..state.events import ReplicasCompared
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION
-from ..state.replicas import Dispute
+from ..state.replicas import ReplicaMismatch
 from ..state.roster import LeftOut, SlotRecord
 from ..state.round import RoundState
 from ..state.verdicts import Case, CaseKey, Verdict
@@ -43,7 +43,7 @@ def on_comparison(job: JobState, event: ReplicasCompared) -> None:
         _handle_mismatch(job, round, event.step, event.dispute)
 
 
-def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> None:
+def _warn_of_restored_mismatch(job: JobState, step: int, dispute: ReplicaMismatch) -> None:
     """Warn that the last round's data-parallel replicas differ right after the checkpoint is restored.
 
     The faulty rank can no longer be identified, and there may be no better checkpoint, so the user must decide.
@@ -60,7 +60,7 @@ def _warn_of_restored_mismatch(job: JobState, step: int, dispute: Dispute) -> No
     )
 
 
-def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Dispute) -> None:
+def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: ReplicaMismatch) -> None:
     first = dispute.ranks[0]
     record = round.seats[first]
     key, device = CaseKey(job.completed, step, CHECK, rank=0, world_size=0), dispute.device or record.slot
@@ -86,7 +86,9 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Dispu
         round.faults.add(fault, rank, job.now)
 
 
-def _diagnose(job: JobState, before: Case | None, device: str, dispute: Dispute, *, has_reserve: bool) -> Verdict:
+def _diagnose(
+    job: JobState, before: Case | None, device: str, dispute: ReplicaMismatch, *, has_reserve: bool
+) -> Verdict:
     """Diagnose a mismatch of data-parallel replicas. `before` is the earlier case at the same step, if any."""
     if before is not None and not (before.device == device and before.verdict in BLAMED and has_reserve):
         return Verdict.CORRECT
@@ -96,7 +98,7 @@ def _diagnose(job: JobState, before: Case | None, device: str, dispute: Dispute,
     return Verdict.PERSISTENT if any(case.verdict in BLAMED for case in known) else Verdict.TRANSIENT
 
 
-def _log(job: JobState, step: int, dispute: Dispute, record: SlotRecord, device: str, verdict: Verdict) -> None:
+def _log(job: JobState, step: int, dispute: ReplicaMismatch, record: SlotRecord, device: str, verdict: Verdict) -> None:
     rank, one = dispute.ranks[0], len(dispute.ranks) == 1
     who = f"rank {rank} ({record.slot}) has" if one else f"{wording.ranks(dispute.ranks)} have"
     what = f"parameters that differ from {wording.ranks(dispute.peers)}" if dispute.peers else "different parameters"

@@ -4,7 +4,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.faults import RecoveredEvent
 from ....protocol.log_events.job import RunningEvent
 from ..state import wording
-from ..state.blame import Blame
+from ..state.blame import RootCause
 from ..state.job_state import JobState
 from ..state.round import RoundState
 
@@ -77,7 +77,7 @@ def _budget_use(job: JobState, index: int) -> str:
     return ", ".join(details)
 
 
-def blamed(round: RoundState, verdict: Blame) -> list[str]:
+def blamed(round: RoundState, verdict: RootCause) -> list[str]:
     """Describe the root cause, the concurrent failures, the victims and the killed ranks."""
     details = [f"after {wording.describe(verdict.cause.fault, verdict.cause.rank, short=True)}"]
     if verdict.companions:

@@ -17,7 +17,7 @@ from ....protocol.reports.model_hash import HashedParameters, ModelHash, Request
 from ..state.events import ReplicasCompared
 from ..state.job_state import JobState
 from ..state.phase import IN_THE_FUNCTION
-from ..state.replicas import Dispute
+from ..state.replicas import ReplicaMismatch
 
 Hashes = dict[int, int]
 """Parameter hash by rank."""
@@ -31,7 +31,7 @@ class _DetailRequest:
     """A request to two mismatching ranks for the hash of each parameter, to find the first parameter that differs."""
 
     step: int
-    dispute: Dispute
+    dispute: ReplicaMismatch
     asked: tuple[int, int]
     """The suspect rank, then the rank to compare it with."""
     answers: dict[int, HashedParameters] = field(default_factory=dict[int, HashedParameters])
@@ -128,7 +128,7 @@ class ReplicaComparison:
         if wrong is not None and right is not None:
             each = zip(wrong.names, wrong.values, right.values, strict=False)
             parameter = next((name for name, here, there in each if here != there), "")
-        dispute = Dispute(request.dispute.ranks, request.dispute.peers, device, parameter)
+        dispute = ReplicaMismatch(request.dispute.ranks, request.dispute.peers, device, parameter)
         return ReplicasCompared(self._round, request.step, dispute=dispute)
 
 
@@ -140,18 +140,18 @@ def _groups(values: Mapping[int, object]) -> list[list[int]]:
     return list(groups.values())
 
 
-def _find_mismatch(replicas: list[list[int]], hashes: Hashes) -> Dispute | None:
+def _find_mismatch(replicas: list[list[int]], hashes: Hashes) -> ReplicaMismatch | None:
     """Return the mismatch in the first group of data-parallel replicas that has one, or None if all groups agree."""
     for ranks in replicas:
         (majority, count), *others = Counter(hashes[rank] for rank in ranks).most_common()
         if others and 2 * count > len(ranks):
             differing = tuple(rank for rank in ranks if hashes[rank] != majority)
-            return Dispute(differing, tuple(rank for rank in ranks if hashes[rank] == majority))
+            return ReplicaMismatch(differing, tuple(rank for rank in ranks if hashes[rank] == majority))
         if others:
-            return Dispute(tuple(ranks), ())
+            return ReplicaMismatch(tuple(ranks), ())
     return None
 
 
-def _differing_rank(dispute: Dispute, hashes: Hashes) -> int:
+def _differing_rank(dispute: ReplicaMismatch, hashes: Hashes) -> int:
     """Return a rank whose parameter hash differs from that of the first suspect rank."""
     return next(rank for rank in (*dispute.peers, *dispute.ranks) if hashes[rank] != hashes[dispute.ranks[0]])

@@ -9,7 +9,7 @@ A directory that another job owns ends this job, at its start or later. The exce
 that has no rank in a running job: that node is excluded.
 """
 
-from ....protocol.checkpoints import BadFolder, Tier
+from ....protocol.checkpoints import Tier, UnusableDirectory
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import UnwritableEvent
 from ....protocol.settings import LOCAL, SAVE
@@ -38,7 +38,7 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
         job.log(UnwritableEvent(text, level="warning", host=agent.host))
 
 
-def _in_use(job: JobState, agent: AgentRecord, folder: BadFolder) -> None:
+def _in_use(job: JobState, agent: AgentRecord, folder: UnusableDirectory) -> None:
     setting = SETTING_OF_TIER[folder.tier]
     text = f"{folder.why} ({setting} on node {agent.node})"
     if folder.tier is Tier.LOCAL and job.round.seats and agent.node not in job.round.ranks_on:

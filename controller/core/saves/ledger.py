@@ -11,7 +11,7 @@ Rules:
 
 from ....protocol.checkpoints import (
     GIVEN_UP,
-    Publish,
+    CommitOrder,
     SaveEvent,
     SaveReport,
     Tier,
@@ -27,7 +27,7 @@ from ....protocol.log_events.checkpoints import (
     SuperfluousEvent,
     UnpublishedEvent,
 )
-from ..state.events import SavesReported, Stocked
+from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
@@ -44,7 +44,7 @@ def saved(job: JobState, event: SavesReported) -> None:
         take(job, agent, event.reports, stock=False)
 
 
-def stocked(job: JobState, event: Stocked) -> None:
+def stocked(job: JobState, event: InventoryReceived) -> None:
     agent = job.roster.agents.get(event.agent)
     if agent is not None:
         job.roster.found(agent, event.address, durable=event.durable, last=event.last)
@@ -305,7 +305,7 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
         _log_if_last_of_function(job, record, replaced)
     over = replaced.save if replaced is not None else None
     quarantined = replaced is not None and not replaced.durable_is_good
-    orders.publish(job, Publish(record.save, record.world_size, record.digest, over, quarantined), agent)
+    orders.publish(job, CommitOrder(record.save, record.world_size, record.digest, over, quarantined), agent)
 
 
 def _resumed_if_set_aside(job: JobState, record: CheckpointRecord) -> CheckpointRecord | None:

@@ -16,7 +16,7 @@ from itertools import cycle
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import Locator, Resume, ShardHolder, ShardPlace, ShardTable, holders_of
-from ..state.depots import Depots
+from ..state.depots import CheckpointDaemons
 from ..state.resume_plan import PLACES_LIMIT, ResumePlan
 from ..state.saves import CheckpointRecord
 
@@ -31,7 +31,7 @@ _SPAN_BYTES = 7
 
 
 def plan_local_resume(
-    resume: Resume, record: CheckpointRecord, depots: Depots, reachable: frozenset[str]
+    resume: Resume, record: CheckpointRecord, depots: CheckpointDaemons, reachable: frozenset[str]
 ) -> ResumePlan:
     """Return the plan to resume from the local shards of `record`, all of which are on nodes in `reachable`."""
     plan = ResumePlan(replace(resume, local=True))

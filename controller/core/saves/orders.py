@@ -6,7 +6,7 @@ tier goes to any attached agent of that node.
 
 from collections.abc import Callable
 
-from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
+from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
 from ..state.job_state import JobState
 from ..state.roster import AgentRecord
@@ -19,7 +19,7 @@ MAX_COMMIT_AGENTS = 3
 # ---- the durable tier -----------------------------------------------------------------------------------------
 
 
-def publish(job: JobState, order: Publish, finder: AgentRecord) -> None:
+def publish(job: JobState, order: CommitOrder, finder: AgentRecord) -> None:
     """Order a checkpoint commit from the agent of rank 0, or from `finder` if no agent has rank 0 yet."""
     agent = _assigned(job, first_rank(job) or finder)
     job.saves.publications[order.save] = PendingCommit(order, job.now, agent)

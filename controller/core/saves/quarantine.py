@@ -20,7 +20,7 @@ import signal
 
 from ....protocol.checkpoints import Tier
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.log_events.checkpoints import QuarantineLiftedEvent, StruckEvent
+from ....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
@@ -194,7 +194,7 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     _drop_old_rescues(job)
     where = " and ".join(tier.value for tier in used)
     job.log(
-        StruckEvent(
+        QuarantinedEvent(
             f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
             level="warning",
             step=save.step,

@@ -22,7 +22,7 @@ from ..state import wording
 from ..state.blame import is_bare_death
 from ..state.job_state import JobState
 from ..state.phase import Timer
-from ..state.roster import ALIVE, Standing
+from ..state.roster import ALIVE, SlotStatus
 from ..state.saves import CheckpointRecord
 from . import quarantine, retention
 
@@ -110,7 +110,7 @@ def _awaits_signal(job: JobState, step: int) -> bool:
     if not round.faults.findings or job.stop.request is not None or Timer.BARRIER not in job.timers:
         return False
     cause = round.faults.attribute().cause
-    is_dying = is_bare_death(cause.fault) and round.seats[cause.rank].standing is Standing.DYING
+    is_dying = is_bare_death(cause.fault) and round.seats[cause.rank].standing is SlotStatus.DYING
     return is_dying and step >= 0 and bool(_repetition(job, step, cause.fault))
 
 
@@ -216,7 +216,7 @@ def _may_lose_local_tier(job: JobState) -> bool:
         return True
     broken = roster.broken_nodes() if settings.granularity == "node" and not settings.respawn else set[str]()
     left = sum(
-        record.standing in ALIVE or (settings.respawn and record.standing is not Standing.LOST)
+        record.standing in ALIVE or (settings.respawn and record.standing is not SlotStatus.LOST)
         for record in roster.slots()
         if not record.suspect and record.node not in broken
     )

@@ -10,7 +10,7 @@ Before the first round `phases/forming.py` waits for both.
 """
 
 from ....protocol.checkpoints import SaveId
-from ....protocol.log_events.checkpoints import CommitLateEvent, CommitWaitEvent, StockLateEvent, StockWaitEvent
+from ....protocol.log_events.checkpoints import CommitLateEvent, CommitWaitEvent, InventoryLateEvent, InventoryWaitEvent
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import Timer
@@ -35,7 +35,9 @@ def begin(job: JobState) -> bool:
     if len(roster.without_inventory) < roster.agents_not_lost() and not choose.lacks_local_shards(job):
         return False
     job.log(
-        StockWaitEvent(f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}")
+        InventoryWaitEvent(
+            f"waiting up to {INVENTORY_TIMEOUT_S:g} s for the checkpoint inventory of {_without_stock(job)}"
+        )
     )
     return _wait(job, None, INVENTORY_TIMEOUT_S)
 
@@ -76,7 +78,7 @@ def give_up_inventories(job: JobState) -> None:
     """Stop waiting for the agents that have not reported their checkpoints, in later rounds too."""
     job.saves.late_agents = set(job.roster.without_inventory)
     text = f"starting without the checkpoints of {_without_stock(job)}: not reported within {INVENTORY_TIMEOUT_S:g} s"
-    job.log(StockLateEvent(text, level="warning"))
+    job.log(InventoryLateEvent(text, level="warning"))
 
 
 def _commit_limit(job: JobState) -> tuple[float, str]:

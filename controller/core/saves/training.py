@@ -32,7 +32,7 @@ from ....protocol.training import (
     new_epoch,
     training_id_of,
 )
-from ..state.events import SavesReported, Stocked
+from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from . import ledger, rollback
@@ -41,7 +41,7 @@ EPOCHS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
 
 
-def on_inventory(job: JobState, event: Stocked) -> None:
+def on_inventory(job: JobState, event: InventoryReceived) -> None:
     """Pass an inventory to the ledger, without the local shards that are not known to be this training's."""
     state, scan, agent = job.training, event.training, job.roster.agents.get(event.agent)
     if scan is not None and agent is not None:

@@ -59,7 +59,7 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Blame:
+class RootCause:
     """The result of root-cause attribution.
 
     cause: the root cause.
@@ -72,7 +72,7 @@ class Blame:
     victims: tuple[Finding, ...]
 
 
-def find_root_cause(findings: Sequence[Finding]) -> Blame:
+def find_root_cause(findings: Sequence[Finding]) -> RootCause:
     """Find the root cause among the faults of one round. `findings` must not be empty.
 
     If all ranks are victims, for example after a brief network outage, the first one counts as the root cause.
@@ -82,7 +82,7 @@ def find_root_cause(findings: Sequence[Finding]) -> Blame:
     strongest = cause.strength
     companions = tuple(f for f in ordered[1:] if f.strength is strongest and strongest is Strength.CULPRIT)
     victims = tuple(ordered[1 + len(companions) :])
-    return Blame(cause, companions, victims)
+    return RootCause(cause, companions, victims)
 
 
 def _order(finding: Finding) -> tuple[int, bool, bool, bool, float, float, int]:

@@ -26,7 +26,7 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
     reason: str
 
 
-class Direct(msgspec.Struct, frozen=True, tag="direct", gc=False):
+class SendDirective(msgspec.Struct, frozen=True, tag="direct", gc=False):
     """Send an agent its desired state. This replaces any directive that has not been delivered yet.
 
     is_inevitable: a controller that lost the unsynced end of the journal would send the same directive.
@@ -50,7 +50,7 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
     is_final: bool = True
 
 
-class Strike(msgspec.Struct, frozen=True, tag="strike"):
+class SendFault(msgspec.Struct, frozen=True, tag="strike"):
     """Inject a planned fault. The command is never resent.
 
     agent: the agent that injects it; empty if the controller injects it into itself.
@@ -107,9 +107,9 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     world: str = ""
 
 
-Command = Accept | Refuse | Direct | Answer | Strike | Log | KeepLimits | Finished
+Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | Finished
 
 
 def need_sync(commands: Iterable[Command]) -> bool:
     """Whether the journal must be synced before these commands run, so that a failover cannot contradict them."""
-    return not all(type(each) is Log or (type(each) is Direct and each.is_inevitable) for each in commands)
+    return not all(type(each) is Log or (type(each) is SendDirective and each.is_inevitable) for each in commands)

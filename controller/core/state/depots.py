@@ -11,7 +11,7 @@ from ....protocol.names import AgentName
 from .roster import AgentRecord, Roster
 
 
-class Depots:
+class CheckpointDaemons:
     """A cached view of the checkpoint daemons of the job's agents."""
 
     def __init__(self, roster: Roster) -> None:

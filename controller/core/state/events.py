@@ -2,7 +2,7 @@
 
 import msgspec
 
-from ....protocol.checkpoints import BadFolder, SaveReport
+from ....protocol.checkpoints import SaveReport, UnusableDirectory
 from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
@@ -13,8 +13,8 @@ from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes
 from ....protocol.names import AgentName
 from ....protocol.settings import Settings
 from ....protocol.training import TrainingScan
-from .replicas import Dispute
-from .retries import Past
+from .replicas import ReplicaMismatch
+from .retries import AttemptCarryover
 from .stragglers import Scores, Straggler
 
 
@@ -37,7 +37,7 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     settings: Settings
     wall: float = 0.0
     sources: dict[str, str] = {}
-    past: Past = Past()
+    past: AttemptCarryover = AttemptCarryover()
     limits: tuple[LearnedLimits, ...] = ()
     node: str = ""
 
@@ -101,7 +101,7 @@ class SavesReported(msgspec.Struct, frozen=True, tag="saved"):
     reports: tuple[SaveReport, ...]
 
 
-class Stocked(msgspec.Struct, frozen=True, tag="stocked"):
+class InventoryReceived(msgspec.Struct, frozen=True, tag="stocked"):
     """An agent's checkpoint daemon has started and reports the checkpoints that it has found.
 
     address: where the daemon serves shards; empty if it does not.
@@ -122,7 +122,7 @@ class DirectoriesUnwritable(msgspec.Struct, frozen=True, tag="unwritable"):
     """An agent's node cannot write checkpoint directories, or another job owns them."""
 
     agent: AgentName
-    folders: tuple[BadFolder, ...]
+    folders: tuple[UnusableDirectory, ...]
 
 
 class ProgressReported(msgspec.Struct, frozen=True, tag="beaten"):
@@ -145,7 +145,7 @@ class OperatorAsked(msgspec.Struct, frozen=True, tag="operator"):
     request: OperatorRequest
 
 
-class Missed(msgspec.Struct, frozen=True, tag="missed"):
+class InjectionMissed(msgspec.Struct, frozen=True, tag="missed"):
     """A planned fault could not be injected."""
 
     number: int
@@ -190,7 +190,7 @@ class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_default
     round: int
     step: int
     replicas: tuple[int, ...] = ()
-    dispute: Dispute | None = None
+    dispute: ReplicaMismatch | None = None
 
 
 class ScriptConfigured(msgspec.Struct, frozen=True, tag="script_settings"):
@@ -222,12 +222,12 @@ Event = (
     | Orphaned
     | StopAsked
     | SavesReported
-    | Stocked
+    | InventoryReceived
     | DirectoriesUnwritable
     | ProgressReported
     | Planned
     | OperatorAsked
-    | Missed
+    | InjectionMissed
     | StepFaultInjected
     | TimesReported
     | StragglersSearched
@@ -263,15 +263,19 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
             return StopAsked(message.code, message.reason, agent, drains=message.drains)
         case messages.SaveReports():
             return SavesReported(agent, message.reports)
-        case messages.Stock():
-            return Stocked(agent, message.address, message.reports, message.durable, message.last, message.training)
+        case messages.InventoryPart():
+            return InventoryReceived(
+                agent, message.address, message.reports, message.durable, message.last, message.training
+            )
         case messages.Unwritable():
             return DirectoriesUnwritable(agent, message.folders)
         case messages.InjectionFailed():
-            return Missed(message.number, message.why)
+            return InjectionMissed(message.number, message.why)
         case StepFaultReport():
             missed = message.missed
-            return Missed(message.number, missed) if missed else StepFaultInjected(message.number, message.device)
+            return (
+                InjectionMissed(message.number, missed) if missed else StepFaultInjected(message.number, message.device)
+            )
         case messages.SectionTimes():
             return TimesReported(agent, message)
         case messages.Heartbeat() if message.ranks:

@@ -16,19 +16,19 @@ from ....protocol.faults import Fault
 from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import EndingEvent
-from ....protocol.messages.controller_agent import Directive, Given
+from ....protocol.messages.controller_agent import Directive, ExplicitSetting
 from ....protocol.names import AgentName, Slot
 from ....protocol.settings import Settings
 from . import wording
 from .budget import Budget
 from .chaos import Chaos
 from .commands import Command, Log
-from .depots import Depots
+from .depots import CheckpointDaemons
 from .events import StopAsked
 from .learning import Learning
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
-from .retries import Past, Retries
-from .roster import AgentRecord, LeftOut, Roster, SlotRecord, Standing
+from .retries import AttemptCarryover, Retries
+from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
 from .round import RoundState, before_the_first
 from .saves import Saves
 from .script import ScriptState
@@ -117,7 +117,7 @@ class JobState:
     settings: Settings = field(default_factory=Settings)
     sources: Mapping[str, str] = field(default_factory=dict[str, str])
     """Where each explicitly set value in `settings` came from."""
-    other_settings: set[Given] = field(default_factory=set[Given])
+    other_settings: set[ExplicitSetting] = field(default_factory=set[ExplicitSetting])
     """Agents' settings that differ from the controller's and have been logged."""
     phase: JobPhase = JobPhase.FORMING
     incarnation: int = 0
@@ -147,7 +147,7 @@ class JobState:
     roster: Roster = field(default_factory=Roster)
     newcomers: list[AgentName] = field(default_factory=list[AgentName])
     """Agents that have joined but have not been logged yet."""
-    depots: Depots = field(init=False)
+    depots: CheckpointDaemons = field(init=False)
     round: RoundState = field(default_factory=before_the_first)
     """The current round, or the last one while no round runs."""
     preview: RoundState | None = None
@@ -214,7 +214,7 @@ class JobState:
     """Agents whose directive may have changed."""
 
     def __post_init__(self) -> None:
-        self.depots = Depots(self.roster)
+        self.depots = CheckpointDaemons(self.roster)
 
     # ---- derived values ---------------------------------------------------------------------------------------
 
@@ -230,7 +230,7 @@ class JobState:
     @property
     def reserves(self) -> list[SlotRecord]:
         """The hot spares: slots that wait at the restart barrier and have no rank in the current round."""
-        return [r for r in self.roster.slots() if r.rank is None and r.standing is Standing.READY]
+        return [r for r in self.roster.slots() if r.rank is None and r.standing is SlotStatus.READY]
 
     @property
     def keeps_saves(self) -> bool:
@@ -243,7 +243,7 @@ class JobState:
         return self.completed, self.budget.reached
 
     @property
-    def past(self) -> Past:
+    def past(self) -> AttemptCarryover:
         """The history to pass to the next attempt if the job is requeued."""
         retries = self.retries.for_next_attempt(self._reached, self.budget.pending_restarts)
         cases = self.verdicts.for_next_attempt()

@@ -3,7 +3,7 @@
 import msgspec
 
 
-class Dispute(msgspec.Struct, frozen=True, array_like=True):
+class ReplicaMismatch(msgspec.Struct, frozen=True, array_like=True):
     """A mismatch between the parameters of data-parallel replicas.
 
     ranks: the ranks that differ from the majority; all ranks if no value has a majority.

@@ -16,7 +16,7 @@ from .budget import LONG_ROUND_S
 from .verdicts import Case, CaseKey
 
 
-class Past(msgspec.Struct, frozen=True, omit_defaults=True):
+class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     """The history that one attempt (run) of a requeued job passes to the next.
 
     retries: the number of the next attempt among consecutive retries; 0 if it is not a retry.
@@ -46,12 +46,12 @@ class Retries:
     """What one attempt (run) of a job needs to decide whether to be requeued after a failure."""
 
     def __init__(self) -> None:
-        self._past = Past()
+        self._past = AttemptCarryover()
         self._failed_at = -1
         self._worked_long = False
         self._is_asked_for = False
 
-    def follow(self, past: Past) -> None:
+    def follow(self, past: AttemptCarryover) -> None:
         """Start the attempt with the history of earlier ones."""
         self._past, self._failed_at = past, past.failed_at
 
@@ -59,7 +59,7 @@ class Retries:
         """Reset the highest step if no earlier attempt has made this rollback. Return whether it was reset."""
         if self._past.rolled_back_to == (step, rollback_id):
             return False
-        self.follow(Past(rolled_back_to=(step, rollback_id)))
+        self.follow(AttemptCarryover(rolled_back_to=(step, rollback_id)))
         return True
 
     def failed(self, step: int, worked_s: float) -> None:
@@ -71,7 +71,7 @@ class Retries:
     def ask(self, limit: int | None, reached: tuple[int, int]) -> tuple[bool, str]:
         """Return whether to requeue the job after this failure, and a suffix for the log message.
 
-        reached: the function and step, as in `Past`.
+        reached: the function and step, as in `AttemptCarryover`.
         """
         row = self._row(reached)
         if limit is not None and row >= limit:
@@ -81,12 +81,14 @@ class Retries:
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
 
-    def for_next_attempt(self, reached: tuple[int, int], restarts: int = 0) -> Past:
+    def for_next_attempt(self, reached: tuple[int, int], restarts: int = 0) -> AttemptCarryover:
         """Return the history for the next attempt. restarts: those since the last progress."""
         function, step = max(reached, (self._past.function, self._past.step))
         retries = self._row(reached) + self._is_asked_for
         rollback, carried = self._past.rolled_back_to, 0 if self._is_asked_for else restarts
-        return Past(retries, function, step, self._failed_at, rolled_back_to=rollback, carried_restarts=carried)
+        return AttemptCarryover(
+            retries, function, step, self._failed_at, rolled_back_to=rollback, carried_restarts=carried
+        )
 
     def _row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""

@@ -15,7 +15,7 @@ from ....protocol.messages.controller_agent import Hello, SlotState, Stage
 from ....protocol.names import NO_ROUND, AgentName, Slot
 
 
-class Standing(str, Enum):
+class SlotStatus(str, Enum):
     """The status of a slot from the controller's point of view; see `standing_of`."""
 
     LOST = "lost"
@@ -39,25 +39,25 @@ class Standing(str, Enum):
 
 
 _STANDING = {
-    Stage.STARTING: Standing.STARTING,
-    Stage.GATE: Standing.READY,
-    Stage.RUNNING: Standing.INSIDE,
-    Stage.RETURNED: Standing.INSIDE,
-    Stage.OUTSIDE: Standing.OUTSIDE,
-    Stage.DYING: Standing.DYING,
-    Stage.GONE: Standing.DEAD,
+    Stage.STARTING: SlotStatus.STARTING,
+    Stage.GATE: SlotStatus.READY,
+    Stage.RUNNING: SlotStatus.INSIDE,
+    Stage.RETURNED: SlotStatus.INSIDE,
+    Stage.OUTSIDE: SlotStatus.OUTSIDE,
+    Stage.DYING: SlotStatus.DYING,
+    Stage.GONE: SlotStatus.DEAD,
 }
 """The standing for each stage, if none of the conditions in `standing_of` overrides it."""
 
 _ENDS = frozenset({Stage.DYING, Stage.GONE})
 
 # Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
-_GATE, _GONE, _READY = Stage.GATE, Stage.GONE, Standing.READY
+_GATE, _GONE, _READY = Stage.GATE, Stage.GONE, SlotStatus.READY
 
 EVERY_ROUND = sys.maxsize
 
 
-def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unfit: bool) -> Standing:
+def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unfit: bool) -> SlotStatus:
     """Return the standing of a slot whose process has reached `stage`.
 
     lost: the slot's agent was declared lost.
@@ -66,23 +66,23 @@ def standing_of(stage: Stage, *, lost: bool, awaited: bool, condemned: bool, unf
     unfit: the process has failed its health check.
     """
     if lost:
-        return Standing.LOST
+        return SlotStatus.LOST
     if awaited:
-        return Standing.AWAITED
+        return SlotStatus.AWAITED
     if condemned and stage not in _ENDS:
-        return Standing.CONDEMNED
+        return SlotStatus.CONDEMNED
     if unfit and stage is Stage.GATE:
-        return Standing.UNFIT
+        return SlotStatus.UNFIT
     return _STANDING[stage]
 
 
-ALIVE = frozenset({Standing.STARTING, Standing.READY, Standing.UNFIT, Standing.INSIDE, Standing.OUTSIDE})
+ALIVE = frozenset({SlotStatus.STARTING, SlotStatus.READY, SlotStatus.UNFIT, SlotStatus.INSIDE, SlotStatus.OUTSIDE})
 """The process is alive and not being killed."""
-LEAVING = frozenset({Standing.DYING, Standing.UNFIT})
+LEAVING = frozenset({SlotStatus.DYING, SlotStatus.UNFIT})
 """The process is about to exit, and its signal or exit code is not known yet."""
-COMING = frozenset({Standing.STARTING, Standing.AWAITED})
+COMING = frozenset({SlotStatus.STARTING, SlotStatus.AWAITED})
 """A process is starting or about to be started."""
-_INTACT = ALIVE - {Standing.STARTING}
+_INTACT = ALIVE - {SlotStatus.STARTING}
 """With `granularity=node`, a node is usable if all its slots have one of these standings."""
 
 
@@ -105,14 +105,14 @@ class Census:
     def __init__(self) -> None:
         self.ready = 0
         """The number of READY slots."""
-        usual = (Standing.READY, Standing.INSIDE)
-        self.of = {standing: set["SlotRecord"]() for standing in Standing if standing not in usual}
+        usual = (SlotStatus.READY, SlotStatus.INSIDE)
+        self.of = {standing: set["SlotRecord"]() for standing in SlotStatus if standing not in usual}
         """The slots with each standing, except READY and INSIDE, between which all ranks move in every round."""
 
-    def has_any(self, standings: Iterable[Standing]) -> bool:
+    def has_any(self, standings: Iterable[SlotStatus]) -> bool:
         return any(self.of[standing] for standing in standings)
 
-    def move(self, record: "SlotRecord", was: Standing, now: Standing) -> None:
+    def move(self, record: "SlotRecord", was: SlotStatus, now: SlotStatus) -> None:
         self.ready += (now is _READY) - (was is _READY)
         if was in self.of:
             self.of[was].discard(record)
@@ -195,7 +195,7 @@ class SlotRecord:
         """Whether the process had left the training function when it was last seen alive."""
         self.left_round = NO_ROUND
         """The last round that the process is known to have left; EVERY_ROUND if it cannot be in any round."""
-        self.standing = Standing.INSIDE  # a standing that the census does not track
+        self.standing = SlotStatus.INSIDE  # a standing that the census does not track
         self.update_standing()
 
     def __repr__(self) -> str:
@@ -270,8 +270,8 @@ class SlotRecord:
     def lags(self, function: int) -> bool:
         """Whether the process has yet to leave an earlier round or function to reach the barrier of `function`."""
         standing = self.standing
-        behind = standing in (Standing.READY, Standing.UNFIT) and self.state.functions < function
-        return behind or standing in (Standing.INSIDE, Standing.OUTSIDE)
+        behind = standing in (SlotStatus.READY, SlotStatus.UNFIT) and self.state.functions < function
+        return behind or standing in (SlotStatus.INSIDE, SlotStatus.OUTSIDE)
 
 
 def has_process(record: SlotRecord) -> bool:
@@ -331,7 +331,7 @@ class Roster:
 
     def not_lost(self) -> int:
         """Return the number of slots whose agents are not lost."""
-        return self.size - len(self.census.of[Standing.LOST])
+        return self.size - len(self.census.of[SlotStatus.LOST])
 
     def waiting(self, function: int) -> list[SlotRecord]:
         """Return the slots that wait at the restart barrier of `function`."""
@@ -353,7 +353,7 @@ class Roster:
 
     def _only_whole_nodes_are_lost(self, fit: int) -> bool:
         """Whether lost nodes account for all slots that are not `fit`. This common case needs no scan of all slots."""
-        lost = {record.node for record in self.census.of[Standing.LOST]}
+        lost = {record.node for record in self.census.of[SlotStatus.LOST]}
         there = [agent for node in lost for agent in self.on_node(node)]
         return all(agent.lost for agent in there) and fit + sum(len(agent.slots) for agent in there) == self.size
 
@@ -399,7 +399,7 @@ class Roster:
         self.set_lost(agent, lost=True)
         self._by_node[agent.node].remove(agent)
         self._scanned_durable.discard(agent)
-        self.census.of[Standing.LOST].difference_update(agent.slots.values())
+        self.census.of[SlotStatus.LOST].difference_update(agent.slots.values())
         self._resize(-len(agent.slots))
         return list(agent.slots.values())
 

@@ -9,7 +9,7 @@ from dataclasses import InitVar, dataclass, field
 
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import PlannedFault
-from ....protocol.messages.controller_agent import Seat
+from ....protocol.messages.controller_agent import SlotAssignment
 from ....protocol.names import NO_ROUND, AgentName
 from .long_work import Activities
 from .resume_plan import ResumePlan
@@ -50,7 +50,7 @@ class RoundState:
     """The world size."""
     rank_of: dict[SlotRecord, int] = field(init=False)
     """The rank of each slot. Unlike `SlotRecord.rank`, it remains when the slot's process is replaced."""
-    seats_of: dict[AgentName, tuple[Seat, ...]] = field(init=False)
+    seats_of: dict[AgentName, tuple[SlotAssignment, ...]] = field(init=False)
     """The rank assignments that are sent to each agent."""
     ranks_on: dict[str, int] = field(init=False)
     """The local world size of each node."""
@@ -105,7 +105,9 @@ class RoundState:
         self.rank_of |= seated
         for agent in dict.fromkeys(record.agent for record in (*unseated, *seated)):
             if ranks := sorted(self.rank_of[record] for record in agent.slots.values() if record in self.rank_of):
-                self.seats_of[agent.name] = tuple(Seat(self.seats[r].slot, self.generations[r], r) for r in ranks)
+                self.seats_of[agent.name] = tuple(
+                    SlotAssignment(self.seats[r].slot, self.generations[r], r) for r in ranks
+                )
         self.ranks_on = {}
         for seats in sorted(self.seats_of.values(), key=lambda seats: seats[0].rank):
             node = self.seats[seats[0].rank].node

@@ -10,8 +10,8 @@ from ....protocol.names import AgentName, Slot
 from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
-from .blame import HANGS, Blame, Finding, find_root_cause, is_bare_death
-from .replicas import Dispute
+from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
+from .replicas import ReplicaMismatch
 from .roster import AgentRecord
 from .saves import CheckpointRecord
 from .stragglers import Straggler
@@ -58,7 +58,7 @@ class RoundFaults:
     """Whether an agent has reported a failure that it would report again after a failover."""
     charged: int = 0
     """How many failed ranks have been counted against `max_rank_faults`."""
-    blame: Blame | None = None
+    blame: RootCause | None = None
     """The cached result of `attribute`; None if the findings have changed since."""
 
     def add(self, fault: Fault, rank: int, at: float, *, answered: bool = False) -> bool:
@@ -92,7 +92,7 @@ class RoundFaults:
             return True
         return False
 
-    def attribute(self) -> Blame:
+    def attribute(self) -> RootCause:
         """Return the root cause, the concurrent failures and the victims among the findings so far."""
         if self.blame is None:
             self.blame = find_root_cause(list(self.findings.values()))
@@ -136,7 +136,7 @@ class RoundValidation:
     """For each rank, the lowest rank with the same parameters; empty until known."""
     agreed_step: int = -1
     """The last step that all replicas began with equal parameters."""
-    dispute: Dispute | None = None
+    dispute: ReplicaMismatch | None = None
     """The replica mismatch that ended the round."""
 
     def __post_init__(self) -> None:

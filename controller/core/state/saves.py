@@ -9,7 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum
 
-from ....protocol.checkpoints import Publish, Replicate, SaveId, Tier
+from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
 from .phase import IllegalTransition
 from .roster import AgentRecord
@@ -257,7 +257,7 @@ class CheckpointRecord:
 class PendingCommit:
     """A pending order to commit a checkpoint, that is, to give it its final name on the durable tier."""
 
-    order: Publish
+    order: CommitOrder
     since: float
     """When the commit was first ordered."""
     agent: AgentName = NO_AGENT

@@ -20,7 +20,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from perdure.checkpoint_io.api.foreign import NotTrusted
 from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.format.names import DCP_METADATA, committed_name
-from perdure.checkpoint_io.restore.restore import StateMismatch, Where, restore
+from perdure.checkpoint_io.restore.restore import ShardLocations, StateMismatch, restore
 
 from ...warm import WarmPopen
 from ..restore.test_restore import Hostile, Mine
@@ -91,7 +91,7 @@ def test_dtensors_of_a_mesh_of_four(tmp_path: Path, seat: Any, placements: list[
         if source == "dcp":
             load(tmp_path, state, trust=True)
         else:
-            restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
+            restore(state, resume_of(digests, durable=True), ShardLocations(save=tmp_path))
         for name, tensor in expected.items():
             assert torch.equal(state[name].to_local(), tensor), (rank, name)
         assert state["step"] == 3
@@ -102,7 +102,7 @@ def test_tensors_that_cannot_be_filled_are_refused(tmp_path: Path, seat: Any) ->
     mesh = seat(0)
     state = {"w": placed(torch.zeros_like(FULL), mesh, [Replicate(), Partial()], FULL)}
     with pytest.raises(StateMismatch, match=r"'w' has the placement"):
-        restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+        restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
 
 
 def test_a_dcp_checkpoint_needs_trust(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ RANK = """
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import DTensor, Shard
     from perdure.checkpoint_io.api.load import load
-    from perdure.checkpoint_io.restore.restore import Where, restore
+    from perdure.checkpoint_io.restore.restore import ShardLocations, restore
     from perdure.protocol.checkpoints import Resume, SaveId
 
     rank, root = int(sys.argv[1]), Path(sys.argv[2])
@@ -203,7 +203,7 @@ RANK = """
         local = torch.zeros_like(full.chunk(2, dim)[rank])
         return DTensor.from_local(local, mesh, [Shard(dim)], run_check=False, shape=full.shape, stride=full.stride())
     state = {"w": target(1), "step": None}
-    restore(state, Resume(SaveId(100, 0xABC, 3), 2, durable=True), Where(save=root))
+    restore(state, Resume(SaveId(100, 0xABC, 3), 2, durable=True), ShardLocations(save=root))
     assert torch.equal(state["w"].to_local(), full.chunk(2, 1)[rank])
     assert state["step"] == 3
     # Only one of them reads the other folder: whoever used a collective for it would wait for ever.

@@ -15,8 +15,8 @@ from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import (
     RESUME_CANDIDATES,
+    CommitOrder,
     DepotOrders,
-    Publish,
     SaveEvent,
     SaveId,
     SaveReport,
@@ -27,7 +27,7 @@ from perdure.protocol.messages.agent_depot import Begin
 
 from ..made_saves import written_save
 
-ORDER = Publish(SaveId(200, 0xAB, 2), 1, b"")
+ORDER = CommitOrder(SaveId(200, 0xAB, 2), 1, b"")
 WITHIN_S = 20.0
 
 

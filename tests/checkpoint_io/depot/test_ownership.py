@@ -5,7 +5,7 @@ import os
 from perdure.checkpoint_io.folder.claim import CLAIM, EVICTED
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import DepotOrders, JobIdentity, Prune, SaveEvent, SaveId, Sweep, Tier
-from perdure.protocol.messages.agent_depot import FoundSaves, Tried
+from perdure.protocol.messages.agent_depot import DirectoryProblems, FoundSaves
 from perdure.protocol.messages.log_line import LogLine
 
 from ..depots import DepotProcess
@@ -24,11 +24,11 @@ def test_an_evicted_daemon_reports_the_conflict_and_changes_nothing(tmp_path):
         (claim,) = tmp_path.glob(f"{CLAIM}*")
         claim.rename(f"{claim}{EVICTED}")
         depot.order(DepotOrders((commit,), (Prune(old, Tier.DURABLE),), sweep=(Sweep(7, Tier.DURABLE),)))
-        (conflict,) = depot.hear(Tried).bad
+        (conflict,) = depot.hear(DirectoryProblems).bad
         assert (conflict.tier, conflict.in_use) == (Tier.DURABLE, True)
         assert [report.event for report in depot.reports()] == [SaveEvent.UNPUBLISHED]
         depot.order(DepotOrders(sweep=(Sweep(7, Tier.DURABLE),)), session=2)
-        assert depot.hear(Tried).bad == (conflict,), "a new controller learns of it too"
+        assert depot.hear(DirectoryProblems).bad == (conflict,), "a new controller learns of it too"
         assert depot.finish(20) == 0
     assert sorted(name for name in os.listdir(tmp_path) if name[0] != ".") == [saving_name(old), saving_name(new)]
 

@@ -24,9 +24,9 @@ from perdure.checkpoint_io.format.names import (
     sidecar_name,
 )
 from perdure.protocol.checkpoints import (
+    CommitOrder,
     DepotOrders,
     Prune,
-    Publish,
     Replicate,
     SaveEvent,
     SaveId,
@@ -89,7 +89,7 @@ def test_a_checkpoint_is_committed_and_the_oldest_is_pruned(tmp_path: Path) -> N
 
 
 def test_a_finished_order_is_repeated_only_if_it_is_given_again(tmp_path: Path) -> None:
-    missing = Publish(SAVE, 2, b"0" * 16)
+    missing = CommitOrder(SAVE, 2, b"0" * 16)
     other = written_save(tmp_path, OLD)
     with DepotProcess("n0", KEYS, save=tmp_path) as depot:
         depot.order(DepotOrders(publish=(missing,)))
@@ -333,7 +333,7 @@ def test_committed_checkpoints_are_reported_first_and_the_last_message_is_flagge
 
 def test_only_some_daemons_scan_the_durable_tier(tmp_path: Path) -> None:
     with DepotProcess("n7", KEYS, save=tmp_path, durable=False) as depot:
-        depot.order(DepotOrders(publish=(Publish(SAVE, 1, b""),)))
+        depot.order(DepotOrders(publish=(CommitOrder(SAVE, 1, b""),)))
         depot.hear(SaveReports)
         assert depot.hear(FoundSaves) == FoundSaves("", ())
 
@@ -412,7 +412,7 @@ def test_a_failed_transfer_reports_why_and_leaves_no_files(tmp_path: Path, harm:
 
 def test_a_tier_that_the_job_does_not_have(tmp_path: Path) -> None:
     with DepotProcess("n0", KEYS, local=tmp_path) as depot:
-        depot.order(DepotOrders(publish=(Publish(SAVE, 1, b""),)))
+        depot.order(DepotOrders(publish=(CommitOrder(SAVE, 1, b""),)))
         assert "its setting save is off" in depot.reports()[0].why
 
 

@@ -14,7 +14,7 @@ from perdure.checkpoint_io.depot.orders import carry_out, durable_inventory, loc
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.folder.training_file import IN_HOME, TrainingFile, read_training, write_training
 from perdure.checkpoint_io.format.names import TRACKER, local_save
-from perdure.controller.core.state.events import ScriptConfigured, Stocked
+from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import JobIdentity, SaveId
 from perdure.protocol.messages.agent_depot import Begin
@@ -61,7 +61,7 @@ class Attempt(SavingHarness):
     def take_stock(self, agent):
         durable, local = durable_inventory(self.daemon), local_inventory(self.daemon)
         scan = training.combined(self.daemon, durable.training, local.training)
-        self.do(Stocked(agent, "tcp://n0", (*durable.reports, *local.reports), training=scan))
+        self.do(InventoryReceived(agent, "tcp://n0", (*durable.reports, *local.reports), training=scan))
 
     def obey(self):
         async def store():

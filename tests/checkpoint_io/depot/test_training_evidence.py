@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from perdure.checkpoint_io.depot import training
 from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.folder.training_file import IN_HOME, write_training
-from perdure.controller.core.state.events import ScriptConfigured, Stocked
+from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
 from perdure.protocol.checkpoints import SaveEvent, SaveId
 
 from ...controller.core.harness_with_saves import LOCAL
@@ -74,7 +74,7 @@ def test_a_node_without_the_mount_does_not_start_a_new_training():
     job = Attempt("a", starts=False)
     job.attach()
     job.take_stock("n0")
-    job.do(Stocked("n0", "tcp://n0", (), training=replace(training.scan_home(job.daemon), stored=None)))
+    job.do(InventoryReceived("n0", "tcp://n0", (), training=replace(training.scan_home(job.daemon), stored=None)))
     job.gate(*job.states)
     assert job.step == 15
 
@@ -92,7 +92,7 @@ def test_a_later_stage_with_another_directory_starts_anew(directory, step):
         job.attach()
         job.do(ScriptConfigured({"trainer_save_dir": "base"}, ()))
         job.take_stock("n0")
-        job.do(Stocked("n0", "tcp://n0", shards, training=training.scan_home(job.daemon)))
+        job.do(InventoryReceived("n0", "tcp://n0", shards, training=training.scan_home(job.daemon)))
         job.gate(*job.states)
         job.enter(*job.seats)
         job.obey()

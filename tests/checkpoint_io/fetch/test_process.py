@@ -25,7 +25,7 @@ from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_na
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.host.files import write_all
-from perdure.protocol.messages.agent_depot import READ_LIMIT, WINDOW, No, Piece, Read, decode_reply, encode
+from perdure.protocol.messages.agent_depot import READ_LIMIT, WINDOW, Piece, Read, ReadRefused, decode_reply, encode
 from perdure.protocol.run_files.keys import JobKeys, new_keys
 
 from ...warm import LightPopen
@@ -333,7 +333,7 @@ class RawClient:
         self.socket.close()
         self.context.term()
 
-    def ask(self, request: bytes) -> Piece | No:
+    def ask(self, request: bytes) -> Piece | ReadRefused:
         self.socket.send(request)
         return decode_reply(self.socket.recv())
 
@@ -357,17 +357,17 @@ def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) ->
             (9, "not a regular file"),
         ):
             answer = client.ask(encode(Read(1, SAVE, rank, 0, 0, 100)))
-            assert isinstance(answer, No)
+            assert isinstance(answer, ReadRefused)
             assert why in answer.why
         for save in (SaveId(1, 1, 1), SaveId(-1, 1, 1), SaveId(1, -1, 1), SaveId(1, 1, -1), SaveId(10**18, 1, 1)):
-            assert isinstance(client.ask(encode(Read(1, save, 1, 0, 0, 100))), No)
+            assert isinstance(client.ask(encode(Read(1, save, 1, 0, 0, 100))), ReadRefused)
         for bad in (
             Read(1, SAVE, -1, 0, 0, 100), Read(1, SAVE, 1, -3, 0, 100), Read(1, SAVE, 1, 0, -1, 100),
             Read(1, SAVE, 1, 0, 0, READ_LIMIT + 1), Read(1, SAVE, 1, 0, 0, 0), Read(1, SAVE, 1, 99, 0, 1),
         ):  # fmt: skip
-            assert isinstance(client.ask(encode(bad)), No)
+            assert isinstance(client.ask(encode(bad)), ReadRefused)
         for junk in (b"", b"\xff" * 50, encode(good).replace(b"\x96", b"\x95"), b"[" * 900):
-            assert isinstance(client.ask(junk), No)
+            assert isinstance(client.ask(junk), ReadRefused)
         assert isinstance(client.ask(encode(good)), Piece), "it serves on"
         assert b"secret" not in bytes(str(depot.lines), "utf-8")
 
@@ -378,7 +378,7 @@ def test_requests_beyond_the_window_are_refused(depot: DepotProcess) -> None:
         for id in range(count):
             client.socket.send(encode(Read(id, SAVE, 1, 0, 0, 100)))
         answers = [decode_reply(client.socket.recv()) for _ in range(count)]
-        refused = [answer for answer in answers if isinstance(answer, No)]
+        refused = [answer for answer in answers if isinstance(answer, ReadRefused)]
         assert all("requests at once" in answer.why for answer in refused)
         assert len(answers) - len(refused) >= WINDOW
         assert isinstance(client.ask(encode(Read(1, SAVE, 1, 0, 0, 100))), Piece)

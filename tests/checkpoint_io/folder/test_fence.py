@@ -14,17 +14,17 @@ from perdure.checkpoint_io.folder.publish import publish, read_tracker
 from perdure.checkpoint_io.format.names import TRACKER
 from perdure.protocol.checkpoints import (
     Certify,
+    CommitOrder,
     ControllerTerm,
     DepotOrders,
     JobIdentity,
     Prune,
-    Publish,
     SaveEvent,
     SaveId,
     Sweep,
     Tier,
 )
-from perdure.protocol.messages.agent_depot import Begin, FoundSaves, Tried
+from perdure.protocol.messages.agent_depot import Begin, DirectoryProblems, FoundSaves
 
 from ..depots import DepotProcess
 from ..made_saves import written_save
@@ -39,7 +39,7 @@ def prepare(folder):
     for save in (OLD, LATEST):
         publish(folder, written_save(folder, save), created=0.0)
     again = written_save(folder, AGAIN)
-    return Publish(AGAIN, again.world_size, again.digest, over=LATEST), written_save(folder, NEXT)
+    return CommitOrder(AGAIN, again.world_size, again.digest, over=LATEST), written_save(folder, NEXT)
 
 
 def visible(folder):
@@ -134,7 +134,7 @@ def test_daemon_on_another_mount_refuses_the_orders_of_a_replaced_controller(vie
             new.order(term=SECOND)
             new.hear(FoundSaves)
             if not new_one_scans:
-                assert old.hear(Tried, 60).bad[0].fenced == FIRST, "an idle daemon finds out too"
+                assert old.hear(DirectoryProblems, 60).bad[0].fenced == FIRST, "an idle daemon finds out too"
             else:
                 assert not (a / fence).exists(), "the mount does not cache failed lookups"
             before = visible(source)
@@ -143,7 +143,7 @@ def test_daemon_on_another_mount_refuses_the_orders_of_a_replaced_controller(vie
             old.order(orders, term=FIRST)
             assert [old.reports()[0].event for _ in range(2)] == [SaveEvent.UNPUBLISHED] * 2
             if new_one_scans:
-                (report,) = old.hear(Tried).bad
+                (report,) = old.hear(DirectoryProblems).bad
                 assert (report.fenced, report.in_use, str(SECOND) in report.why) == (FIRST, False, True)
             assert old.finish(20) == 0
             assert visible(source) == before

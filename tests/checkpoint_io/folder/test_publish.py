@@ -19,7 +19,7 @@ from perdure.checkpoint_io.folder.publish import PublishFailed, point_tracker, p
 from perdure.checkpoint_io.folder.verify import verify_save
 from perdure.checkpoint_io.format.names import bad_name, committed_name, saving_name
 from perdure.checkpoint_io.format.sidecar import BadFormat, decode_manifest, encode_manifest
-from perdure.protocol.checkpoints import Publish, SaveId, checkpoint_digest
+from perdure.protocol.checkpoints import CommitOrder, SaveId, checkpoint_digest
 
 from ..made_saves import chunk, small_shard, write_shard, written_save
 
@@ -79,7 +79,7 @@ def test_little_memory_is_kept_per_chunk(tmp_path: Path) -> None:
         digests.append(write_shard(tmp_path / saving_name(A), A, rank, ranks, items, b""))
     tracemalloc.start()
     try:
-        publish(tmp_path, Publish(A, ranks, checkpoint_digest(digests)), created=1.0)
+        publish(tmp_path, CommitOrder(A, ranks, checkpoint_digest(digests)), created=1.0)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -116,7 +116,7 @@ def test_shards_that_differ_from_their_reports_are_not_committed(tmp_path: Path,
     order = written_save(tmp_path, A)
     ours = tmp_path / saving_name(A)
     if harm == "digest":
-        order = Publish(A, 2, bytes(16))
+        order = CommitOrder(A, 2, bytes(16))
     elif harm == "truncated":
         os.truncate(ours / "__1_0.distcp", 4000)
     elif harm == "lost":
@@ -225,7 +225,7 @@ DRIVER = '''
 import os, shutil, signal, sys
 from pathlib import Path
 from perdure.checkpoint_io.folder.publish import publish
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveId
 
 root, orders, processes = Path(sys.argv[1]), eval(sys.argv[2]), int(sys.argv[3])
 CHANGES = ("open", "os.rename", "os.remove", "os.rmdir", "os.listdir", "os.scandir")
@@ -262,7 +262,7 @@ while killed:
 '''
 
 
-def killed_everywhere(root: Path, orders: list[Publish], processes: int = 1) -> list[tuple[Path, list[int]]]:
+def killed_everywhere(root: Path, orders: list[CommitOrder], processes: int = 1) -> list[tuple[Path, list[int]]]:
     """Kill `publish` before each of its steps in turn, and return what it leaves and how its processes ended."""
     command = [sys.executable, "-c", DRIVER, str(root), repr(orders), str(processes)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)

@@ -10,7 +10,7 @@ from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.folder.verify import verify_save, verify_shard
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, BadFormat, Item, checkpoint_digest, decode_sidecar
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveId
 
 from ..made_saves import flip_bit, local_save_of, small_shard, write_shard, written_save
 
@@ -109,7 +109,7 @@ def test_files_of_several_chunks(tmp_path: Path) -> None:
     data = random.Random(5).randbytes(4096) * (size // 4096) + b"tail!"
     assert len(data) == size
     digest = write_shard(ours, A, 0, 1, [item], data)
-    publish(tmp_path, Publish(A, 1, checkpoint_digest([digest])), created=1.0)
+    publish(tmp_path, CommitOrder(A, 1, checkpoint_digest([digest])), created=1.0)
     folder = tmp_path / "iter_0000100"
     steps = list(verify_save(folder))
     assert [each.done for each in steps] == [0, CHUNK, 2 * CHUNK, size, size]

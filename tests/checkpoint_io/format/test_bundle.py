@@ -15,7 +15,7 @@ from perdure.checkpoint_io.format.bundle import Bundle, NoBundle, write_bundle
 from perdure.checkpoint_io.format.names import BUNDLE, committed_name, data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest
 from perdure.checkpoint_io.restore import locate
-from perdure.checkpoint_io.restore.restore import Restored, RestoreError, StateMismatch, Where, restore
+from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, StateMismatch, restore
 from perdure.protocol.checkpoints import Resume, SaveId, SaveReport, ShardPlace, Tier, holders_of
 
 from ..made_saves import flip_bit
@@ -63,7 +63,7 @@ class Site:
 
     def restore(self, state: dict[str, Any], rank: int = 1, world: int = WORLD, **where: Any) -> Restored:
         here = {"save": self.root, "on_bad": self.reports.append, "rank": rank, "world_size": world, **where}
-        return restore(state, here.pop("resume", self.resume), Where(**here))
+        return restore(state, here.pop("resume", self.resume), ShardLocations(**here))
 
 
 @pytest.fixture
@@ -244,7 +244,7 @@ def save_at_random(folder: Path, data: st.DataObject, world: int) -> tuple[list[
     return digests, full
 
 
-def outcome(state: dict[str, Any], resume: Resume, where: Where) -> str:
+def outcome(state: dict[str, Any], resume: Resume, where: ShardLocations) -> str:
     try:
         restore(state, resume, where)
     except RestoreError as error:
@@ -274,7 +274,10 @@ def test_starting_with_the_own_shard_changes_only_which_files_are_opened(tmp_pat
     if data.draw(st.integers(0, 4)) == 0:
         shapes[data.draw(st.sampled_from([*NAMES, "never"]))] = torch.Size((3, 3))
     ends: list[str] = []
-    for where in (Where(save=root), Where(save=root, rank=data.draw(st.integers(0, world - 1)), world_size=world)):
+    for where in (
+        ShardLocations(save=root),
+        ShardLocations(save=root, rank=data.draw(st.integers(0, world - 1)), world_size=world),
+    ):
         state: dict[str, Any] = {name: torch.zeros(shape) for name, shape in shapes.items()}
         ends.append(outcome(state, resume_of(digests, durable=True), where))
         if ends[-1] == "restored":

@@ -20,7 +20,7 @@ from perdure.checkpoint_io.format.dcp_metadata import encode
 from perdure.checkpoint_io.format.names import saving_name, sidecar_name
 from perdure.checkpoint_io.format.save_index import BadSave
 from perdure.checkpoint_io.format.sidecar import Item, checkpoint_digest, decode_sidecar
-from perdure.protocol.checkpoints import Publish, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveId
 
 from ..made_saves import chunk, sidecar_of, value, write_shard
 
@@ -74,7 +74,7 @@ def described(folder: Path) -> Any:
 def published(save_dir: Path, *states: dict[str, Any], rows: dict[str, tuple[int, ...]] | None = None) -> Path:
     folder = save_dir / saving_name(SAVE)
     digests = [shard_of(folder, state, rows or {}, rank, len(states)) for rank, state in enumerate(states)]
-    publish(save_dir, Publish(SAVE, len(states), checkpoint_digest(digests)), created=time.time())
+    publish(save_dir, CommitOrder(SAVE, len(states), checkpoint_digest(digests)), created=time.time())
     return save_dir / "iter_0000100"
 
 

@@ -14,7 +14,7 @@ import torch
 from perdure.checkpoint_io.format.names import committed_name, data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.checkpoint_io.restore.locate import Shards
-from perdure.checkpoint_io.restore.restore import Restored, RestoreError, Where, restore
+from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, restore
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier, holders_of
 
 from ..made_saves import flip_bit
@@ -38,7 +38,7 @@ class Site:
         self.reports: list[SaveReport] = []
         self.fetched: list[ShardPlace] = []
         self.resume = resume_of(digests, durable=True, local=True, holders=holders_of((ShardPlace(1, "n1", "a1"),)))
-        self.where = Where(root / "durable", root / "local" / "n0", "n0", self.fetch, self.reports.append)
+        self.where = ShardLocations(root / "durable", root / "local" / "n0", "n0", self.fetch, self.reports.append)
 
     @staticmethod
     def copy(rank: int, source: Path, target: Path) -> None:
@@ -203,7 +203,7 @@ def test_another_shard_with_the_same_elements_is_as_good(tmp_path: Path) -> None
     flip(folder / data_name(0, 0), 9000)
     state = {"w": torch.zeros_like(FULL)}
     reports: list[SaveReport] = []
-    done = restore(state, resume_of(digests, durable=True), Where(save=tmp_path, on_bad=reports.append))
+    done = restore(state, resume_of(digests, durable=True), ShardLocations(save=tmp_path, on_bad=reports.append))
     assert torch.equal(state["w"], FULL)
     assert done.shards == ((1, Tier.DURABLE, ""),)
     assert [(report.rank, report.tier) for report in reports] == [(0, Tier.DURABLE)]
@@ -240,7 +240,7 @@ def test_nothing_is_taken_from_a_tier_that_is_refused(tmp_path: Path) -> None:
     for folder, full in zip(folders, (FULL + 1, FULL), strict=True):
         parts = split(full, 3)
         digests = [write_shard(folder, rank, 3, {"w": parts[rank]}) for rank in range(3)]
-    where = Where(tmp_path, tmp_path / "local", "n0", rank=0, world_size=3)
+    where = ShardLocations(tmp_path, tmp_path / "local", "n0", rank=0, world_size=3)
     state = {"w": torch.zeros_like(FULL)}
     done = restore(state, resume_of(digests, local=True, durable=True), where)
     assert torch.equal(state["w"], FULL)
@@ -273,12 +273,12 @@ def test_bits_in_any_chunk_of_a_large_file(tmp_path: Path) -> None:
             file.seek(chunk * CHUNK + 100_000)
             file.write(b"\1")
         with pytest.raises(RestoreError, match=f"bytes {chunk * CHUNK} to"):
-            restore({"big": torch.zeros_like(big)}, resume_of([digest], durable=True), Where(save=tmp_path))
+            restore({"big": torch.zeros_like(big)}, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
         with path.open("r+b") as file:
             file.seek(chunk * CHUNK + 100_000)
             file.write(b"\0")
     state = {"big": torch.ones_like(big)}
-    restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert torch.equal(state["big"], big)
 
 
@@ -308,7 +308,8 @@ def test_a_blocked_thread_does_not_delay_the_end_of_a_round(tmp_path: Path) -> N
 
     places = tuple(ShardPlace(rank, "n1", "address") for rank in range(2))
     shards = Shards(
-        resume_of([b""] * 2, local=True, holders=holders_of(places)), Where(local=tmp_path, node="n0", fetch=fetch)
+        resume_of([b""] * 2, local=True, holders=holders_of(places)),
+        ShardLocations(local=tmp_path, node="n0", fetch=fetch),
     )
     former = signal.signal(signal.SIGUSR1, over)
     try:

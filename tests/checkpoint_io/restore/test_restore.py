@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from perdure.checkpoint_io.format.names import committed_name, data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, decode_sidecar, digest_of, encode_sidecar
-from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch, Where, restore
+from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, StateMismatch, restore
 from perdure.protocol.checkpoints import Resume, Tier, holders_of
 
 from ..shards import SAVE, digested, part, resume_of, saved, split, whole, write_shard
@@ -75,7 +75,7 @@ def test_every_kind_of_tensor_and_value_in_place(tmp_path: Path) -> None:
         "none": 1,
     }
     before = dict(state["model"])
-    done = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    done = restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     for name, tensor in before.items():
         assert state["model"][name] is tensor
         assert torch.equal(tensor, tensors[f"model.{name}"])
@@ -104,7 +104,7 @@ def test_targets_that_are_strided_converted_tied_or_parameters(tmp_path: Path) -
         "p": torch.nn.Parameter(torch.zeros(2, 2)),
         "c": torch.zeros(2, dtype=torch.complex64).conj(),
     }
-    restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     for name, tensor in tensors.items():
         assert torch.equal(state[name].detach().to(torch.complex64), tensor.to(torch.complex64)), name
     assert not state["p"].grad_fn
@@ -121,7 +121,7 @@ def test_shards_of_any_world_make_the_whole(tmp_path: Path, saved_by: int, dim: 
         for rank in range(saved_by)
     ]
     state = {"w": torch.zeros(7, 9), "bias": torch.zeros(5)}
-    restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
+    restore(state, resume_of(digests, durable=True), ShardLocations(save=tmp_path))
     assert torch.equal(state["w"], full)
     assert torch.equal(state["bias"], bias)
 
@@ -144,11 +144,11 @@ def test_overlapping_chunks_in_any_order(tmp_path: Path, data: st.DataObject) ->
         digests.append(write_shard(durable(folder), rank, world, {"w": part(full, dim, begin, count)}))
     state = {"w": torch.full(shape, -1.0)}
     if seen.all():
-        restore(state, resume_of(digests, durable=True), Where(save=folder))
+        restore(state, resume_of(digests, durable=True), ShardLocations(save=folder))
         assert torch.equal(state["w"], full)
     else:
         with pytest.raises(StateMismatch, match="the checkpoint lacks some elements of 'w'"):
-            restore(state, resume_of(digests, durable=True), Where(save=folder))
+            restore(state, resume_of(digests, durable=True), ShardLocations(save=folder))
 
 
 def test_an_item_over_several_chunks_of_a_file(tmp_path: Path) -> None:
@@ -156,12 +156,12 @@ def test_an_item_over_several_chunks_of_a_file(tmp_path: Path) -> None:
     big = torch.randint(0, 250, (CHUNK * 5 // 2 // 1000, 1000), dtype=torch.uint8)
     digest = write_shard(durable(tmp_path), 0, 1, whole({"first": numbers(9), "big": big, "other": big}))
     state = {"big": torch.zeros_like(big), "other": torch.zeros_like(big.t()).t(), "first": torch.zeros(9).double()}
-    done = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    done = restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert torch.equal(state["big"], big)
     assert torch.equal(state["other"], big)
     assert torch.equal(state["first"], numbers(9).double())
     state = {"big": torch.zeros(big.shape, dtype=torch.int32)}
-    restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert torch.equal(state["big"], big.int())
     assert done.nbytes == (durable(tmp_path) / "__0_0.distcp").stat().st_size
 
@@ -179,14 +179,14 @@ def test_all_mismatches_are_in_one_error_and_nothing_changes(tmp_path: Path) -> 
         "also": "new",
     }
     with pytest.raises(StateMismatch) as caught:
-        restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+        restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     text = str(caught.value)
     for words in (r"'b' has shape [2, 3] in the state, and [2, 2] in the checkpoint", "'v' is a tensor"):
         assert words in text
     assert torch.equal(state["a"], torch.zeros(3))
     fitting = {name: each for name, each in state.items() if name not in "bvt"}
     with pytest.raises(StateMismatch, match=r"(?s)'new' is in the state, and was not saved.*'also' is"):
-        restore(fitting, resume_of([digest], durable=True), Where(save=tmp_path))
+        restore(fitting, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert torch.equal(state["a"], torch.zeros(3))
     assert caught.value.step == SAVE.step
 
@@ -194,7 +194,7 @@ def test_all_mismatches_are_in_one_error_and_nothing_changes(tmp_path: Path) -> 
 def test_names_that_only_the_checkpoint_has_are_ignored(tmp_path: Path) -> None:
     digest = write_shard(durable(tmp_path), 0, 1, whole({"a": numbers(3), "more": numbers(2)}), {"v": 1})
     state = {"a": torch.zeros(3)}
-    restored = restore(state, resume_of([digest], durable=True), Where(save=tmp_path))
+    restored = restore(state, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert state.keys() == {"a"}
     assert restored.notes == ()
 
@@ -204,23 +204,23 @@ def test_format_1_gives_a_fresh_optimizer_its_moments_and_guesses_no_other_key(t
     paths = {name: tuple(name.split(".")) for name in tensors}
     digest = write_shard(durable(tmp_path), 0, 1, whole(tensors), {"optimizer.param_groups.0.lr": 1}, paths=paths)
     resume, state = resume_of([digest], durable=True), {"optimizer": {"state": {}, "param_groups": [{"lr": 0}]}}
-    restore(state, resume, Where(save=tmp_path))
+    restore(state, resume, ShardLocations(save=tmp_path))
     wanted = {"state": {0: {"exp": numbers(3)}, 1: {"exp": numbers(2)}}, "param_groups": [{"lr": 1}]}
     torch.testing.assert_close(state["optimizer"], wanted)
     with pytest.raises(StateMismatch, match="does not record whether its key is an int"):
-        restore({"other": {}}, resume, Where(save=tmp_path))
+        restore({"other": {}}, resume, ShardLocations(save=tmp_path))
 
 
 def test_a_user_class_needs_the_committed_digest_or_trust(tmp_path: Path) -> None:
     digest = write_shard(durable(tmp_path), 0, 1, {}, {"x": Mine(4)})
     resume = resume_of([digest], durable=True)
     state: dict[str, Any] = {"x": None}
-    restore(state, resume, Where(save=tmp_path))
+    restore(state, resume, ShardLocations(save=tmp_path))
     assert state["x"] == Mine(4)
     unknown = Resume(SAVE, 1, durable=True)
     with pytest.raises(RestoreError, match=r"'x' .*Mine.*trust=True"):
-        restore({"x": None}, unknown, Where(save=tmp_path))
-    restore(state := {"x": None}, unknown, Where(save=tmp_path), trust=True)
+        restore({"x": None}, unknown, ShardLocations(save=tmp_path))
+    restore(state := {"x": None}, unknown, ShardLocations(save=tmp_path), trust=True)
     assert state["x"] == Mine(4)
 
 
@@ -230,9 +230,9 @@ def test_a_hostile_pickle_is_never_run_unless_this_job_wrote_it(tmp_path: Path) 
     other = write_shard(durable(tmp_path / "other"), 0, 1, {}, {"x": 5})
     for resume in (Resume(SAVE, 1, durable=True), resume_of([other], durable=True)):
         with pytest.raises(RestoreError):
-            restore({"x": None}, resume, Where(save=tmp_path))
+            restore({"x": None}, resume, ShardLocations(save=tmp_path))
         assert not made.exists()
-    restore({"x": None}, resume_of([digest], durable=True), Where(save=tmp_path))
+    restore({"x": None}, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
     assert made.exists()
 
 
@@ -248,7 +248,7 @@ def test_a_value_that_was_forged_under_the_digests_of_its_chunks_is_not_unpickle
     (folder / sidecar_name(0)).write_bytes(data := encode_sidecar(there))
     for trust in (False, True):
         with pytest.raises(RestoreError, match="x, a value of its file 1, is corrupt"):
-            restore({"x": None}, resume_of([digest_of(data)], durable=True), Where(save=tmp_path), trust=trust)
+            restore({"x": None}, resume_of([digest_of(data)], durable=True), ShardLocations(save=tmp_path), trust=trust)
     assert not made.exists()
 
 
@@ -265,7 +265,7 @@ def test_nothing_of_the_state_is_kept(tmp_path: Path, damage: str) -> None:
         state: dict[str, Any] = {"a": torch.zeros(300, 7), "b": torch.zeros(50), "c": torch.zeros(4, 4).t(), "x": 0}
         kept = [weakref.ref(each) for each in state.values() if isinstance(each, torch.Tensor)]
         try:
-            restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
+            restore(state, resume_of(digests, durable=True), ShardLocations(save=tmp_path))
         except RestoreError:
             assert damage
         del state
@@ -296,7 +296,7 @@ def test_no_thread_writes_after_an_interrupt_during_its_start(tmp_path: Path, mo
     monkeypatch.setattr(os, "preadv", slow)
     try:
         with pytest.raises(KeyboardInterrupt):
-            restore({"w": torch.zeros(300, 7)}, resume_of(digests, durable=True), Where(save=tmp_path))
+            restore({"w": torch.zeros(300, 7)}, resume_of(digests, durable=True), ShardLocations(save=tmp_path))
         assert written.is_set()
     finally:
         left.set()
@@ -307,7 +307,7 @@ def test_tensors_of_inference_mode_are_filled(tmp_path: Path) -> None:
     digests = [write_shard(durable(tmp_path), 0, 1, whole(saved))]
     with torch.inference_mode():
         state = {"turned": torch.zeros(4, 4).t(), "wider": torch.zeros(5, 3).double()}
-        restore(state, resume_of(digests, durable=True), Where(save=tmp_path))
+        restore(state, resume_of(digests, durable=True), ShardLocations(save=tmp_path))
     assert all(torch.equal(state[name].float(), saved[name]) for name in saved)
 
 
@@ -315,7 +315,7 @@ def test_a_value_of_a_class_that_is_gone(tmp_path: Path) -> None:
     pickled = b"cno_such_module\nThing\n."
     digest = write_shard(durable(tmp_path), 0, 1, {}, {"x": pickled, "y": b"nonsense"})
     with pytest.raises(RestoreError, match=r"(?s)'x' .*no_such_module|'y' .*cannot be"):
-        restore({"x": None, "y": None}, resume_of([digest], durable=True), Where(save=tmp_path))
+        restore({"x": None, "y": None}, resume_of([digest], durable=True), ShardLocations(save=tmp_path))
 
 
 def test_own_local_shards_are_enough_when_each_rank_keeps_all_it_holds(tmp_path: Path) -> None:
@@ -328,7 +328,9 @@ def test_own_local_shards_are_enough_when_each_rank_keeps_all_it_holds(tmp_path:
 
     resume = resume_of(digests, local=True, durable=True, holders=holders_of((place(0, "n0"),)))
     done = restore(
-        state, resume, Where(save=tmp_path / "gone", local=local, node="n1", fetch=refuse, rank=1, world_size=2)
+        state,
+        resume,
+        ShardLocations(save=tmp_path / "gone", local=local, node="n1", fetch=refuse, rank=1, world_size=2),
     )
     assert torch.equal(state["w"], numbers(4, 4))
     assert state["v"] == 3

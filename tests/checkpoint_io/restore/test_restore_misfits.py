@@ -11,7 +11,7 @@ from perdure.checkpoint_io.format.folder_key import contents_of, make_key, path_
 from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore.plan import loses, overlaps_itself
-from perdure.checkpoint_io.restore.restore import RestoreError, StateMismatch, Untrusted, Where, restore
+from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, StateMismatch, Untrusted, restore
 from perdure.checkpoint_io.state.flatten import UNSAVED, flatten
 from perdure.checkpoint_io.state.framing import frame
 from perdure.protocol.checkpoints import Resume
@@ -53,7 +53,7 @@ def test_conversions_are_logged_and_lossy_ones_are_refused(tmp_path: Path) -> No
         "b": torch.zeros(4, dtype=torch.float64),
         "same": torch.zeros(2),
     }
-    [note] = restore(state, resume, Where(save=tmp_path)).notes
+    [note] = restore(state, resume, ShardLocations(save=tmp_path)).notes
     assert note == '"a", "b": converted, float32 to bfloat16, float32 to float64'
     wrong = {
         "a": torch.full((4,), 9, dtype=torch.int64),
@@ -62,7 +62,7 @@ def test_conversions_are_logged_and_lossy_ones_are_refused(tmp_path: Path) -> No
         "x": 9,
     }
     with pytest.raises(StateMismatch) as caught:
-        restore(wrong, resume, Where(save=tmp_path))
+        restore(wrong, resume, ShardLocations(save=tmp_path))
     assert "'a' is torch.int64 in the state, and was saved as torch.float32" in str(caught.value)
     assert "'n' is torch.int32 in the state, and was saved as torch.int64" in str(caught.value)
     assert wrong["x"] == 9
@@ -75,7 +75,7 @@ def test_a_removed_class_is_a_mismatch(tmp_path: Path, monkeypatch: pytest.Monke
     state: dict[str, Any] = {"w": torch.zeros(4), "x": None}
     monkeypatch.delattr(test_restore, "Mine")
     with pytest.raises(StateMismatch, match=r"'x' .*Mine"):
-        restore(state, resume, Where(save=tmp_path), trust=True)
+        restore(state, resume, ShardLocations(save=tmp_path), trust=True)
     assert not state["w"].any()
 
 
@@ -99,16 +99,16 @@ def test_a_shorter_list_and_a_missing_tensor_are_mismatches(tmp_path: Path) -> N
 
     state = {"groups": groups(2)}
     with pytest.raises(StateMismatch, match="the list 'groups' has 2 entries in the state, and had more"):
-        restore(state, resume, Where(save=tmp_path))
+        restore(state, resume, ShardLocations(save=tmp_path))
     assert all(group["lr"] == 9 and bool((group["w"] == 9).all()) for group in state["groups"])
     with pytest.raises(StateMismatch, match="the list 'layers' has 1 entries"):
-        restore({"layers": [torch.zeros(2)]}, resume, Where(save=tmp_path))
-    restore(state := {"groups": None}, resume, Where(save=tmp_path))
+        restore({"layers": [torch.zeros(2)]}, resume, ShardLocations(save=tmp_path))
+    restore(state := {"groups": None}, resume, ShardLocations(save=tmp_path))
     torch.testing.assert_close(state["groups"], [{"w": numbers(2), "lr": n} for n in range(3)])
     with pytest.raises(StateMismatch, match=r"groups\.3\.lr"):
-        restore({"groups": groups(4)}, resume, Where(save=tmp_path))
+        restore({"groups": groups(4)}, resume, ShardLocations(save=tmp_path))
     with pytest.raises(StateMismatch, match=r"'groups\.0\.w' is in the checkpoint but not in the state"):
-        restore({"groups": [{"lr": 0} for _ in range(3)]}, resume, Where(save=tmp_path))
+        restore({"groups": [{"lr": 0} for _ in range(3)]}, resume, ShardLocations(save=tmp_path))
 
 
 def test_list_entries_written_by_other_ranks_count(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_list_entries_written_by_other_ranks_count(tmp_path: Path) -> None:
     folder.mkdir()
     durable(tmp_path).rename(folder / f"iter_{SAVE.step:07d}.{SAVE.epoch:x}-{SAVE.round}")
     with pytest.raises(StateMismatch, match="the list 'layers' has 1 entries"):
-        restore({"layers": [torch.zeros(2)]}, resume, Where(local=folder, node="n", rank=1, world_size=2))
+        restore({"layers": [torch.zeros(2)]}, resume, ShardLocations(local=folder, node="n", rank=1, world_size=2))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_a_target_that_shares_memory_with_itself_is_refused(tmp_path: Path, targ
     resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole(tensors))], durable=True)
     state = {"other": torch.full((3,), 9.0), "w": target}
     with pytest.raises(StateMismatch, match=r"'w' .* share memory .*clone"):
-        restore(state, resume, Where(save=tmp_path))
+        restore(state, resume, ShardLocations(save=tmp_path))
     assert bool((state["other"] == 9).all())
 
 
@@ -212,21 +212,21 @@ def test_a_later_job_of_the_same_user_reads_sealed_values(tmp_path: Path) -> Non
     sealed(folder, make_key(tmp_path))
     unknown = Resume(SAVE, 1, durable=True)
     state: dict[str, Any] = {"w": torch.zeros(3), "x": None}
-    restore(state, unknown, Where(save=tmp_path))
+    restore(state, unknown, ShardLocations(save=tmp_path))
     assert state["x"] == Mine(4)
 
     path_of(tmp_path).rename(tmp_path / "kept")
     state = {"w": torch.zeros(3), "x": None}
     with pytest.raises(Untrusted, match=r"'x' .*Mine.*does not exist.*restore\(state, trust=True\)") as caught:
-        restore(state, unknown, Where(save=tmp_path))
+        restore(state, unknown, ShardLocations(save=tmp_path))
     assert "\n" not in str(caught.value)
     assert bool((state["w"] == 0).all()), "nothing was changed"
     assert state["x"] is None
-    restore(state, unknown, Where(save=tmp_path), trust=True)
+    restore(state, unknown, ShardLocations(save=tmp_path), trust=True)
     assert state["x"] == Mine(4)
     make_key(tmp_path)
     with pytest.raises(Untrusted):
-        restore(state, unknown, Where(save=tmp_path))
+        restore(state, unknown, ShardLocations(save=tmp_path))
 
 
 def test_the_seal_of_another_shard_is_invalid(tmp_path: Path) -> None:
@@ -240,7 +240,7 @@ def test_the_seal_of_another_shard_is_invalid(tmp_path: Path) -> None:
     path = durable(tmp_path) / sidecar_name(0)
     path.write_bytes(encode_sidecar(_with_seal(decode_sidecar(path.read_bytes()), good)))
     with pytest.raises(Untrusted):
-        restore({"x": None}, Resume(SAVE, 1, durable=True), Where(save=tmp_path))
+        restore({"x": None}, Resume(SAVE, 1, durable=True), ShardLocations(save=tmp_path))
     assert not made.exists()
     assert committed_name(SAVE.step) in str(path)
     assert issubclass(Untrusted, RestoreError)
@@ -255,7 +255,7 @@ def test_a_number_that_overflows_a_narrower_dtype_is_refused(tmp_path, strided):
     tensors = {"fits": fits, "large": torch.full((2, 3), -1e5)}
     resume = resume_of([write_shard(durable(tmp_path), 0, 1, whole(tensors), {})], durable=True)
     state = {"fits": target()}
-    restore(state, resume, Where(save=tmp_path))
+    restore(state, resume, ShardLocations(save=tmp_path))
     torch.testing.assert_close(state["fits"].float(), fits, equal_nan=True)
     with pytest.raises(StateMismatch, match=r"'large' was saved as torch.float32 and has the magnitude 100000"):
-        restore({"large": target()}, resume, Where(save=tmp_path))
+        restore({"large": target()}, resume, ShardLocations(save=tmp_path))

@@ -14,7 +14,7 @@ from perdure.checkpoint_io.folder.publish import PublishFailed
 from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.save_index import SaveIndex
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
-from perdure.checkpoint_io.restore.restore import Restored, RestoreError, StateMismatch, Where, restore
+from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, StateMismatch, restore
 from perdure.checkpoint_io.saving import replicas
 from perdure.protocol.checkpoints import Resume, SaveId
 
@@ -53,7 +53,7 @@ def back(folder: Path, step: int, rank: int, world_size: int, state: dict[str, A
     manifest = read_manifest(folder / committed_name(step))
     save = SaveId(manifest.step, manifest.epoch, manifest.round)
     resume = Resume(save, manifest.world_size, bytes.fromhex(manifest.digest), durable=True)
-    return restore(state, resume, Where(save=folder, rank=rank, world_size=world_size))
+    return restore(state, resume, ShardLocations(save=folder, rank=rank, world_size=world_size))
 
 
 def sidecars_of(folder: Path, step: int):

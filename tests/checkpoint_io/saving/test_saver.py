@@ -30,7 +30,7 @@ from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from perdure.protocol.host.memory import Room
+from perdure.protocol.host.memory import AvailableMemory
 
 DEADLINE_S = 120.0
 
@@ -196,7 +196,7 @@ def test_a_memory_shortage_is_reported_at_each_save_until_it_ends(
 ) -> None:
     rank = ranks(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(staging, "room", lambda: Room(5000, "the control group /x"))
+        patch.setattr(staging, "room", lambda: AvailableMemory(5000, "the control group /x"))
         for step in (1, 2):
             assert rank.saver.save(step, state_of(step)) is None
             assert rank.reports[-1].save.step == step
@@ -211,7 +211,7 @@ def test_a_layout_is_sent_again_after_layouts_that_lacked_memory(
     rank = ranks(tmp_path)
     rank.saved(1, state_of(1))
     with monkeypatch.context() as patch:
-        patch.setattr(staging, "room", lambda: Room(0, "the control group /x"))
+        patch.setattr(staging, "room", lambda: AvailableMemory(0, "the control group /x"))
         for step in range(2, 8):
             assert rank.saver.save(step, state_of(step, 5 + step)) is None
     rank.saved(9, state_of(9))
@@ -224,7 +224,7 @@ def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
     store = HashStore()
     both = [ranks(tmp_path, rank, 2, lambda: store) for rank in range(2)]
     with monkeypatch.context() as patch:
-        patch.setattr(staging, "room", lambda: Room(0, "the control group /x"))
+        patch.setattr(staging, "room", lambda: AvailableMemory(0, "the control group /x"))
         with ThreadPoolExecutor(2) as threads:
             assert list(threads.map(lambda rank: rank.saver.save(1, state_of(1)), both)) == [None, None]
     began = monotonic()

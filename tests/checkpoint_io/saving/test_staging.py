@@ -19,11 +19,11 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 
 from perdure.checkpoint_io.saving import image as image_module
 from perdure.checkpoint_io.saving import staging as staging_module
-from perdure.checkpoint_io.saving.image import Image, StagingError
+from perdure.checkpoint_io.saving.image import StagingBuffer, StagingError
 from perdure.checkpoint_io.saving.staging import Staging
 from perdure.checkpoint_io.state.flatten import Flat, flatten
 from perdure.checkpoint_io.state.layout import Layout, build_layout
-from perdure.protocol.host.memory import Room
+from perdure.protocol.host.memory import AvailableMemory
 
 from ...faults.processes import shared_memory
 from ...warm import WarmPopen
@@ -54,7 +54,7 @@ def some_state(scale: int = 1) -> dict[str, Any]:
     }
 
 
-def check(image: Image, flat: Flat) -> None:
+def check(image: StagingBuffer, flat: Flat) -> None:
     """Check the buffer through its descriptor, as the writer sees it."""
     assert image.layout is not None
     for item in image.layout.items:
@@ -90,7 +90,7 @@ def images_mapped() -> int:
     return Path("/proc/self/maps").read_text().count("perdure-image")
 
 
-def taken(staging: Staging) -> Image:
+def taken(staging: Staging) -> StagingBuffer:
     image = staging.acquire()
     assert image is not None
     return image
@@ -253,7 +253,7 @@ def test_a_rank_that_writes_no_bytes(staged: list[Staging], state: dict[str, Any
 
 def test_too_little_memory_is_one_error_beforehand(monkeypatch: pytest.MonkeyPatch) -> None:
     _, layout = laid_out({"w": torch.ones(3000)})
-    monkeypatch.setattr(staging_module, "room", lambda: Room(5000, "the control group /x"))
+    monkeypatch.setattr(staging_module, "room", lambda: AvailableMemory(5000, "the control group /x"))
     with pytest.raises(StagingError, match=r"needs 16,384 more bytes.*a buffer of 16,384.*5,000 are left.*group /x"):
         Staging(layout)
     assert images_mapped() == 0
@@ -265,7 +265,7 @@ def test_the_buffer_that_fits_is_laid_out_first(staged: list[Staging], monkeypat
     staging.release(second.index)
     staging.resize(laid_out({"w": torch.ones(3000)})[1])
     assert taken(staging) is second
-    monkeypatch.setattr(staging_module, "room", lambda: Room(0, "the machine"))
+    monkeypatch.setattr(staging_module, "room", lambda: AvailableMemory(0, "the machine"))
     staging.release(first.index)
     staging.release(second.index)
     staging.resize(laid_out({"w": torch.ones(3000), "more": 1})[1])
@@ -275,7 +275,9 @@ def test_the_buffer_that_fits_is_laid_out_first(staged: list[Staging], monkeypat
 def test_one_buffer_is_used_if_two_do_not_fit(staged: list[Staging], monkeypatch: pytest.MonkeyPatch) -> None:
     _, layout = laid_out({"w": torch.ones(3000)})
     staged.append(staging := Staging(layout))
-    monkeypatch.setattr(staging_module, "room", lambda: Room(20_000 - staging.images[0].allocated, "the machine"))
+    monkeypatch.setattr(
+        staging_module, "room", lambda: AvailableMemory(20_000 - staging.images[0].allocated, "the machine")
+    )
     image = staging.acquire()
     assert image is not None
     assert staging.acquire() is None
@@ -308,12 +310,12 @@ def test_memory_taken_by_other_ranks_is_noticed_before_the_oom_killer_acts(
     staged.append(staging := Staging(layout))
     left = iter([1 << 30, 1 << 30, 1 << 27])
     monkeypatch.setattr(image_module, "_STRIDE", 1 << 19)
-    monkeypatch.setattr(image_module, "room", lambda: Room(next(left), "the machine"))
+    monkeypatch.setattr(image_module, "room", lambda: AvailableMemory(next(left), "the machine"))
     with pytest.raises(StagingError, match=r"stopped at 1,048,576 of 1,20\d,\d+ bytes.*134,217,728 bytes are left"):
         staging.acquire()
     assert os.fstat(staging.images[0].fd).st_blocks == 0
     _, smaller = laid_out({"w": torch.ones(100)})
-    monkeypatch.setattr(image_module, "room", lambda: Room(1 << 30, "the machine"))
+    monkeypatch.setattr(image_module, "room", lambda: AvailableMemory(1 << 30, "the machine"))
     staging.resize(smaller)
     image = staging.acquire()
     assert image is not None

@@ -8,7 +8,7 @@ import msgspec
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.blame import HANGS
-from perdure.controller.core.state.commands import Command, Direct, Finished, Log, Refuse
+from perdure.controller.core.state.commands import Command, Finished, Log, Refuse, SendDirective
 from perdure.controller.core.state.events import (
     Attached,
     Event,
@@ -20,7 +20,7 @@ from perdure.controller.core.state.events import (
     Tick,
 )
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.signals import REPEAT_WINDOW_S
@@ -47,7 +47,7 @@ class CoreHarness:
         expected: int | None = None,
         per_node: int = 1,
         per_group: int = 0,
-        past: Past | None = None,
+        past: AttemptCarryover | None = None,
     ) -> None:
         self.job = Job()
         self.state = self.job.state
@@ -71,7 +71,7 @@ class CoreHarness:
                 slot = slot_name(name, index)
                 self.states[slot] = SlotState(slot, index, 1, Stage.STARTING)
         agents = len(layout) if expected is None else expected
-        self.do(Opened("job", 1, 1, agents, settings, past=past or Past()))
+        self.do(Opened("job", 1, 1, agents, settings, past=past or AttemptCarryover()))
 
     # ---- events -----------------------------------------------------------------------------------------------
 
@@ -223,7 +223,7 @@ class CoreHarness:
 
     def order(self, agent: str) -> Directive:
         """Return the last directive that was sent to an agent."""
-        return [c.directive for c in self.commands if isinstance(c, Direct) and c.agent == agent][-1]
+        return [c.directive for c in self.commands if isinstance(c, SendDirective) and c.agent == agent][-1]
 
     @property
     def refused(self) -> list[str]:

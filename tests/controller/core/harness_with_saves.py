@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from perdure.controller.core.state.events import SavesReported, Stocked
+from perdure.controller.core.state.events import InventoryReceived, SavesReported
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import DepotOrders, Resume, SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.messages.controller_agent import Phase, Stage
@@ -43,7 +43,7 @@ class SavingHarness(CoreHarness):
         self.gate(*self.states)
 
     def take_stock(self, agent: str) -> None:
-        self.do(Stocked(AgentName(agent), f"tcp://{agent}", tuple(self.stock.get(agent, ()))))
+        self.do(InventoryReceived(AgentName(agent), f"tcp://{agent}", tuple(self.stock.get(agent, ()))))
 
     # ---- reports ----------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from perdure.controller.core.state.events import (
     Attached,
     DirectoriesUnwritable,
     Event,
+    InventoryReceived,
     LinkLost,
     Opened,
     Orphaned,
@@ -18,7 +19,6 @@ from perdure.controller.core.state.events import (
     Reported,
     SavesReported,
     Silent,
-    Stocked,
     StopAsked,
     StragglersSearched,
     Tick,
@@ -26,7 +26,7 @@ from perdure.controller.core.state.events import (
 from perdure.controller.core.state.job_state import JobState
 from perdure.controller.core.state.phase import TRANSITIONS, IllegalTransition, JobPhase, Timer
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler
-from perdure.protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, UnusableDirectory
 from perdure.protocol.messages.controller_agent import RankBeat, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot
 
@@ -96,9 +96,9 @@ EVENTS: dict[str, Callable[[CoreHarness], Event]] = {
     "stop asked": lambda core: StopAsked(143, "SIGTERM"),
     "saved": lambda core: SavesReported(AgentName("n0"), reports_of_everything()),
     "saved by a stranger": lambda core: SavesReported(AgentName("n9"), reports_of_everything()),
-    "stocked": lambda core: Stocked(AgentName("n1"), "tcp://n1", reports_of_everything()),
+    "stocked": lambda core: InventoryReceived(AgentName("n1"), "tcp://n1", reports_of_everything()),
     "unwritable": lambda core: DirectoriesUnwritable(
-        AgentName("n0"), (BadFolder(Tier.LOCAL, "no"), BadFolder(Tier.DURABLE, "no"))
+        AgentName("n0"), (UnusableDirectory(Tier.LOCAL, "no"), UnusableDirectory(Tier.DURABLE, "no"))
     ),
     "beaten": lambda core: ProgressReported(
         AgentName("n0"), (RankBeat(0, 0, 900), RankBeat(1, 0, 900, ((7, 7), (8, 8))))

@@ -14,12 +14,12 @@ import pytest
 
 from perdure.controller.core.state.events import (
     Attached,
+    InventoryReceived,
     LinkLost,
     Opened,
     OperatorAsked,
     Reported,
     SavesReported,
-    Stocked,
     StragglersSearched,
 )
 from perdure.controller.core.state.phase import JobPhase
@@ -142,7 +142,7 @@ def saving_crowd(**knobs: Any) -> Any:
     settings = Settings(save="/save", non_persistent_local_ckpt_dir="/local", **knobs)
     crowd = benchmark("crowd").Crowd(1_280, 8, settings)
     crowd.join()
-    crowd.take([Stocked(name, f"tcp://{name}", ()) for name in crowd.agents])
+    crowd.take([InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents])
     change_one_by_one(crowd, stage=Stage.GATE, port=9000)
     crowd.take(crowd.enter())
     assert crowd.job.state.phase is JobPhase.RUNNING

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from perdure.controller.exporter.news import MAX_EVENTS, JobEvent, NewsFinder, UnsentEvents, message
+from perdure.controller.exporter.news import MAX_EVENTS, JobEvent, NotificationFinder, UnsentEvents, message
 from perdure.controller.model.types import Health, HealthState
 
 from ..past import START, running
@@ -17,7 +17,7 @@ def names(events):
 
 
 def test_an_incident_is_reported_once_when_the_ranks_are_back_and_the_end_follows(tmp_path):
-    past, finder = running(tmp_path), NewsFinder(START - 1, is_first=False)
+    past, finder = running(tmp_path), NotificationFinder(START - 1, is_first=False)
     past.trained(0, range(1, 8))
     past.failed(0, 1, message="ValueError: boom\x1b[2J")
     assert finder.news(past.model()) == []
@@ -33,17 +33,17 @@ def test_an_incident_is_reported_once_when_the_ranks_are_back_and_the_end_follow
 
 
 def test_a_restart_that_hangs_does_not_hold_back_its_incident(tmp_path):
-    past, finder = running(tmp_path), NewsFinder(START - 1, is_first=False)
+    past, finder = running(tmp_path), NotificationFinder(START - 1, is_first=False)
     past.failed(0, 1)
     past.wait(10)
     assert names(finder.news(past.model())) == ["incident"]
 
 
 def test_two_exporters_share_the_incidents_at_a_failover(tmp_path):
-    past, old = running(tmp_path), NewsFinder(START - 1, is_first=True)
+    past, old = running(tmp_path), NotificationFinder(START - 1, is_first=True)
     past.recover(0)
     past.wait(1)
-    new, taken_at = NewsFinder(past.wall, is_first=False), past.wall + 0.1
+    new, taken_at = NotificationFinder(past.wall, is_first=False), past.wall + 0.1
     past.opened(taken_at)
     past.attached()
     past.recover(1, message="ValueError: second")
@@ -54,13 +54,13 @@ def test_two_exporters_share_the_incidents_at_a_failover(tmp_path):
 def test_the_next_attempt_reports_an_attempt_that_was_lost(tmp_path):
     running(tmp_path / "attempt-1").trained(0, range(1, 5))
     model = running(tmp_path, START + 500, attempt=2).model()
-    (lost,) = NewsFinder(START + 499, is_first=True).news(model)
+    (lost,) = NotificationFinder(START + 499, is_first=True).news(model)
     assert "lost without an exit status" in lost.text
-    assert NewsFinder(START + 499, is_first=False).news(model) == []
+    assert NotificationFinder(START + 499, is_first=False).news(model) == []
 
 
 def test_changes_of_health_are_reported_once_and_a_brief_degradation_is_not(tmp_path):
-    model, finder = running(tmp_path).model(), NewsFinder(START, is_first=True)
+    model, finder = running(tmp_path).model(), NotificationFinder(START, is_first=True)
     states = "starting healthy degraded healthy degraded degraded degraded stalled stalled recovering healthy healthy"
     found = [
         names(finder.news(replace(model, now=START + 6 * place, health=Health(HealthState(state)))))

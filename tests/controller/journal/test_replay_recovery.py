@@ -14,7 +14,7 @@ import trio
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.budget import Budget
-from perdure.controller.core.state.events import Missed
+from perdure.controller.core.state.events import InjectionMissed
 from perdure.controller.journal import journal as journal_module
 from perdure.controller.journal import leadership, writer
 from perdure.controller.journal import replay as replay_module
@@ -49,7 +49,7 @@ class Leader:
 
     def add_filler(self, size: int) -> None:
         for _ in range(size // 10_000):
-            self.memory.take([Missed(99, "x" * 10_000)], self._core.now)
+            self.memory.take([InjectionMissed(99, "x" * 10_000)], self._core.now)
 
     def sync(self) -> bool:
         trio.run(self.memory.make_safe)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.events import Reported
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.controller.journal.counts import past_of
 from perdure.controller.journal.journal import Journal, read_header
 from perdure.controller.journal.replay import ReplayedJob
@@ -86,7 +86,7 @@ def test_attempts_that_left_no_files_are_counted(tmp_path: Path) -> None:
 # ---- state inherited between attempts -----------------------------------------------------------------------------
 
 
-def past_after(path: Path, code: int | None) -> Past:
+def past_after(path: Path, code: int | None) -> AttemptCarryover:
     """Return what attempt 2 inherits from an attempt that reached step 7, failed and exited with `code`."""
     run = make_run_directory(path)
     logbook = Logbook(run.path, "llama", "host", io.StringIO())
@@ -108,13 +108,13 @@ def past_after(path: Path, code: int | None) -> Past:
 
 
 def test_a_requeued_attempt_passes_on_its_retry_count(tmp_path: Path) -> None:
-    assert past_after(tmp_path / "asked", ExitCode.REQUEUE) == Past(retries=1, step=7, failed_at=7)
-    assert past_after(tmp_path / "killed", None) == Past(retries=1, step=7, failed_at=7)
+    assert past_after(tmp_path / "asked", ExitCode.REQUEUE) == AttemptCarryover(retries=1, step=7, failed_at=7)
+    assert past_after(tmp_path / "killed", None) == AttemptCarryover(retries=1, step=7, failed_at=7)
 
 
 def test_the_retry_count_is_reset_after_a_final_exit(tmp_path: Path) -> None:
     """The user fixed the problem and started the job again in the same run directory."""
-    assert past_after(tmp_path, ExitCode.NO_PROGRESS) == Past()
+    assert past_after(tmp_path, ExitCode.NO_PROGRESS) == AttemptCarryover()
 
 
 def test_a_journal_that_crashed_its_controller_does_not_crash_the_next_attempt(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_a_journal_that_crashed_its_controller_does_not_crash_the_next_attempt(t
         first.take([Reported(AgentName("n0"), (impossible,))], core.now)
     first.journal.close()
     assert attempt_number(run, restarted(1).get) == 2
-    assert past_of(run, logbook) == Past()
+    assert past_of(run, logbook) == AttemptCarryover()
     logbook.close()
 
 
@@ -140,6 +140,6 @@ def test_a_damaged_journal_of_the_previous_attempt_only_resets_the_retry_count(t
     (run.path / "attempt-1" / "journal").write_bytes(b"x" * 100)
     output = io.StringIO()
     logbook = Logbook(run.path, "llama", "host", output)
-    assert past_of(run, logbook) == Past()
+    assert past_of(run, logbook) == AttemptCarryover()
     logbook.close()
     assert "the retry count is reset" in output.getvalue()

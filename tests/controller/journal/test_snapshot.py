@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.roster import Standing
+from perdure.controller.core.state.roster import SlotStatus
 from perdure.controller.journal.snapshot import PendingSnapshot, SnapshotError, decode_state, encode_state
 
 from ...simulation.snapshots import assert_same_state
@@ -29,7 +29,7 @@ def test_a_snapshot_holds_the_state_at_its_start() -> None:
 def test_enum_members_load_if_python_pickles_them_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.11.2 pickles a member as a call of `getattr`."""
     core = CoreHarness((2, 2)).form()
-    for kind in (JobPhase, Standing):
+    for kind in (JobPhase, SlotStatus):
         monkeypatch.setattr(kind, "__reduce_ex__", lambda member, _: (getattr, (type(member), member.name)))
     assert b"getattr" in pickle.dumps(core.state.phase)
     restored = decode_state(encode_state(core.job))

@@ -3,7 +3,7 @@
 import msgspec
 from rich.console import Console
 
-from perdure.controller.exporter.news import DEGRADED_S, NewsFinder
+from perdure.controller.exporter.news import DEGRADED_S, NotificationFinder
 from perdure.controller.history.records import LoggedLine
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import HealthState
@@ -42,7 +42,7 @@ def test_the_next_attempt_is_degraded_and_sends_the_reason(tmp_path):
     later.opened(START + 60)
     model = build_model([failing(tmp_path / "1").read(), later.read()], later.wall)
     assert model.health.state is HealthState.DEGRADED
-    finder = NewsFinder(later.wall, is_first=False)
+    finder = NotificationFinder(later.wall, is_first=False)
     finder.news(model)
     (event,) = finder.news(msgspec.structs.replace(model, now=model.now + DEGRADED_S))
     assert REASON in event.text

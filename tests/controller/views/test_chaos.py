@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Missed, Planned, StepFaultInjected
+from perdure.controller.core.state.events import InjectionMissed, Planned, StepFaultInjected
 from perdure.controller.views.chaos import Outcome, format_outcomes, outcomes
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.messages.controller_agent import Stage
@@ -64,7 +64,7 @@ def test_wrong_root_cause_is_reported(past: Past) -> None:
 def test_undetected_and_uninjected_faults_are_reported(past: Past) -> None:
     plan(past, ChaosKind.WRONG_RESULT, ChaosKind.SIGKILL, ChaosKind.EXIT)
     past.tick(0.1)
-    past.write(Missed(2, "it is another process by now"))
+    past.write(InjectionMissed(2, "it is another process by now"))
     past.tick(0.1)
     found = report(past)
     assert [each.found for each in found] == ["", "", ""]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.controller.core.state.events import Stocked, StopAsked
+from perdure.controller.core.state.events import InventoryReceived, StopAsked
 from perdure.controller.views.details import format_history, format_round
 from perdure.controller.views.json_lines import encode_round
 from perdure.protocol.faults import FaultKind
@@ -168,7 +168,7 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     past = Past(tmp_path, save="/saves")
     past.opened()
     past.attached()
-    past.write(Stocked(AgentName("n0"), "tcp://n0", ()), 0.1)
+    past.write(InventoryReceived(AgentName("n0"), "tcp://n0", ()), 0.1)
     past.entered(0, 0, 1, 2)
     for step in range(10, 90, 10):
         past.saved(step, 0)

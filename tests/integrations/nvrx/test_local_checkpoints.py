@@ -71,7 +71,7 @@ class Ending:
 
 
 @dataclass
-class Seat:
+class SlotAssignment:
     """One rank in one round: what the manager needs of `perdure.Round`, with a real checkpointer."""
 
     checkpointer: Checkpointer
@@ -111,10 +111,10 @@ class Node:
     def _connect(self) -> TCPStore:
         return TCPStore("127.0.0.1", self.store.port, is_master=False)
 
-    def round(self, resume: Resume | None = None, world_size: int | None = None) -> list[Seat]:
+    def round(self, resume: Resume | None = None, world_size: int | None = None) -> list[SlotAssignment]:
         size = world_size or len(self.checkpointers)
         index, self.rounds = self.rounds, self.rounds + 1
-        seats = [Seat(each, rank, size, resume, index) for rank, each in enumerate(self.checkpointers)]
+        seats = [SlotAssignment(each, rank, size, resume, index) for rank, each in enumerate(self.checkpointers)]
         for seat in seats:
             seat.checkpointer.begin(RoundContext(seat.rank, size, 7, index, resume=resume, store=self._connect))
         return seats
@@ -192,10 +192,10 @@ def test_what_was_saved_is_loaded_in_the_next_round(node: Callable[..., Node]) -
     assert_equal(LocalCheckpointManager(here.round(here.finished(6))[0]).load()[0], 5)
 
 
-def save_on_all(seats: list[Seat], step: int, rows: Callable[[int], int] = lambda rank: rank + 2) -> None:
+def save_on_all(seats: list[SlotAssignment], step: int, rows: Callable[[int], int] = lambda rank: rank + 2) -> None:
     """Save on all ranks concurrently, as the processes of a job do."""
 
-    def save(seat: Seat) -> None:
+    def save(seat: SlotAssignment) -> None:
         LocalCheckpointManager(seat).save(OnCpu(model_of(seat.rank + 1, rows(seat.rank))), step, is_async=True)
 
     with ThreadPoolExecutor(len(seats)) as threads:
@@ -315,7 +315,7 @@ def test_replication_and_the_directory_come_from_the_job_settings(node: Callable
     with pytest.raises(ValueError, match=r"repl_strategy=object.*set replication in perdure\.toml"):
         make("/elsewhere", repl_strategy=object())
     assert make("/elsewhere").local_ckpt_dir == here.local
-    lone = Seat(Checkpointer(CheckpointSettings(node=""), lambda report: None, lambda level, text: None))
+    lone = SlotAssignment(Checkpointer(CheckpointSettings(node=""), lambda report: None, lambda level, text: None))
     assert LocalCheckpointManager(lone, "/elsewhere").local_ckpt_dir == Path("/elsewhere")
     assert LocalCheckpointManager(lone).local_ckpt_dir is None
 

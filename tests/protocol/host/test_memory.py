@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from perdure.protocol.host.memory import MemoryGroup, Room, memory_group, room
+from perdure.protocol.host.memory import AvailableMemory, MemoryGroup, memory_group, room
 
 MOUNTS = """\
 32 23 0:29 / /sys/fs/cgroup rw,relatime - tmpfs tmpfs rw,mode=755
@@ -27,7 +27,7 @@ def write_proc(root: Path, cgroup: str) -> Path:
 
 
 def test_available_memory_is_the_minimum_of_the_machine_and_its_cgroups(tmp_path: Path) -> None:
-    assert room(write_proc(tmp_path / "bare", "")) == Room(8000 << 10, "the machine (MemAvailable)")
+    assert room(write_proc(tmp_path / "bare", "")) == AvailableMemory(8000 << 10, "the machine (MemAvailable)")
 
     root = write_proc(tmp_path / "v2", "0::/job/rank\n")
     top = root / "sys/fs/cgroup"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from perdure.controller.core.state.commands import Command, Finished, Log
-from perdure.controller.core.state.roster import Standing
+from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.names import Slot
@@ -89,7 +89,7 @@ class Attempt(World):
                 self.training.quarantined.add(self.rounds[-1].resume.save)
             elif isinstance(command, Finished):
                 rules.check_end(self, command)
-        if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[Standing.DYING]:
+        if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[SlotStatus.DYING]:
             self.covers("late exit signal")
 
     def round_of(self, order: Enter) -> TrueRound:

@@ -12,9 +12,9 @@ from perdure.checkpoint_io.folder import quarantined
 from perdure.protocol import training
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
+    CommitOrder,
     DepotOrders,
     Prune,
-    Publish,
     Replicate,
     SaveEvent,
     SaveId,
@@ -23,7 +23,7 @@ from perdure.protocol.checkpoints import (
     Tier,
     abandoned_by_rollback,
 )
-from perdure.protocol.messages.controller_agent import Stock
+from perdure.protocol.messages.controller_agent import InventoryPart
 
 from ..agents import SimAgent
 from ..storage import AnOrder, digest_of
@@ -59,7 +59,7 @@ class Daemon:
             unconfirmed = training.training_id_of(save.epoch) not in self._local.confirmed
             reports += [replace(self._shard(save, rank, Tier.LOCAL), unconfirmed=unconfirmed) for rank in sorted(ranks)]
         scan = None if self._attempt.is_old_release else self._scan_records()
-        self._agent.push(Stock(f"tcp://{self._agent.node}", tuple(reports), training=scan))
+        self._agent.push(InventoryPart(f"tcp://{self._agent.node}", tuple(reports), training=scan))
 
     def _scan_records(self) -> training.TrainingScan:
         new_id = self._clock.chance.randrange(training.LOCAL_ONLY + 1, 1 << training.ID_BITS)
@@ -134,7 +134,7 @@ class Daemon:
             return
         self._store_record()
         match order:
-            case Publish():
+            case CommitOrder():
                 reports = self._commit(order)
             case Prune():
                 reports = [self._prune(order)]
@@ -143,7 +143,7 @@ class Daemon:
         self._clock.say(self._agent, f"daemon: {reports[-1].event.value} {order.save!r} {reports[-1].tier.value}")
         self._agent.push(SaveReports(tuple(reports)))
 
-    def _commit(self, order: Publish) -> list[SaveReport]:
+    def _commit(self, order: CommitOrder) -> list[SaveReport]:
         directory, save = self._durable, order.save
         assert directory is not None
         failed = partial(SaveReport, save, SaveEvent.UNPUBLISHED, Tier.DURABLE)

@@ -8,7 +8,7 @@ from random import Random
 
 import msgspec
 
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.exit_codes import ExitCode
 
 from ..world import settings_with
@@ -115,7 +115,7 @@ class Scenario:
         training.settings = msgspec.structs.replace(training.settings, **changes)
         training.steps += chance.choice((0, 20, 25))
         training.faults, training.has_syntax_error = [], False
-        training.past, training.idle_attempts = Past(), 0
+        training.past, training.idle_attempts = AttemptCarryover(), 0
         training.furthest_step = training.furthest_save = -1
         return training
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
 
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.settings import Settings
 
@@ -71,7 +71,7 @@ class Training:
     quarantined: set[SaveId] = field(default_factory=set)
     left_behind: set[SaveId] = field(default_factory=set)
     branch: int = 0
-    past: Past = field(default_factory=Past)
+    past: AttemptCarryover = field(default_factory=AttemptCarryover)
     has_ended: bool = False
     furthest_step: int = -1
     furthest_save: int = -1

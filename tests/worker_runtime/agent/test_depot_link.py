@@ -14,11 +14,10 @@ import pytest
 import trio
 
 from perdure.protocol.checkpoints import (
-    BadFolder,
+    CommitOrder,
     ControllerTerm,
     DepotOrders,
     Prune,
-    Publish,
     Replicate,
     SaveEvent,
     SaveId,
@@ -27,9 +26,10 @@ from perdure.protocol.checkpoints import (
     ShardPlace,
     Sweep,
     Tier,
+    UnusableDirectory,
 )
 from perdure.protocol.messages.agent_depot import Begin, Order
-from perdure.protocol.messages.controller_agent import Stock, Unwritable
+from perdure.protocol.messages.controller_agent import InventoryPart, Unwritable
 from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.keys import new_keys
 from perdure.protocol.settings import Settings
@@ -41,7 +41,7 @@ from perdure.worker_runtime.agent.processes.reaper import children
 Run = Callable[[Callable[[], Any]], Any]
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SAVE = SaveId(100, 0xAB, 1)
-NOTHING_THERE = Publish(SAVE, 1, b"x")
+NOTHING_THERE = CommitOrder(SAVE, 1, b"x")
 """An order that fails immediately, because the checkpoint does not exist."""
 
 
@@ -52,15 +52,15 @@ class Agent:
         self.begin = Begin("n0", "127.0.0.1", str(folder / "s"), str(folder / "l"), 20.0, new_keys(), True)
         self.reports: list[SaveReport] = []
         self.found: list[str] = []
-        self.unwritable: list[BadFolder] = []
+        self.unwritable: list[UnusableDirectory] = []
         self.lines: list[str] = []
         self.depot = DepotLink(env, self.deliver, lambda level, text: self.lines.append(text))
 
-    def deliver(self, message: SaveReports | Stock | Unwritable) -> None:
+    def deliver(self, message: SaveReports | InventoryPart | Unwritable) -> None:
         match message:
             case SaveReports():
                 self.reports.extend(message.reports)
-            case Stock():
+            case InventoryPart():
                 self.found.append(message.address)
             case Unwritable():
                 self.unwritable.extend(message.folders)
@@ -121,7 +121,7 @@ def test_an_unwritable_directory_is_reported_first(run: Run, agent: Agent, until
             await depot.finish()
 
     run(main)
-    assert agent.unwritable == [BadFolder(Tier.DURABLE, f"cannot make {bad.save}: Not a directory")]
+    assert agent.unwritable == [UnusableDirectory(Tier.DURABLE, f"cannot make {bad.save}: Not a directory")]
     assert not [line for line in agent.lines if "restarting it" in line]
 
 
@@ -216,7 +216,7 @@ def test_a_stopped_daemon_does_not_block_the_agent(
 ) -> None:
     monkeypatch.setattr(depot_link, "FINISH_S", 0.3)
     monkeypatch.setattr(depot_link, "EXIT_WAIT_S", 0.2)
-    many = tuple(Publish(SaveId(step, 1, 1), 1, b"x" * 16) for step in range(10_000))
+    many = tuple(CommitOrder(SaveId(step, 1, 1), 1, b"x" * 16) for step in range(10_000))
 
     async def main() -> None:
         async with agent.serving() as depot:

@@ -7,7 +7,7 @@ import pytest
 from perdure.worker_runtime.collectives import health
 from perdure.worker_runtime.collectives.deadlines import StepDeadlines
 from perdure.worker_runtime.collectives.gpu_health import GpuMonitor
-from perdure.worker_runtime.collectives.teardown import Unfit
+from perdure.worker_runtime.collectives.teardown import ProcessUnusable
 
 
 class NVMLError(Exception):
@@ -75,7 +75,7 @@ def test_a_flap_costs_the_process_and_not_the_slot(tmp_path, counters, monkeypat
     checks = health.HealthChecks(())
     checks.run_first(0, pytest.fail)
     counters[0].write_text("5\n")
-    with pytest.raises(Unfit, match="mlx5_0") as caught:
+    with pytest.raises(ProcessUnusable, match="mlx5_0") as caught:
         checks.run_devices([0], StepDeadlines(lambda message: None, 10), pytest.fail, nvml=True)
     assert not isinstance(caught.value, health.DeviceFault)
 

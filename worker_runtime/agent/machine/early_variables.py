@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
 from ....protocol.names import NO_ROUND, Slot
 from ...shared.torchrun_variables import FIRST_PORT, SPARE, torchrun_variables
 from . import plain
@@ -58,7 +58,10 @@ class EarlyVariables:
         seat = next((seat for seat in directive.seats if seat.slot == local.slot), None)
         more = {FIRST_PORT: str(directive.master_port)} if self._has_first_store(local) else {}
         if seat is None:
-            seat, more = Seat(local.slot, local.generation, directive.world_size + local.state.index), {SPARE: "1"}
+            seat, more = (
+                SlotAssignment(local.slot, local.generation, directive.world_size + local.state.index),
+                {SPARE: "1"},
+            )
             directive = msgspec.structs.replace(directive, master_addr="127.0.0.1", master_port=self.ports.unserved)
         if not directive.seats:
             directive = msgspec.structs.replace(

@@ -5,11 +5,11 @@ the job is waiting for. An interpreter that has started to exit must finish with
 """
 
 from ....protocol.log_events.faults import ObservedEvent
-from ....protocol.messages.agent_rank import Exiting, Lingers
+from ....protocol.messages.agent_rank import Exiting, StillRunning
 from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
 from .actions import Action, LogLingering
-from .slot import Lingering, LocalSlot
+from .slot import LocalSlot, PendingExit
 
 AFTER_S = 30.0
 """The delay before the first reminder about a script that keeps running after its function."""
@@ -29,16 +29,16 @@ def track_lingering(local: LocalSlot, now: float) -> None:
     if local.stage is not Stage.OUTSIDE:
         local.after_function = None
     elif local.after_function is None:
-        local.after_function = Lingering(now, now + AFTER_S)
+        local.after_function = PendingExit(now, now + AFTER_S)
 
 
-def record_lingering(local: LocalSlot, message: Exiting | Lingers, now: float, limit_s: float) -> None:
+def record_lingering(local: LocalSlot, message: Exiting | StillRunning, now: float, limit_s: float) -> None:
     """Record that a rank's interpreter is exiting, or where its main thread is after the resilient function."""
-    if isinstance(message, Lingers):
+    if isinstance(message, StillRunning):
         if local.after_function is not None:
             local.after_function.where = message.where
     elif local.after_function is None or not local.after_function.exits:
-        local.after_function = Lingering(now, now + _first_pause(limit_s), message.code)
+        local.after_function = PendingExit(now, now + _first_pause(limit_s), message.code)
 
 
 def _first_pause(limit_s: float) -> float:

@@ -24,7 +24,7 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import NoticeEvent
 from ....protocol.log_events.processes import FrozenEvent, LinkEvent, StaleEvent
-from ....protocol.messages.agent_rank import Entered, Exiting, Lingers, Ready, Recovering
+from ....protocol.messages.agent_rank import Entered, Exiting, Ready, Recovering, StillRunning
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotState, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import AgentName, Slot
@@ -121,7 +121,7 @@ class AgentMachine:
         self,
         slot: Slot,
         generation: int,
-        message: LiveMessage | Exiting | Lingers | Recovering | SaveReports,
+        message: LiveMessage | Exiting | StillRunning | Recovering | SaveReports,
         step: int,
         now: float,
     ) -> list[Action]:
@@ -131,7 +131,7 @@ class AgentMachine:
         local = self.table.find(slot, generation)
         if local is None or not local.alive:
             return []
-        if isinstance(message, Exiting | Lingers):
+        if isinstance(message, Exiting | StillRunning):
             record_lingering(local, message, now, self.job.settings.exit_timeout)
             return []
         if isinstance(message, Recovering):

@@ -17,7 +17,7 @@ from ....protocol.messages.agent_rank import (
     StopAt,
     TrainOn,
 )
-from ....protocol.messages.controller_agent import Directive, Phase, Report, Seat, Stage
+from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
 from ....protocol.reports.rescue import RescueOrder
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
@@ -174,11 +174,11 @@ def _runs(local: LocalSlot, directive: Directive) -> bool:
     return local.stage in (Stage.RUNNING, Stage.RETURNED) and local.state.round == directive.round
 
 
-def assignment_of(local: LocalSlot, directive: Directive) -> Seat | None:
+def assignment_of(local: LocalSlot, directive: Directive) -> SlotAssignment | None:
     return next((s for s in directive.seats if s.slot == local.slot and s.generation == local.generation), None)
 
 
-def enter_message(local: LocalSlot, seat: Seat, directive: Directive, terms: JobTerms) -> Enter:
+def enter_message(local: LocalSlot, seat: SlotAssignment, directive: Directive, terms: JobTerms) -> Enter:
     return Enter(
         round=directive.round,
         rank=seat.rank,

@@ -18,7 +18,7 @@ SLOW_S = 1.0
 
 
 @dataclass(slots=True)
-class Lingering:
+class PendingExit:
     """A process that is past its resilient function: the script is still running, or the interpreter is exiting."""
 
     since: float
@@ -83,7 +83,7 @@ class LocalSlot:
     """When the process was started."""
     check_at: float | None = None
     """The time of the next hang check; None while the process is not checked."""
-    after_function: Lingering | None = None
+    after_function: PendingExit | None = None
     """Set while the process is past its resilient function."""
 
     recovering: Recovering | None = None

@@ -25,7 +25,7 @@ from ....protocol.messages.agent_rank import Locate, Located
 from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, STOPPED, Position
 from ...shared.beat_page import W_RUNTIME_RAN, W_STACKS, W_STACKS_FILE
 from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
-from .rank_process import Question, RankProcess
+from .rank_process import OperationsRequest, RankProcess
 from .tree import send
 
 PRINT_S = 0.5
@@ -74,7 +74,7 @@ async def _query_runtime(process: RankProcess, send_request: Callable[[Locate], 
     if process.finished:
         return None
     silent_s = time.monotonic() - process.beats.words[W_RUNTIME_RAN] / 1e9
-    question = process.question = Question(process.question.number + 1)
+    question = process.question = OperationsRequest(process.question.number + 1)
     send_request(Locate(question.number))
     with trio.move_on_after(ANSWER_S if silent_s < SILENT_S else SHORT_ANSWER_S):
         await question.answered.wait()

@@ -1,8 +1,8 @@
 """Forwards the ranks' output, and keeps the tail of each rank's stderr for the fault report.
 
 Forwarding can block or fail (a stalled reader, a full disk, a dead file server) and must not affect the agent's event
-loop or the ranks. Each destination therefore has a bounded queue and its own threads: a `Screen` for the agent's stdout
-or stderr, and `OutputFiles` for per-rank output files.
+loop or the ranks. Each destination therefore has a bounded queue and its own threads: a `ConsoleBuffer` for the
+agent's stdout or stderr, and `OutputFiles` for per-rank output files.
 
 A rank's streams are pipes. If the agent's stdout is a terminal, each rank gets a pseudo-terminal as stdout, because
 Python block-buffers a pipe and libraries turn off colours and progress bars on one.
@@ -26,7 +26,7 @@ import trio
 from ....protocol.host.line_state import LineWriter, create_state, state_path
 from ...shared.stderr import PREFIX
 from .output_files import OutputFiles
-from .screen import LogCallback, Screen
+from .screen import ConsoleBuffer, LogCallback
 
 KEEP_BYTES = 65_536
 KEEP_LINES = 200
@@ -60,14 +60,14 @@ class AgentOutput:
 
     def __init__(self, run_dir: Path, agent: str, log: LogCallback) -> None:
         self._log = log
-        self._screens: dict[int, Screen] = {}
+        self._screens: dict[int, ConsoleBuffer] = {}
         self._closed = False
         prefix = f"{agent}.{os.getpid()}"
         create_state()
         for descriptor, name in ((1, "stdout"), (2, "stderr")):
             if _is_read(descriptor):
                 state = state_path() if _is_read(2) and os.path.sameopenfile(descriptor, 2) else ""
-                self._screens[descriptor] = Screen(name, descriptor, run_dir, prefix, log, state)
+                self._screens[descriptor] = ConsoleBuffer(name, descriptor, run_dir, prefix, log, state)
         self._folder: OutputFiles | None = None
         self._old_folders: list[OutputFiles] = []
 

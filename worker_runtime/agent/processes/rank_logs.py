@@ -26,7 +26,7 @@ import trio
 
 from .output import Outlet, Outlets
 from .output_files import OutputFiles
-from .screen import LogCallback, Screen
+from .screen import ConsoleBuffer, LogCallback
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The variable that names the file to which torch's `@record` writes an exception."""
@@ -163,7 +163,7 @@ class RankLog:
     def _route(self, stream: str, usual: tuple[Outlet, ...]) -> tuple[Outlet, ...]:
         options = self._logs.options
         is_shown = not options.shown or self._local_rank in options.shown
-        screens = tuple(outlet for outlet in usual if isinstance(outlet, Screen))
+        screens = tuple(outlet for outlet in usual if isinstance(outlet, ConsoleBuffer))
         copies = tuple(outlet for outlet in usual if outlet not in screens)
         is_teed = self._is_in(options.tee, stream)
         if is_teed and is_shown:

@@ -60,7 +60,7 @@ class SpawnError(Exception):
     """A rank cannot be started. The message gives the reason and the fix."""
 
 
-class Question:
+class OperationsRequest:
     """A request for a rank's runtime thread to report its pending operations."""
 
     def __init__(self, number: int = 0) -> None:
@@ -101,7 +101,7 @@ class RankProcess:
     """The exit code or negated signal number, or None while the process runs."""
     finished: bool = False
     """Whether `finish` has closed the process's descriptors and heartbeat page."""
-    question: Question = field(default_factory=Question)
+    question: OperationsRequest = field(default_factory=OperationsRequest)
     """The most recent request to the runtime thread."""
 
     @property

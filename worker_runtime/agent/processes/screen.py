@@ -47,7 +47,7 @@ LogCallback = Callable[[str, str], None]
 """A callback that logs a message, given its level and text. Any thread may call it."""
 
 
-class Screen:
+class ConsoleBuffer:
     """Buffers output for the agent's stdout or stderr, in memory and then on disk, so that writers never block."""
 
     def __init__(

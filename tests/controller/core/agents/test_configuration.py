@@ -5,7 +5,7 @@ import msgspec
 from perdure.controller.core.state.events import Attached, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
-from perdure.protocol.messages.controller_agent import Given
+from perdure.protocol.messages.controller_agent import ExplicitSetting
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
 from ..harness import RANK, CoreHarness
@@ -14,13 +14,16 @@ from ..harness_with_saves import SavingHarness
 
 def test_an_overridden_agent_setting_is_logged_once() -> None:
     core = CoreHarness()
-    given = (Given("soft_timeout", 30.0, "--soft-timeout"), Given("granularity", "rank", "perdure.toml"))
+    given = (
+        ExplicitSetting("soft_timeout", 30.0, "--soft-timeout"),
+        ExplicitSetting("granularity", "rank", "perdure.toml"),
+    )
     for agent in ("n0", "n1", "n0"):
         core.do(Attached(core.hello(agent, given=given)))
     assert core.logged("settings") == [
         "agent n0 was given soft_timeout = 30 s (--soft-timeout); using the controller's 60 s (default)"
     ]
-    core.do(Attached(core.hello("n1", given=(Given("soft_timeout", OFF, "PERDURE_SOFT_TIMEOUT"),))))
+    core.do(Attached(core.hello("n1", given=(ExplicitSetting("soft_timeout", OFF, "PERDURE_SOFT_TIMEOUT"),))))
     assert len(core.logged("settings")) == 2
     assert "off (PERDURE_SOFT_TIMEOUT)" in core.logged("settings")[1]
 
@@ -28,9 +31,9 @@ def test_an_overridden_agent_setting_is_logged_once() -> None:
 def test_every_setting_is_compared() -> None:
     core = CoreHarness((1,))
     other = {name: f"other than {name}" for name in KNOBS if name not in ("save", "non_persistent_local_ckpt_dir")}
-    core.do(Attached(core.hello("n0", given=tuple(Given(name, value, "x") for name, value in other.items()))))
+    core.do(Attached(core.hello("n0", given=tuple(ExplicitSetting(name, value, "x") for name, value in other.items()))))
     assert len(core.logged("settings")) == len(other)
-    same = tuple(Given(name, getattr(RANK, name), "x") for name in KNOBS)
+    same = tuple(ExplicitSetting(name, getattr(RANK, name), "x") for name in KNOBS)
     again = CoreHarness((1,))
     again.do(Attached(again.hello("n0", given=same)))
     assert again.logged("settings") == []
@@ -38,19 +41,19 @@ def test_every_setting_is_compared() -> None:
 
 def test_an_agent_with_a_checkpoint_directory_that_the_controller_lacks_ends_the_job() -> None:
     core = CoreHarness()
-    core.do(Attached(core.hello("n0", given=(Given("save", "/ck", "--save"),))))
+    core.do(Attached(core.hello("n0", given=(ExplicitSetting("save", "/ck", "--save"),))))
     assert "pass --save to `perdure controller`" in core.refused[0]
     assert core.ending[0] == ExitCode.USAGE
     late = CoreHarness().form()
     late.nodes["n7"], late.groups["n7"], late.processes["n7"] = "host7", "", 8
-    late.do(Attached(late.hello("n7", given=(Given("save", "/ck", "--save"),))))
+    late.do(Attached(late.hello("n7", given=(ExplicitSetting("save", "/ck", "--save"),))))
     assert len(late.refused) == 1
     assert late.phase is JobPhase.RUNNING, "who comes later is not let in, and ends nothing"
 
 
 def test_a_different_checkpoint_directory_is_logged() -> None:
     core = CoreHarness((1,), msgspec.structs.replace(RANK, save="/a"))
-    core.do(Attached(core.hello("n0", given=(Given("save", "/b", "--save"),))))
+    core.do(Attached(core.hello("n0", given=(ExplicitSetting("save", "/b", "--save"),))))
     assert core.refused == []
     assert core.logged("settings") == ["agent n0 was given save = /b (--save); using the controller's /a (default)"]
 

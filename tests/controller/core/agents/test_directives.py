@@ -5,7 +5,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from perdure.controller.core.state.commands import Direct, need_sync
+from perdure.controller.core.state.commands import SendDirective, need_sync
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Phase, Stage
@@ -48,7 +48,7 @@ def test_an_abort_that_the_next_controller_might_not_order_needs_a_sync(trouble:
     core = running()
     trouble(core)
     assert core.phase is JobPhase.ABORTING
-    aborts = [each for each in core.commands if isinstance(each, Direct) and each.directive.phase is Phase.ABORT]
+    aborts = [each for each in core.commands if isinstance(each, SendDirective) and each.directive.phase is Phase.ABORT]
     assert aborts
     assert not any(each.is_inevitable for each in aborts)
 

@@ -8,7 +8,7 @@ import pytest
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Attached, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.reports.checked_step import OUTCOME, CheckedStep, Rejection
 from perdure.protocol.settings import Settings
@@ -21,7 +21,9 @@ TWO = msgspec.structs.replace(RANK, active_world_size=2)
 STEP = 5
 
 
-def job(layout: tuple[int, ...] = (1, 1, 1), settings: Settings = TWO, past: Past | None = None) -> CoreHarness:
+def job(
+    layout: tuple[int, ...] = (1, 1, 1), settings: Settings = TWO, past: AttemptCarryover | None = None
+) -> CoreHarness:
     return CoreHarness(layout, settings, past=past).form()
 
 

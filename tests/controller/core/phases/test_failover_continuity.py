@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.state.commands import Refuse
 from perdure.controller.core.state.events import Attached, Opened, Tick
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.exit_codes import ExitCode
 
 from ..harness import RANK, CoreHarness
@@ -42,7 +42,7 @@ def test_a_new_job_refuses_the_agent_of_an_earlier_start() -> None:
 @pytest.mark.parametrize(("step", "ends"), [(7, True), (8, False)])
 def test_restarts_without_progress_are_counted_across_an_upgrade(step: int, ends: bool) -> None:
     settings = msgspec.structs.replace(RANK, num_in_job_restarts=2)
-    core = CoreHarness((2,), settings, past=Past(step=7, rank_faults=2, restarts=2)).form()
+    core = CoreHarness((2,), settings, past=AttemptCarryover(step=7, rank_faults=2, restarts=2)).form()
     core.report("n0/0", step=step)
     core.fault("n0/0")
     core.gate(*core.states)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, Stocked, Tick
+from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, OperatorAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.config.knobs import OFF
 from perdure.protocol.control.operator_request import Action, OperatorRequest
@@ -30,7 +30,7 @@ class Elastic(CoreHarness):
     def attach(self, *agents):
         for agent in agents:
             self.do(Attached(self.hello(agent, **self.nnodes)))
-            self.do(Stocked(agent, f"tcp://{agent}", ()))
+            self.do(InventoryReceived(agent, f"tcp://{agent}", ()))
 
     def ready(self, *agents):
         self.gate(*(f"{agent}/{index}" for agent in agents for index in (0, 1)))

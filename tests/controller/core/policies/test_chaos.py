@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Answer, Strike
-from perdure.controller.core.state.events import Missed, Opened, Planned, ProgressReported, StepFaultInjected
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.commands import Answer, SendFault
+from perdure.controller.core.state.events import InjectionMissed, Opened, Planned, ProgressReported, StepFaultInjected
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import RankBeat
@@ -28,7 +28,7 @@ def plan(core: CoreHarness, *faults: PlannedFault, name: str = "a") -> str:
 
 
 def struck(core: CoreHarness) -> list[tuple[int, str]]:
-    return [(each.fault.number, each.slot) for each in core.commands if isinstance(each, Strike)]
+    return [(each.fault.number, each.slot) for each in core.commands if isinstance(each, SendFault)]
 
 
 def reach(core: CoreHarness, step: int) -> None:
@@ -141,13 +141,13 @@ def test_a_node_loss_is_injected_into_all_agents_of_the_node() -> None:
     core = CoreHarness((1, 1, 1), per_node=2).form()
     plan(core, fault(kind=ChaosKind.NODE_LOSS, rank=1))
     core.wait()
-    assert [each.agent for each in core.commands if isinstance(each, Strike)] == ["n0", "n1"]
+    assert [each.agent for each in core.commands if isinstance(each, SendFault)] == ["n0", "n1"]
 
 
 def test_a_missed_fault_is_logged_and_does_not_block_the_plan() -> None:
     core = CoreHarness().form()
     plan(core, fault(1), fault(2))
-    core.do(Missed(1, "it is another process by now"))
+    core.do(InjectionMissed(1, "it is another process by now"))
     assert "did not strike: it is another process by now" in core.logged("chaos")[1]
     assert [number for number, _ in struck(core)] == [1, 2]
 
@@ -195,7 +195,7 @@ def test_a_step_fault_recurs_only_as_planned() -> None:
 def test_a_missed_step_fault_does_not_block_the_plan() -> None:
     core = CoreHarness().form()
     plan(core, fault(1, ChaosKind.WRONG_VALUE, step=5), fault(2, step=1))
-    core.do(Missed(1, "step 5 is past"))
+    core.do(InjectionMissed(1, "step 5 is past"))
     reach(core, 6)
     assert "did not strike: step 5 is past" in core.logged("chaos")[0]
     assert [number for number, _ in struck(core)] == [1, 2]
@@ -211,8 +211,8 @@ def test_simulate_fault_is_injected_once_across_attempts() -> None:
     )
     core = CoreHarness(settings=knobs).form()
     core.wait()
-    (order,) = (each for each in core.commands if isinstance(each, Strike))
+    (order,) = (each for each in core.commands if isinstance(each, SendFault))
     assert (order.fault.kind, order.slot) == (ChaosKind.SIGSTOP, "n0/1")
     assert core.now > 5.0
     assert core.state.past.simulated
-    assert CoreHarness(settings=knobs, past=Past(simulated=True)).form().state.chaos.is_over
+    assert CoreHarness(settings=knobs, past=AttemptCarryover(simulated=True)).form().state.chaos.is_over

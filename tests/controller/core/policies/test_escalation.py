@@ -9,7 +9,7 @@ from perdure.controller.core.state.budget import LONG_ROUND_S
 from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import DYING, FaultKind
 from perdure.protocol.messages.controller_agent import SlotState, Stage
@@ -196,7 +196,7 @@ def test_reaching_and_saving_steps_again_is_no_progress_even_across_failovers(ro
 @pytest.mark.parametrize("function", [0, 1])
 @pytest.mark.parametrize("gain", [0, 1])
 def test_a_crash_loop_that_outlasts_each_time_limit_ends(function, gain):
-    past, codes = Past(), []
+    past, codes = AttemptCarryover(), []
     for number in range(4):
         core = CoreHarness((2,), msgspec.structs.replace(RANK, num_in_job_restarts=3), past=past).form()
         if function:
@@ -259,7 +259,7 @@ def test_quarantined_rescues_are_bounded():
 
 
 def test_a_rollback_lowers_the_highest_step_of_earlier_attempts_once():
-    past, codes = Past(retries=2, step=1000), []
+    past, codes = AttemptCarryover(retries=2, step=1000), []
     for _ in range(3):
         core = SavingHarness((2,), msgspec.structs.replace(SETTINGS, ckpt_step=40, num_in_job_restarts=0))
         core.state.retries.follow(past)

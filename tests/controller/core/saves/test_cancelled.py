@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.saves.cancelled import LISTED
-from perdure.controller.core.state.commands import Direct
+from perdure.controller.core.state.commands import SendDirective
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, Tier
@@ -44,7 +44,7 @@ def cancelled(core: SavingHarness, agent: str = "n0") -> list[int]:
 
 
 def directed(core: SavingHarness) -> int:
-    return sum(isinstance(each, Direct) for each in core.commands)
+    return sum(isinstance(each, SendDirective) for each in core.commands)
 
 
 def test_a_skip_by_one_rank_cancels_the_checkpoint_with_one_broadcast() -> None:

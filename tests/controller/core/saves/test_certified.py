@@ -3,7 +3,7 @@
 import msgspec
 
 from perdure.controller.core.state.events import ReplicasCompared
-from perdure.controller.core.state.replicas import Dispute
+from perdure.controller.core.state.replicas import ReplicaMismatch
 from perdure.protocol.checkpoints import Tier
 
 from ..harness import RANK
@@ -18,7 +18,7 @@ def test_a_fallback_keeps_the_checkpoints_of_earlier_jobs() -> None:
     core.do(ReplicasCompared(0, 7, (0, 0, 0)))
     core.do(ReplicasCompared(0, 11))
     core.published(12)
-    core.do(ReplicasCompared(0, 16, dispute=Dispute((2,), (0, 1))))
+    core.do(ReplicasCompared(0, 16, dispute=ReplicaMismatch((2,), (0, 1))))
     core.settle()
     assert core.resumed == (5, "durable")
     assert core.pruned("n0", Tier.DURABLE) == [12]

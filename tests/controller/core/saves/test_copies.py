@@ -5,7 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
-from perdure.controller.core.state.events import Attached, Opened, OperatorAsked, Stocked
+from perdure.controller.core.state.events import Attached, InventoryReceived, Opened, OperatorAsked
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.control.operator_request import Action, OperatorRequest
@@ -97,7 +97,7 @@ def test_a_checkpoint_written_without_a_controller_is_replicated() -> None:
 def test_replication_uses_the_new_address_of_a_daemon() -> None:
     core = job()
     save(core, 1)
-    core.do(Stocked(AgentName("n0"), "tcp://anew", ()))
+    core.do(InventoryReceived(AgentName("n0"), "tcp://anew", ()))
     assert [order.place.address for order in core.orders("n1").replicate] == ["tcp://anew"]
 
 

@@ -4,7 +4,7 @@ import msgspec
 
 from perdure.controller.core.state.events import DirectoriesUnwritable
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import BadFolder, Tier
+from perdure.protocol.checkpoints import Tier, UnusableDirectory
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.names import AgentName
 
@@ -15,7 +15,7 @@ WHY = "cannot make /x: Permission denied"
 
 
 def bad(core: SavingHarness, agent: str, tier: Tier) -> None:
-    core.do(DirectoriesUnwritable(AgentName(agent), (BadFolder(tier, WHY),)))
+    core.do(DirectoriesUnwritable(AgentName(agent), (UnusableDirectory(tier, WHY),)))
 
 
 def test_a_durable_tier_unwritable_on_one_node_prevents_the_start() -> None:

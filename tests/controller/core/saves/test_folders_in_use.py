@@ -5,13 +5,13 @@ import pytest
 
 from perdure.controller.core.state.events import DirectoriesUnwritable
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import BadFolder
+from perdure.protocol.checkpoints import UnusableDirectory
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
 
 def conflict(core, agent, tier):
-    core.do(DirectoriesUnwritable(agent, (BadFolder(tier, "job other owns it", in_use=True),)))
+    core.do(DirectoriesUnwritable(agent, (UnusableDirectory(tier, "job other owns it", in_use=True),)))
 
 
 @pytest.mark.parametrize("tier", [DURABLE, LOCAL])

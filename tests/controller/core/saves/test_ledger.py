@@ -5,12 +5,12 @@ import pytest
 
 from perdure.controller.core.job import Job
 from perdure.controller.core.phases.forming import INVENTORY_TIMEOUT_S
-from perdure.controller.core.state.events import Opened, Stocked
+from perdure.controller.core.state.events import InventoryReceived, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
+    CommitOrder,
     DepotOrders,
-    Publish,
     SaveEvent,
     SaveId,
     SaveReport,
@@ -30,7 +30,7 @@ def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
     assert core.orders("n0") == NO_ORDERS
     core.written(100, DURABLE, ranks=(2,))
     digest = checkpoint_digest(f"{save}{rank}".encode() for rank in range(4))
-    assert core.orders("n0").publish == (Publish(save, 4, digest),)
+    assert core.orders("n0").publish == (CommitOrder(save, 4, digest),)
     assert core.orders("n1") == NO_ORDERS
     core.report_saves("n1", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
@@ -322,9 +322,9 @@ def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
     core.gate(*core.states)
     core.take_stock("n1")
     first, second = whole(core, 200)
-    core.do(Stocked(AgentName("n0"), "tcp://n0", (first,), last=False))
+    core.do(InventoryReceived(AgentName("n0"), "tcp://n0", (first,), last=False))
     assert core.phase is JobPhase.FORMING
-    core.do(Stocked(AgentName("n0"), "tcp://n0", (second,)))
+    core.do(InventoryReceived(AgentName("n0"), "tcp://n0", (second,)))
     assert core.phase is JobPhase.FORMING
     core.report_saves("n0", core.save_report(first.save, SaveEvent.PUBLISHED, DURABLE))
     assert core.resumed == (200, "durable")
@@ -360,7 +360,7 @@ def test_the_job_does_not_start_from_scratch_before_the_durable_tier_is_scanned(
     core = SavingHarness()
     core.attach()
     for agent in core.nodes:
-        core.do(Stocked(AgentName(agent), f"tcp://{agent}", (), durable=False))
+        core.do(InventoryReceived(AgentName(agent), f"tcp://{agent}", (), durable=False))
     core.gate(*core.states)
     assert core.phase is JobPhase.FORMING
     core.wait()

@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from perdure.controller.core.saves import locations
-from perdure.controller.core.state.events import Stocked
+from perdure.controller.core.state.events import InventoryReceived
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier, places_of
 from perdure.protocol.messages.agent_depot import FRAME_LIMIT, Order, encode, in_parts
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.messages.codec import encode_body, encode_rank
-from perdure.protocol.messages.controller_agent import Phase, Stage, Stock
+from perdure.protocol.messages.controller_agent import InventoryPart, Phase, Stage
 from perdure.protocol.settings import Settings
 
 from ..harness_with_saves import LOCAL, SavingHarness
@@ -38,7 +38,7 @@ def test_many_nodes_with_long_names_resume_from_the_local_tier(nodes, copies, mo
     for number, name in enumerate(crowd.agents):
         ranks = [(number + 1 + copy) % nodes for copy in range(copies)]
         reports = tuple(SaveReport(SAVE, SaveEvent.WRITTEN, Tier.LOCAL, rank, name, nodes) for rank in ranks)
-        crowd.take([Stocked(name, address_of(number), reports)])
+        crowd.take([InventoryReceived(name, address_of(number), reports)])
     crowd.take(crowd.change(stage=Stage.GATE, port=9000))
     sent = crowd.job.state.sent
     assert {(each.phase, each.resume.save, each.resume.local) for each in sent.values()} == {(Phase.RUN, SAVE, True)}
@@ -79,4 +79,4 @@ def test_inventory_with_long_names_and_errors_fits_into_messages():
     reports = [msgspec.structs.replace(report, rank=rank) for rank in range(3000)]
     parts = list(in_parts(reports))
     assert [each for part in parts for each in part] == reports
-    assert max(len(encode_body(Stock("", part))) for part in parts) < 1 << 20
+    assert max(len(encode_body(InventoryPart("", part))) for part in parts) < 1 << 20

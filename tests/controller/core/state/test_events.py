@@ -5,14 +5,14 @@ import pytest
 
 from perdure.controller.core.state import events
 from perdure.controller.core.state.events import Event, JournalEntry, event_of
-from perdure.protocol.checkpoints import BadFolder, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier, UnusableDirectory
 from perdure.protocol.messages.controller_agent import (
     Acknowledge,
     FromAgent,
     Heartbeat,
+    InventoryPart,
     RankBeat,
     Report,
-    Stock,
     StopRequest,
     Unwritable,
 )
@@ -23,7 +23,7 @@ AGENT = AgentName("n0")
 REPORTS = (
     SaveReport(SaveId(7, 1_800_000_000, 2), SaveEvent.WRITTEN, Tier.LOCAL, 3, "n0", 4, 10**12, b"x" * 16, 1.5, "why"),
 )
-BAD = (BadFolder(Tier.LOCAL, "cannot make /x: Permission denied"),)
+BAD = (UnusableDirectory(Tier.LOCAL, "cannot make /x: Permission denied"),)
 BEATS = (RankBeat(1, 3, 120, ((100, 99), (110, 109))),)
 
 MEANT: list[tuple[FromAgent, Event]] = [
@@ -32,7 +32,7 @@ MEANT: list[tuple[FromAgent, Event]] = [
     (SaveReports(REPORTS), events.SavesReported(AGENT, REPORTS)),
     (Unwritable(BAD), events.DirectoriesUnwritable(AGENT, BAD)),
     (Heartbeat(BEATS), events.ProgressReported(AGENT, BEATS)),
-    (Stock("tcp://10.0.0.1:7", REPORTS), events.Stocked(AGENT, "tcp://10.0.0.1:7", REPORTS)),
+    (InventoryPart("tcp://10.0.0.1:7", REPORTS), events.InventoryReceived(AGENT, "tcp://10.0.0.1:7", REPORTS)),
 ]
 
 

@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.state.budget import LONG_ROUND_S
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.controller.core.state.retries import Past
+from perdure.controller.core.state.retries import AttemptCarryover
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 
@@ -17,7 +17,7 @@ AGAIN = msgspec.structs.replace(RANK, num_job_retries_on_failure=2, num_in_job_r
 """Each fault ends an attempt."""
 
 
-def attempt(past: Past | None = None, layout: tuple[int, ...] = (2,), **knobs: object) -> CoreHarness:
+def attempt(past: AttemptCarryover | None = None, layout: tuple[int, ...] = (2,), **knobs: object) -> CoreHarness:
     """The next attempt of a job, in its first round."""
     return CoreHarness(layout, msgspec.structs.replace(AGAIN, **knobs), past=past).form()
 
@@ -34,7 +34,7 @@ def end_of(core: CoreHarness, step: int, worked_s: float = 0.0) -> int:
 
 def codes_of(*steps: int, worked_s: float = 0.0) -> list[int]:
     """Run one attempt for each step, failing at that step, for as long as the job is requeued."""
-    past, codes = Past(), list[int]()
+    past, codes = AttemptCarryover(), list[int]()
     for step in steps:
         core = attempt(past)
         codes.append(end_of(core, step, worked_s))
@@ -66,16 +66,16 @@ def test_hours_of_work_that_end_at_the_same_step_are_not_progress() -> None:
 
 def test_a_checkpoint_is_progress() -> None:
     core = SavingHarness((2,), msgspec.structs.replace(AGAIN, save="/save"))
-    core.state.retries.follow(Past(retries=2, step=10))
+    core.state.retries.follow(AttemptCarryover(retries=2, step=10))
     core.open().written(20, DURABLE)
     core.fault("n0/0")
     core.settle()
     assert core.ending[0] == ExitCode.REQUEUE
-    assert core.state.past == Past(retries=1, step=20)
+    assert core.state.past == AttemptCarryover(retries=1, step=20)
 
 
 def test_the_reason_gives_the_retry_number_or_why_there_is_no_retry() -> None:
-    first = attempt(Past(retries=1))
+    first = attempt(AttemptCarryover(retries=1))
     end_of(first, -1)
     assert first.ending[1].endswith("; requesting a requeue: retry 2 of 2 (num_job_retries_on_failure)")
     last = attempt(first.state.past)
@@ -85,16 +85,16 @@ def test_the_reason_gives_the_retry_number_or_why_there_is_no_retry() -> None:
 
 
 def test_a_preemption_neither_counts_nor_resets_retries() -> None:
-    core = attempt(Past(retries=1, step=100))
+    core = attempt(AttemptCarryover(retries=1, step=100))
     core.gone("n0/1", 75)
     assert core.ending[0] == ExitCode.REQUEUE
-    assert core.state.past == Past(retries=1, step=100)
+    assert core.state.past == AttemptCarryover(retries=1, step=100)
 
 
 def test_a_second_function_is_further_than_any_step_of_the_first() -> None:
-    core = attempt(Past(retries=2, step=1000))
+    core = attempt(AttemptCarryover(retries=2, step=1000))
     core.returns("n0/0", "n0/1")
-    assert core.state.past == Past(function=1)
+    assert core.state.past == AttemptCarryover(function=1)
 
 
 # ---- failures that a requeue cannot fix -------------------------------------------------------------------------
@@ -129,7 +129,7 @@ def test_a_job_with_too_few_nodes_is_requeued() -> None:
 
 
 def test_the_retry_count_survives_a_failover() -> None:
-    core = attempt(Past(retries=2, step=50))
+    core = attempt(AttemptCarryover(retries=2, step=50))
     core.do(Opened("job", 1, 2, 0, core.settings))
     core.attach()
     assert end_of(core, 50) == ExitCode.BUDGET_SPENT

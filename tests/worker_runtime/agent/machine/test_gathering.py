@@ -4,7 +4,7 @@ import pytest
 
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.agent_rank import Entered, Raised, Ready
-from perdure.protocol.messages.controller_agent import Directive, Kill, Phase, Report, Seat, Stage
+from perdure.protocol.messages.controller_agent import Directive, Kill, Phase, Report, SlotAssignment, Stage
 from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.machine.actions import Action
 from perdure.worker_runtime.agent.machine.gathering import GATHER_FROM, GATHER_S
@@ -27,7 +27,7 @@ def aborting(world_size: int = GATHER_FROM, kill: tuple[Kill, ...] = ()) -> Agen
 
 def test_entry_reports_are_batched_until_the_last_rank_enters() -> None:
     agent = machine()
-    agent.directed(1, Directive(0, Phase.RUN, (Seat(S0, 1, 0), Seat(S1, 1, 1)), GATHER_FROM), 2.0)
+    agent.directed(1, Directive(0, Phase.RUN, (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1)), GATHER_FROM), 2.0)
     assert not agent.rank_message(S0, 1, Entered(0), -1, 2.0)
     assert reports(agent.rank_message(S1, 1, Entered(0), -1, 2.0)) == [[(S0, Stage.RUNNING), (S1, Stage.RUNNING)]]
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from perdure.protocol.messages.controller_agent import Activity, Directive, Phase, Seat, Stage
+from perdure.protocol.messages.controller_agent import Activity, Directive, Phase, SlotAssignment, Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.settings import OFF, Settings
 from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
@@ -29,7 +29,7 @@ def sampled(*pages, connected=True, **directive):
     slots = [LocalSlot.new(Slot(f"n0/{index}"), index, 1, 0.0) for index in range(len(pages))]
     for local in slots:
         local.change(stage=Stage.RUNNING, round=0)
-    seats = tuple(Seat(local.slot, 1, rank) for rank, local in enumerate(slots))
+    seats = tuple(SlotAssignment(local.slot, 1, rank) for rank, local in enumerate(slots))
     order = Directive(0, Phase.RUN, seats, **{"world_size": len(slots), **directive})
     by_slot = {local.slot: page for local, page in zip(slots, pages, strict=True)}
     return slots, sample(slots, by_slot, order, LIMITS, NOW, connected=connected)

@@ -7,8 +7,8 @@ import pytest
 
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
+    CommitOrder,
     DepotOrders,
-    Publish,
     Resume,
     SaveEvent,
     SaveId,
@@ -25,11 +25,11 @@ from perdure.protocol.messages.agent_rank import (
     Finish,
     HoldSteps,
     Interrupt,
-    Lingers,
     Passed,
     Raised,
     Ready,
     Returned,
+    StillRunning,
     StopAt,
 )
 from perdure.protocol.messages.controller_agent import (
@@ -38,7 +38,7 @@ from perdure.protocol.messages.controller_agent import (
     Kill,
     Phase,
     Report,
-    Seat,
+    SlotAssignment,
     Stage,
     StopRequest,
 )
@@ -77,8 +77,8 @@ def machine(settings: Settings = SETTINGS, order: int | None = None) -> AgentMac
     return agent
 
 
-def run_order(index: int, *seats: Seat, completed: int = 0) -> Directive:
-    seats = seats or (Seat(S0, 1, 0), Seat(S1, 1, 1))
+def run_order(index: int, *seats: SlotAssignment, completed: int = 0) -> Directive:
+    seats = seats or (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1))
     return Directive(index, Phase.RUN, seats, world_size=2, local_world_size=2, completed=completed)
 
 
@@ -166,7 +166,7 @@ def test_the_default_warm_up_timeout_does_not_override_the_users_out_of_section_
 
 def test_a_rank_assignment_is_for_one_generation_only() -> None:
     agent = machine()
-    assert sent(agent.directed(1, run_order(0, Seat(S0, 2, 0)), 2.0)) == []
+    assert sent(agent.directed(1, run_order(0, SlotAssignment(S0, 2, 0)), 2.0)) == []
 
 
 def test_an_abort_reaches_a_process_that_is_still_entering() -> None:
@@ -203,7 +203,7 @@ def test_only_ranks_that_returned_in_the_completed_round_are_released() -> None:
 
 def test_a_late_process_skips_completed_functions_and_then_waits() -> None:
     agent = machine()
-    actions = agent.directed(1, run_order(5, Seat(Slot("n9/0"), 1, 0), completed=2), 2.0)
+    actions = agent.directed(1, run_order(5, SlotAssignment(Slot("n9/0"), 1, 0), completed=2), 2.0)
     assert sent(actions) == [Finish(0, "complete")]
     assert sent(agent.rank_message(S0, 1, Ready(port=9000), -1, 2.1)) == [Finish(0, "complete")]
     assert sent(agent.rank_message(S0, 1, Ready(port=9000), -1, 2.2)) == []
@@ -575,7 +575,7 @@ def test_ranks_close_to_their_timeout_are_reported_with_the_first_hung_rank() ->
 
 
 SAVE = SaveId(5, 0xAB, 0)
-ORDERS = DepotOrders(publish=(Publish(SAVE, 2, b"x"),))
+ORDERS = DepotOrders(publish=(CommitOrder(SAVE, 2, b"x"),))
 
 
 def test_checkpoint_reports_of_a_dead_rank_are_forwarded() -> None:
@@ -640,7 +640,7 @@ def lines(agent: AgentMachine, until: float) -> list[tuple[float, Action]]:
 
 def test_a_script_that_runs_after_its_function_is_logged_with_backoff() -> None:
     agent = released()
-    agent.rank_message(S0, 1, Lingers("train.py:30"), 7, 5.0)
+    agent.rank_message(S0, 1, StillRunning("train.py:30"), 7, 5.0)
     reported = [(at, each) for at, each in lines(agent, 250.0) if isinstance(each, LogLingering) and each.slot == S0]
     assert [at for at, _ in reported] == [34.0, 64.0, 124.0, 244.0]
     assert all(each.level == "info" and "train.py:30" in each.text for _, each in reported)
@@ -653,7 +653,7 @@ def test_a_slow_exit_is_killed_and_keeps_its_code(code: int) -> None:
     agent = released(msgspec.structs.replace(SETTINGS, exit_timeout=60.0))
     agent.rank_message(S0, 1, Exiting(code), 7, 10.0)
     agent.rank_message(S0, 1, Exiting(9), 7, 11.0)
-    agent.rank_message(S0, 1, Lingers("popen_fork.py:27"), 7, 12.0)
+    agent.rank_message(S0, 1, StillRunning("popen_fork.py:27"), 7, 12.0)
     mine = [(at, each) for at, each in lines(agent, 300.0) if getattr(each, "slot", "") == S0]
     assert [at for at, _ in mine] == [20.0, 30.0, 50.0, 70.0]
     last = mine[-1][1]

@@ -13,7 +13,7 @@ from perdure.protocol.messages.controller_agent import (
     Kill,
     Phase,
     Report,
-    Seat,
+    SlotAssignment,
     SlotState,
     Stage,
 )
@@ -54,7 +54,7 @@ def follow(agent: AgentMachine, actions: Iterable[Action]) -> list[Action]:
 
 
 def order(index: int, phase: Phase = Phase.RUN, **more: object) -> Directive:
-    seats = (Seat(S0, index + 1, 0), Seat(S1, index + 1, 1)) if phase is Phase.RUN else ()
+    seats = (SlotAssignment(S0, index + 1, 0), SlotAssignment(S1, index + 1, 1)) if phase is Phase.RUN else ()
     about = {"local_world_size": 2, "group_world_size": 1, "master_addr": "10.0.0.1", "master_port": 9001, **more}
     return Directive(index, phase, seats, 2, **about)  # pyright: ignore[reportArgumentType]
 
@@ -244,7 +244,7 @@ def test_an_idle_slot_is_gone_when_it_is_killed_or_the_job_ends() -> None:
 
 def test_a_script_that_calls_a_resilient_function_keeps_its_rank() -> None:
     agent = waiting()
-    agent.directed(1, Directive(0, Phase.RUN, (Seat(S0, 1, 0),), 1, master_port=9001), 1.0)
+    agent.directed(1, Directive(0, Phase.RUN, (SlotAssignment(S0, 1, 0),), 1, master_port=9001), 1.0)
     agent.spawned(S0, 1, 1000, 0.0)
     actions = agent.rank_message(S0, 1, Ready(port=7), -1, 2.0)
     (enter,) = [action.message for action in actions if isinstance(action, SendToRank)]

@@ -30,7 +30,7 @@ from perdure.worker_runtime.agent.processes.rank_process import (
     spawn,
     wait_exit,
 )
-from perdure.worker_runtime.agent.processes.screen import Screen
+from perdure.worker_runtime.agent.processes.screen import ConsoleBuffer
 
 MEMORY, FILE = 10_000, 100_000
 Run = Callable[[Callable[[], Any]], Any]
@@ -122,14 +122,14 @@ def test_a_grandchild_that_holds_stderr_does_not_delay_the_exit_report(run: Run,
 
 
 class ScreenReader:
-    """A `Screen` whose reader is the test, and the messages that it logged."""
+    """A `ConsoleBuffer` whose reader is the test, and the messages that it logged."""
 
     def __init__(self, folder: Path) -> None:
         self.logged: list[tuple[str, str]] = []
         self._before = set(threading.enumerate())
         self.read, self._write = os.pipe()
         fcntl.fcntl(self.read, fcntl.F_SETPIPE_SZ, 4096)
-        self.screen = Screen("stdout", self._write, folder, "n0.7", self._log)
+        self.screen = ConsoleBuffer("stdout", self._write, folder, "n0.7", self._log)
         self.folder = folder
 
     def _log(self, level: str, text: str) -> None:

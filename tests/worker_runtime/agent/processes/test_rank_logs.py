@@ -5,7 +5,7 @@ import pytest
 from perdure.worker_runtime.agent.processes import rank_logs
 from perdure.worker_runtime.agent.processes.output import Outlets
 from perdure.worker_runtime.agent.processes.rank_logs import EVERY_RANK, LogOptions, RankLog, RankLogs
-from perdure.worker_runtime.agent.processes.screen import Screen
+from perdure.worker_runtime.agent.processes.screen import ConsoleBuffer
 
 
 def fail(level, text):
@@ -36,7 +36,7 @@ def test_a_line_that_arrives_in_parts_has_one_prefix(tmp_path):
     log = RankLog(logs, 3)
     log.assign(0, 11)
     with open(tmp_path / "console", "wb") as console:
-        screen = Screen("stdout", console.fileno(), tmp_path, "agent", fail)
+        screen = ConsoleBuffer("stdout", console.fileno(), tmp_path, "agent", fail)
         outlets = log.outlets(Outlets((screen,))).stdout
         for data in (b"a", b"b\n\nc", b"\n"):
             for outlet in outlets:
