@@ -10,7 +10,7 @@ import sys
 import time
 from typing import Any
 
-from crowd import Crowd
+from agent_events import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 
 from perdure.bin.launch.controller_command import COLLECT_AFTER

@@ -24,7 +24,7 @@ from unittest import mock
 
 import trio
 import trio.testing
-from crowd import Crowd
+from agent_events import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import systems
-from crowd import Crowd
+from agent_events import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 from peer_packages import NVRX
 

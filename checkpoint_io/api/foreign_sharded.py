@@ -20,7 +20,7 @@ from ..state.boxes import Box, intersection
 from ..state.describe import describe
 from ..state.flatten import flatten
 from ..state.sharded import ShardedState
-from .foreign_leftovers import unasked_keys
+from .unrequested_tensors import unasked_keys
 
 
 class _Reads:

@@ -37,16 +37,16 @@ from .policies import (
     deaths,
     hangs,
     learned_limits,
+    node_replacement,
     output_timeout,
     preview,
-    replacement,
-    replacing,
+    process_replacement,
     replica_mismatch,
     script_requests,
     stopping,
     stragglers,
 )
-from .saves import copies, folders, framework, passing, repeating, rescue, training
+from .saves import folders, framework, missed_saves, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
     Attached,
@@ -117,8 +117,8 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
     JobPhase.PLANNING: (
         (None, script_requests.end_if_restart_is_forbidden),
         (None, evictions.release_nodes),
-        (None, replacing.replace_processes),
-        (Timer.REPLACEMENT, replacement.on_timeout),
+        (None, process_replacement.replace_processes),
+        (Timer.REPLACEMENT, node_replacement.on_timeout),
         (None, planning.start_next_round),
     ),
     JobPhase.RUNNING: (
@@ -183,9 +183,9 @@ class Job:
                 (job.deaths and deaths.decide(job))
                 or (job.evictions and evictions.decide(job))
                 or (job.links and links.shorten_grace(job))
-                or ((job.round.checkpoints.awaited or _SAVES in job.timers) and passing.expire(job))
+                or ((job.round.checkpoints.awaited or _SAVES in job.timers) and missed_saves.expire(job))
                 or (_GROW in job.timers and growing.decide(job))
-                or (job.settings.replication and copies.order_missing_replicas(job))
+                or (job.settings.replication and shard_replication.order_missing_replicas(job))
                 or (job.round.checkpoints.repeating and repeating.decide(job))
                 or (job.stop.planned and calling_off.decide(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
@@ -209,4 +209,4 @@ class Job:
     def wants_beats(self) -> bool:
         """Whether the core currently needs the ranks' heartbeats."""
         job = self.state
-        return passing.wants_beats(job) or output_timeout.wants_beats(job) or job.chaos.watched_step >= 0
+        return missed_saves.wants_beats(job) or output_timeout.wants_beats(job) or job.chaos.watched_step >= 0

@@ -30,7 +30,7 @@ from ..history.records import HistoryError
 from ..model.build import build_model
 from ..model.types import HealthState, JobModel
 from .metrics import JOB_LABEL
-from .news import JobEvent, NotificationFinder
+from .notifications import JobEvent, NotificationFinder
 from .senders import Destination, NotifyCommand, post_to_webhook
 from .server import MetricsServer
 from .task import LAST_MESSAGE_S, ExportTask

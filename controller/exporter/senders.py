@@ -23,7 +23,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from ..model.types import JobModel
-from .news import JobEvent, UnsentEvents, message
+from .notifications import JobEvent, UnsentEvents, message
 from .task import NotDelivered, webhook_url
 
 WEBHOOK_TIMEOUT_S, COMMAND_TIMEOUT_S = 10.0, 30.0

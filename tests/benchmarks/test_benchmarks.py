@@ -14,7 +14,15 @@ import pytest
 pytestmark = pytest.mark.slow
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
-SCRIPTS = ["restart.py", "overhead.py", "monitoring.py", "scale.py", "storms.py", "stragglers.py", "validation.py"]
+SCRIPTS = [
+    "restart.py",
+    "overhead.py",
+    "monitoring.py",
+    "scale.py",
+    "report_bursts.py",
+    "stragglers.py",
+    "validation.py",
+]
 ROW_FIELDS = {"case", "metric", "unit", "ours", "peer", "peer_name", "ratio", "runs", "ours_spread", "peer_spread"}
 
 

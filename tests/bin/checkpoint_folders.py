@@ -13,7 +13,7 @@ from perdure.checkpoint_io.folder.publish import publish
 from perdure.checkpoint_io.format.names import TRACKER, committed_name
 from perdure.protocol.checkpoints import SaveId
 
-from ..checkpoint_io.made_saves import written_save
+from ..checkpoint_io.sample_checkpoints import written_save
 
 PERDURE = Path(sys.executable).with_name("perdure")
 HOURS_AGO = 7200

@@ -8,7 +8,7 @@ import pytest
 
 from perdure.bin.main import main
 
-from ..controller.past import Past, running
+from ..controller.synthetic_history import Past, running
 
 STORED = Path(__file__).parents[1] / "stored" / "finished"
 

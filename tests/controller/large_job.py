@@ -8,7 +8,7 @@ import msgspec
 from perdure.controller.history import records as r
 from perdure.controller.history.progress import rank_times
 
-from .past import START
+from .synthetic_history import START
 
 STEP_S, SAVE_EVERY = 2.0, 100
 SLOW_RANK_SHARE = 0.43

@@ -24,7 +24,7 @@ from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.reports.round_progress import RanksStopped, RoundProgress
 from perdure.protocol.reports.step_times import StepTimes
 
-from .past import START, Past, running
+from .synthetic_history import START, Past, running
 
 
 class Watched(Past):

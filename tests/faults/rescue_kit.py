@@ -20,7 +20,7 @@ from trainer_kit import emit, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
-from perdure.worker_runtime.rescue import capsules, updates
+from perdure.worker_runtime.rescue import state_backups, updates
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""
@@ -140,9 +140,9 @@ def _with_places(function, before, after=None):
 def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None, inside=lambda seen: None):
     """plans: for each round its faults, which occur in its third step. change, inside: run after and in each block."""
     Training.inside = staticmethod(inside)
-    capsules.BackupExchange._exchange = _with_places(capsules.BackupExchange._exchange, "capsule")
+    state_backups.BackupExchange._exchange = _with_places(state_backups.BackupExchange._exchange, "capsule")
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
-    capsules.maximum = _with_places(capsules.maximum, "gate", "passed")
+    state_backups.maximum = _with_places(state_backups.maximum, "gate", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
 
     @perdure.resilient

@@ -4,7 +4,7 @@ import os
 import time
 from typing import Any
 
-from telling import append, has_flag, set_flag
+from events_and_flags import append, has_flag, set_flag
 
 LIMIT_S = 60.0
 

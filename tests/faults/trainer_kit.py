@@ -13,7 +13,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-from telling import FOLDER, append, has_flag, set_flag
+from events_and_flags import FOLDER, append, has_flag, set_flag
 
 import perdure
 

@@ -17,8 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from perdure.worker_runtime.collectives.global_caches import MESH_MODULE, GlobalCaches
 from perdure.worker_runtime.collectives.hooks import TorchHooks
-from perdure.worker_runtime.collectives.memories import MESH_MODULE, GlobalCaches
 from perdure.worker_runtime.collectives.teardown import await_released, destroy_groups
 
 with warnings.catch_warnings():

@@ -35,8 +35,8 @@ from .context import AgentContext
 from .first_store import FirstStore
 from .machine.actions import HoldPort, KillProcess, LocateRank, LogLingering, SendToRank, Spawn
 from .machine.exit_policy import SPAWN_CANCELLED, spawn_failed
-from .machine.last_words import exception_of
 from .machine.slowest import SlowestTimes
+from .machine.stderr_exception import exception_of
 from .processes.forks import Forks
 from .processes.held_port import HeldPort
 from .processes.locating import locate

@@ -45,11 +45,11 @@ from ..collectives.abort import Hook, RoundAbort
 from ..collectives.compatibility import Compatibility
 from ..collectives.deadlines import StepDeadlines
 from ..collectives.devices import used_devices
+from ..collectives.global_caches import MESH_MODULE, GlobalCaches
 from ..collectives.gloo import GlooConnections
 from ..collectives.graphs import CapturedGraphs
 from ..collectives.health import HealthChecks
 from ..collectives.hooks import TorchHooks
-from ..collectives.memories import MESH_MODULE, GlobalCaches
 from ..collectives.store import Port, host_store
 from ..collectives.teardown import ProcessUnusable, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe

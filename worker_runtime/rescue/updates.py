@@ -1,6 +1,6 @@
 """The optimizer updates of one round on one rank: what happens on entering and leaving `Round.update`.
 
-Entering takes a snapshot, and passes the gate (`capsules.py`). Leaving takes another snapshot, which is what a rescue
+Entering takes a snapshot, and passes the gate (`state_backups.py`). Leaving takes another snapshot, which a rescue
 saves. In between the state is *torn*. The interrupt waits for the block, but only for a limited time, because the block
 may contain a collective that needs an abort to end.
 
@@ -25,9 +25,9 @@ from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
-from .capsules import CAPSULE_LIMIT, BackupExchange, UpdateBarrierResult
 from .merging import first_difference, merged, require_evidence
 from .snapshot import Snapshot, Snapshots, rewound, small_tree
+from .state_backups import CAPSULE_LIMIT, BackupExchange, UpdateBarrierResult
 from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]

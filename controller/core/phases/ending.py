@@ -5,7 +5,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ..agents import sizing
 from ..policies import learned_limits
-from ..saves import copies, orders, outcomes, passing, resumable
+from ..saves import missed_saves, orders, outcomes, resumable, shard_replication
 from ..state import wording
 from ..state.commands import Finished
 from ..state.job_state import JobState
@@ -25,8 +25,8 @@ def finish_when_stopped(job: JobState) -> bool:
         code, reason = outcomes.checked_end(job, job.reason)
         if code:
             job.override_end(code, reason)
-    passing.log_final_summary(job)
-    copies.log_final_summary(job)
+    missed_saves.log_final_summary(job)
+    shard_replication.log_final_summary(job)
     job.timers.clear()
     job.links.clear()
     job.move(JobPhase.ENDED)

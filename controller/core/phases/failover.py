@@ -6,7 +6,7 @@ from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
 from ..policies import chaos, hangs, script_requests, stopping
-from ..saves import copies, fault_rate
+from ..saves import fault_rate, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -120,6 +120,6 @@ def _restart_timers(job: JobState) -> None:
     if is_rescuing or (job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED)):
         stopping.start_deadline(job)
     if job.saves.deferred_shards:
-        copies.pause(job)
+        shard_replication.pause(job)
     for record in job.round.checkpoints.awaited.values():
         record.reported_at = job.now

@@ -8,7 +8,7 @@ from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import learned_limits, replacement, replacing
+from ..policies import learned_limits, node_replacement, process_replacement
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
 from ..saves import fault_rate, quarantine, resume_wait, retention, rollback
@@ -85,9 +85,9 @@ def _handle_too_few(job: JobState, ready: list[SlotRecord], error: CannotPlace) 
         return True
     if (broken := _failed_start_of_script(job)) is not None:
         return job.end(broken.code, wording.hopeless(broken))
-    if replacement.wait(job, str(error)):
+    if node_replacement.wait(job, str(error)):
         return False
-    reason = f"{error}; {_describe_shortage(job, ready)}{replacement.describe_timeout(job)}"
+    reason = f"{error}; {_describe_shortage(job, ready)}{node_replacement.describe_timeout(job)}"
     return job.end(ExitCode.WORLD_TOO_SMALL, reason, retry=True)
 
 
@@ -178,8 +178,8 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     )
     sizing.warn_if_smaller(job, size_before)
     job.stop = StopState()  # any planned restart has now happened
-    replacing.end_drained(job)
-    replacement.end_wait(job)
+    process_replacement.end_drained(job)
+    node_replacement.end_wait(job)
     if job.learning.known:
         learned_limits.apply(job, before)
     if job.saves.records:

@@ -15,9 +15,9 @@ from collections.abc import Collection
 from ....protocol.log_events.checkpoints import PublishLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
-from ..policies import replacement, stopping, stragglers
+from ..policies import node_replacement, stopping, stragglers
 from ..policies.placement import CannotPlace, world_size
-from ..saves import copies, orders, outcomes, resumable
+from ..saves import orders, outcomes, resumable, shard_replication
 from ..state import wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
@@ -60,7 +60,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     """
     out = _with_nodes(job, out)
     has_ranks = any(record.rank is not None for record in out)
-    may_wait = job.phase is JobPhase.FORMING or replacement.timeout_s(job) > 0
+    may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
     if refusal := (_refusal(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
         return refusal
     _dismiss(job, out, why)
@@ -142,11 +142,15 @@ def end_round(job: JobState) -> bool:
     During a drain, also wait for the checkpoint's replicas, because the drained node may be switched off next.
     """
     round, stop = job.round, job.stop
-    if orders.is_committing(job) or (not round.to_return and copies.are_awaited(job) and job.depots.drained()):
+    if orders.is_committing(job) or (
+        not round.to_return and shard_replication.are_awaited(job) and job.depots.drained()
+    ):
         if Timer.GRACE in job.timers:
             return False
         job.log(
-            PublishLateEvent(copies.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error")
+            PublishLateEvent(
+                shard_replication.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error"
+            )
         )
     round.times.quiesced = job.now
     for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
@@ -196,8 +200,8 @@ def restart_after_checkpoint(job: JobState) -> bool:
         or (outcomes.error_of(job, job.round.checkpoints.saved_step) and stop.tentative is not None)
     ):
         return False
-    is_copying = job.saves.copying or copies.may_follow(job)
-    if is_copying and job.depots.drained() and not copies.has_protected_checkpoint(job, stop.saved_before):
+    is_copying = job.saves.copying or shard_replication.may_follow(job)
+    if is_copying and job.depots.drained() and not shard_replication.has_protected_checkpoint(job, stop.saved_before):
         return False
     return not orders.is_committing(job) and end_round(job)  # the next round needs the committed checkpoint
 

@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import PublishLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import stopping
-from ..saves import copies, orders, outcomes, passing
+from ..saves import missed_saves, orders, outcomes, shard_replication
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -18,7 +18,7 @@ def end_when_all_exited(job: JobState) -> bool:
     if _has_live_process(job) or _awaits_last_checkpoints(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
-    passing.conclude(job)
+    missed_saves.conclude(job)
     if job.stop.request is not None:
         return stopping.end(job)
     if job.late_code:
@@ -45,20 +45,20 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 def _awaits_last_checkpoints(job: JobState) -> bool:
     """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
-    if not orders.is_committing(job) and not copies.are_awaited(job):
+    if not orders.is_committing(job) and not shard_replication.are_awaited(job):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
         return True
-    job.log(PublishLateEvent(copies.describe_late(job, f"{limit:g} s (save_timeout)"), level="error"))
+    job.log(PublishLateEvent(shard_replication.describe_late(job, f"{limit:g} s (save_timeout)"), level="error"))
     return False
 
 
 def start_next_function(job: JobState) -> bool:
     """Plan a round once all live processes wait in the next resilient function."""
-    if job.stop.request is not None and copies.are_awaited(job):
+    if job.stop.request is not None and shard_replication.are_awaited(job):
         return False
     if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
         return False

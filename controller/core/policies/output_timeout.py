@@ -11,7 +11,7 @@ from ....protocol.config.knobs import OFF
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.log_events.job import WatchEvent
 from ....protocol.reports.position import STOPPED
-from ..saves import passing
+from ..saves import missed_saves
 from ..state.blame import Finding
 from ..state.events import ProgressReported
 from ..state.explanation import Explanation
@@ -44,7 +44,7 @@ def on_heartbeat(job: JobState, event: ProgressReported) -> None:
         round.hang.heartbeat_at[event.agent] = job.now
         round.hang.heartbeat_at.move_to_end(event.agent)
         round.hang.printed_at = max(round.hang.printed_at, job.now - event.quiet_s)
-    passing.beaten(job, event)
+    missed_saves.beaten(job, event)
 
 
 def check_output(job: JobState) -> bool:

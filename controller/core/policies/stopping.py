@@ -23,7 +23,7 @@ from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import StopLateEvent, StoppingEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
-from ..saves import copies, orders, outcomes, passing
+from ..saves import missed_saves, orders, outcomes, shard_replication
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -136,7 +136,7 @@ def agree(job: JobState) -> bool:
     if stop.request is None:
         return False
     if job.is_due(Timer.GRACE):
-        stop.last_saves = passing.pending_steps(job)
+        stop.last_saves = missed_saves.pending_steps(job)
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
@@ -191,16 +191,16 @@ def unanswered(job: JobState) -> list[int]:
 
 def _is_saving(job: JobState) -> bool:
     """Whether a checkpoint that the orderly stop waits for is in progress."""
-    if job.phase is JobPhase.RELEASED and (copies.are_awaited(job) or outcomes.may_be_writing(job)):
+    if job.phase is JobPhase.RELEASED and (shard_replication.are_awaited(job) or outcomes.may_be_writing(job)):
         return True
-    return bool(job.stop.last_saves & passing.pending_steps(job)) or orders.is_committing(job)
+    return bool(job.stop.last_saves & missed_saves.pending_steps(job)) or orders.is_committing(job)
 
 
 def _log_late_ranks(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
         what = f"left the training function, but did not exit within {_limit(job)}: {late}"
-        text = what if late else copies.describe_late(job, _limit(job))
+        text = what if late else shard_replication.describe_late(job, _limit(job))
     else:
         text = f"did not leave the training function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
     job.log(StopLateEvent(text, level="warning"))

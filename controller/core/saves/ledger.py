@@ -32,7 +32,7 @@ from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, PendingCommit, TierState
-from . import cancelled, copies, forgetting, lead_time, orders, outcomes, repeating, retention
+from . import cancelled, lead_time, orders, outcomes, record_limits, repeating, retention, shard_replication
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
@@ -72,8 +72,8 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
             case SaveEvent.PRUNED:
                 retention.pruned(job, report)
     if len(job.saves.records) > known_count and job.round.seats:
-        forgetting.forget_deleted(job)
-        forgetting.forget_old_commits(job)
+        record_limits.forget_deleted(job)
+        record_limits.forget_old_commits(job)
 
 
 def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
@@ -87,7 +87,7 @@ def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
         function = job.function_of(save) if ours else report.function
         record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
         for tier, on in record.on.items():
-            if forgetting.was_deleted(job, save, tier):
+            if record_limits.was_deleted(job, save, tier):
                 on.move_to(TierState.DELETED)
         saves.add(record)
     elif not record.world_size:
@@ -157,7 +157,7 @@ def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> 
     holders.append(report.node)
     record.local.held.setdefault(report.node, []).append(report.rank)
     if len(holders) == 1 and record.seen and job.settings.replication:
-        copies.order_first(job, record, report.rank)
+        shard_replication.order_first(job, record, report.rank)
     _end_replication(job, report)
 
 
@@ -349,7 +349,7 @@ def _of_step(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
 
 def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
     """Handle a report that a checkpoint has its final name. With `stock`, it already had it at the initial scan."""
-    if forgetting.was_deleted(job, report.save, Tier.DURABLE):
+    if record_limits.was_deleted(job, report.save, Tier.DURABLE):
         orders.prune_durable(job, report.save)
         return
     record = _record_of(job, report)

@@ -6,8 +6,8 @@ one itself, because a rank may still be reading it. If model replicas are compar
 is also kept (`certified.py`). On the durable tier these rules apply to each resilient function separately, because a
 resubmitted job runs through all of them.
 
-On the local tier, a checkpoint kept for its replicas (`copies.py`) takes the place of the second newest. There are thus
-more than two only while replication is in progress.
+On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) takes the place of the second newest.
+There are thus more than two only while replication is in progress.
 
 A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to these, until there is a newer one.
 """
@@ -16,7 +16,7 @@ from ....protocol.checkpoints import SaveId, SaveReport, Tier
 from ..state.job_state import JobState
 from ..state.phase import ENDING
 from ..state.saves import Age, CheckpointRecord, OnTier, TierState
-from . import copies, forgetting, orders, partial
+from . import orders, partial, record_limits, shard_replication
 
 LOCAL_KEPT = 2
 """Complete checkpoints kept on the local tier. Two, because the newest may turn out to be bad."""
@@ -50,8 +50,8 @@ def drop_unfinished(job: JobState) -> None:
         for tier, on in record.on.items():
             if on.in_use and not on.complete and not on.dropped:
                 drop(job, record, tier)
-    forgetting.forget_deleted(job)
-    forgetting.forget_old_commits(job)
+    record_limits.forget_deleted(job)
+    record_limits.forget_old_commits(job)
 
 
 def is_over(job: JobState, save: SaveId) -> bool:
@@ -72,7 +72,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
     else:
         record.leave_node(report.node)
     if not record.local.held and (is_over(job, record.save) or record.save.epoch != job.epoch):
-        forgetting.forget_if_deleted(job, record)
+        record_limits.forget_if_deleted(job, record)
 
 
 # ---- superseded checkpoints -----------------------------------------------------------------------------------
@@ -86,7 +86,7 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
         return  # a late commit of a fallback must not displace the higher step whose quarantine has just been lifted
     for record in _local_surplus(job) if tier is Tier.LOCAL else _durable_surplus(job):
         if tier is Tier.LOCAL:
-            copies.log_lag(job, record)
+            shard_replication.log_lag(job, record)
             if record.is_partial and not record.local_is_good(job.depots.reachable()):
                 partial.log_deletion(job, record)
         drop(job, record, tier)
@@ -145,7 +145,7 @@ def _local_surplus(job: JobState) -> list[CheckpointRecord]:
     replaced, good = _split_rescues(job, [record for record in newest if record.local_is_good(reachable)])
     if len(good) < LOCAL_KEPT:
         return replaced
-    needed = {record.save for record in (good[0], *copies.kept_for_node_loss(job, good))}
+    needed = {record.save for record in (good[0], *shard_replication.kept_for_node_loss(job, good))}
     spare = [record.save for record in good if record.save not in needed]
     displaced = spare[max(LOCAL_KEPT - len(needed), 0) :]
     # A durable tier keeps the fallback if there is one, because local storage has no room for a third checkpoint.

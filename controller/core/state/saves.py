@@ -328,7 +328,7 @@ class Saves:
     """The checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
     records: dict[SaveId, CheckpointRecord] = field(default_factory=dict[SaveId, CheckpointRecord])
-    """Change it only with `add` and `forget`. `saves/forgetting.py` bounds its size."""
+    """Change it only with `add` and `forget`. `saves/record_limits.py` bounds its size."""
     by_step: dict[int, list[SaveId]] = field(default_factory=dict[int, list[SaveId]])
     """The keys of `records`, by step."""
     dropped: dict[tuple[SaveId, Tier], None] = field(default_factory=dict[tuple[SaveId, Tier], None])

@@ -23,7 +23,7 @@ from perdure.checkpoint_io.format.sidecar import BadFormat
 from perdure.protocol.checkpoints import Certify, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.agent_depot import Begin
 
-from ...checkpoint_io.made_saves import flip_bit, local_save_of, small_shard, written_save
+from ...checkpoint_io.sample_checkpoints import flip_bit, local_save_of, small_shard, written_save
 from ..checkpoint_folders import PERDURE, aged, call, objects, published, save_of, steps
 
 # ---- list -----------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from perdure.checkpoint_io.folder.catalog import mark_bad
 from perdure.checkpoint_io.format.folder_key import make_key, path_of, read_keys
 from perdure.checkpoint_io.format.names import data_name, saving_name
 
-from ...checkpoint_io.made_saves import flip_bit
+from ...checkpoint_io.sample_checkpoints import flip_bit
 from ..checkpoint_folders import call, objects, published, save_of, steps
 
 

@@ -25,7 +25,7 @@ from perdure.protocol.checkpoints import (
 )
 from perdure.protocol.messages.agent_depot import Begin
 
-from ..made_saves import written_save
+from ..sample_checkpoints import written_save
 
 ORDER = CommitOrder(SaveId(200, 0xAB, 2), 1, b"")
 WITHIN_S = 20.0

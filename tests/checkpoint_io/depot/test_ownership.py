@@ -9,7 +9,7 @@ from perdure.protocol.messages.agent_depot import DirectoryProblems, FoundSaves
 from perdure.protocol.messages.log_line import LogLine
 
 from ..depots import DepotProcess
-from ..made_saves import written_save
+from ..sample_checkpoints import written_save
 
 JOB = JobIdentity("first", "train", "/runs/first")
 

@@ -43,7 +43,7 @@ from perdure.protocol.messages.log_line import LogLine
 from perdure.protocol.run_files.keys import new_keys
 
 from ..depots import DepotProcess
-from ..made_saves import flip_bit, local_save_of, write_shard, written_save
+from ..sample_checkpoints import flip_bit, local_save_of, write_shard, written_save
 
 KEYS = new_keys()
 OLD, SAVE, NEXT = SaveId(100, 0xAB, 1), SaveId(200, 0xAB, 2), SaveId(300, 0xAB, 2)

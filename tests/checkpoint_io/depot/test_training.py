@@ -22,7 +22,7 @@ from perdure.protocol.training import Rollback, TrainingRecord
 
 from ...controller.core.harness import RANK
 from ...controller.core.harness_with_saves import DURABLE, LOCAL, SavingHarness
-from ..made_saves import local_save_of, written_save
+from ..sample_checkpoints import local_save_of, written_save
 
 STORED = Path(__file__).parents[2] / "stored"
 NODE = Path("local/host0")

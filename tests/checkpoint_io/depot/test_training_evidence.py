@@ -16,7 +16,7 @@ from perdure.controller.core.state.events import InventoryReceived, ScriptConfig
 from perdure.protocol.checkpoints import SaveEvent, SaveId
 
 from ...controller.core.harness_with_saves import LOCAL
-from ..made_saves import local_save_of, written_save
+from ..sample_checkpoints import local_save_of, written_save
 from .test_training import STORED, Attempt, in_own_directory  # noqa: F401
 
 

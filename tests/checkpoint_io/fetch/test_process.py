@@ -30,7 +30,7 @@ from perdure.protocol.run_files.keys import JobKeys, new_keys
 
 from ...warm import LightPopen
 from ..depots import DepotProcess
-from ..made_saves import flip_bit, local_save_of, write_shard
+from ..sample_checkpoints import flip_bit, local_save_of, write_shard
 
 SAVE = SaveId(150, 0xAB, 2)
 KEYS = new_keys()

@@ -25,7 +25,7 @@ from perdure.checkpoint_io.format.sidecar import digest_of
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.host.files import delete_tree
 
-from ..made_saves import flip_bit, local_save_of, small_shard, write_shard, written_save
+from ..sample_checkpoints import flip_bit, local_save_of, small_shard, write_shard, written_save
 
 A = SaveId(100, 5, 1)
 

@@ -27,7 +27,7 @@ from perdure.protocol.checkpoints import (
 from perdure.protocol.messages.agent_depot import Begin, DirectoryProblems, FoundSaves
 
 from ..depots import DepotProcess
-from ..made_saves import written_save
+from ..sample_checkpoints import written_save
 
 JOB = JobIdentity("abc", "train", "/runs/first")
 FIRST, SECOND = ControllerTerm(1, 1, 1000), ControllerTerm(1, 2, 2000)

@@ -16,7 +16,7 @@ from perdure.checkpoint_io.format.names import committed_name, local_name
 from perdure.protocol.checkpoints import SaveId, Tier
 from perdure.protocol.host.files import delete_tree
 
-from ..made_saves import local_save_of, written_save
+from ..sample_checkpoints import local_save_of, written_save
 
 A = SaveId(100, 5, 1)
 B = SaveId(100, 6, 0)

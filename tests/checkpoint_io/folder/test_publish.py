@@ -21,7 +21,7 @@ from perdure.checkpoint_io.format.names import bad_name, committed_name, saving_
 from perdure.checkpoint_io.format.sidecar import BadFormat, decode_manifest, encode_manifest
 from perdure.protocol.checkpoints import CommitOrder, SaveId, checkpoint_digest
 
-from ..made_saves import chunk, small_shard, write_shard, written_save
+from ..sample_checkpoints import chunk, small_shard, write_shard, written_save
 
 A = SaveId(100, 5, 1)
 B = SaveId(100, 6, 0)

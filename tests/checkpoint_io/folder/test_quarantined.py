@@ -7,7 +7,7 @@ from perdure.checkpoint_io.folder.quarantined import QUARANTINED_KEPT
 from perdure.checkpoint_io.format.names import bad_name
 from perdure.protocol.checkpoints import SaveId
 
-from ..made_saves import written_save
+from ..sample_checkpoints import written_save
 
 
 def test_the_latest_quarantined_checkpoints_and_those_of_a_rollback_are_kept(tmp_path):

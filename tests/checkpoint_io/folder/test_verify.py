@@ -12,7 +12,7 @@ from perdure.checkpoint_io.format.names import saving_name
 from perdure.checkpoint_io.format.sidecar import CHUNK, BadFormat, Item, checkpoint_digest, decode_sidecar
 from perdure.protocol.checkpoints import CommitOrder, SaveId
 
-from ..made_saves import flip_bit, local_save_of, small_shard, write_shard, written_save
+from ..sample_checkpoints import flip_bit, local_save_of, small_shard, write_shard, written_save
 
 A = SaveId(100, 5, 1)
 

@@ -18,7 +18,7 @@ from perdure.checkpoint_io.restore import locate
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, StateMismatch, restore
 from perdure.protocol.checkpoints import Resume, SaveId, SaveReport, ShardPlace, Tier, holders_of
 
-from ..made_saves import flip_bit
+from ..sample_checkpoints import flip_bit
 from ..shards import SAVE, Chunks, publish, resume_of, split, whole, write_shard
 
 WORLD = 4

@@ -22,7 +22,7 @@ from perdure.checkpoint_io.format.save_index import BadSave
 from perdure.checkpoint_io.format.sidecar import Item, checkpoint_digest, decode_sidecar
 from perdure.protocol.checkpoints import CommitOrder, SaveId
 
-from ..made_saves import chunk, sidecar_of, value, write_shard
+from ..sample_checkpoints import chunk, sidecar_of, value, write_shard
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # torch warns about other packages on import

@@ -17,7 +17,7 @@ from perdure.checkpoint_io.restore.locate import Shards
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, restore
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier, holders_of
 
-from ..made_saves import flip_bit
+from ..sample_checkpoints import flip_bit
 from ..shards import SAVE, flip, resume_of, split, whole, write_shard
 from .test_restore import Mine
 

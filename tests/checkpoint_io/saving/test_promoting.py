@@ -11,7 +11,7 @@ from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
 
-from ..made_saves import local_save_of, written_save
+from ..sample_checkpoints import local_save_of, written_save
 
 RESUMED, ABANDONED = SaveId(20, 2, 0), SaveId(20, 1, 0)
 

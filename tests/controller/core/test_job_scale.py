@@ -59,13 +59,13 @@ def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:
     return next(lines)
 
 
-@pytest.mark.parametrize("storm", benchmark("storms").STORMS)
+@pytest.mark.parametrize("storm", benchmark("report_bursts").STORMS)
 def test_twice_as_many_ranks_cost_twice_as_much(storm: Callable[[int], Any]) -> None:
     assert lines_run(storm(300)) < 2.1 * lines_run(storm(150))
 
 
 def test_one_round_of_10240_ranks() -> None:
-    crowd = benchmark("crowd").Crowd(1_280, 8)
+    crowd = benchmark("agent_events").Crowd(1_280, 8)
     crowd.form()
     began = time.process_time()
     crowd.take(crowd.fault(3))
@@ -76,7 +76,7 @@ def test_one_round_of_10240_ranks() -> None:
 
 
 def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
-    crowd = benchmark("crowd").Crowd(1_280, 8)
+    crowd = benchmark("agent_events").Crowd(1_280, 8)
     crowd.form()
     crowd.take(crowd.lose_node())
     crowd.take(crowd.settle())
@@ -84,7 +84,7 @@ def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
 
 
 def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
-    crowd = benchmark("crowd").Crowd(1_280, 8)
+    crowd = benchmark("agent_events").Crowd(1_280, 8)
     crowd.form()
     for name, states in crowd.states.items():
         crowd.states[name] = [
@@ -101,7 +101,7 @@ def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
 
 def test_forming_and_leaving_one_by_one_do_not_scan_all_slots() -> None:
     """10,240 single reports, in the order in which a walk over all slots is longest."""
-    crowd = benchmark("crowd").Crowd(1_280, 8)
+    crowd = benchmark("agent_events").Crowd(1_280, 8)
     began = time.process_time()
     crowd.join()
     change_one_by_one(crowd, stage=Stage.GATE, port=9000)
@@ -140,7 +140,7 @@ def change_one_by_one(crowd: Any, **changes: object) -> None:
 def saving_crowd(**knobs: Any) -> Any:
     """10,240 ranks that run, in a job with both tiers."""
     settings = Settings(save="/save", non_persistent_local_ckpt_dir="/local", **knobs)
-    crowd = benchmark("crowd").Crowd(1_280, 8, settings)
+    crowd = benchmark("agent_events").Crowd(1_280, 8, settings)
     crowd.join()
     crowd.take([InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents])
     change_one_by_one(crowd, stage=Stage.GATE, port=9000)
@@ -199,7 +199,7 @@ def test_a_checkpoint_that_one_of_10240_ranks_skips_is_cancelled_once_per_agent(
 
 
 def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> None:
-    storms = benchmark("storms")
+    storms = benchmark("report_bursts")
     crowd = storms.running(126, active_world_size=1_000, **storms.SAVING)
     crowd.take(storms.shards(crowd, 1, Tier.LOCAL))
     crowd.take([*storms.daemons_finish(crowd), LinkLost(crowd.agents[-1], dead=True)])
@@ -213,7 +213,7 @@ def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> No
 
 @pytest.mark.parametrize("away", [1, 70])
 def test_a_drain_waits_for_delayed_replicas_even_if_an_agent_stays_disconnected(away: int) -> None:
-    storms = benchmark("storms")
+    storms = benchmark("report_bursts")
     crowd = storms.running(100 + away, active_world_size=800, **storms.SAVING)
     job = crowd.job.state
     crowd.take([OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "n0003")), *crowd.change(passed=0)])

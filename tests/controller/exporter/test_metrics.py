@@ -16,7 +16,7 @@ from perdure.controller.model.build import build_model
 from perdure.protocol.exit_codes import ExitCode
 
 from ..large_job import write_large_job
-from ..past import START, running
+from ..synthetic_history import START, running
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples" / "monitoring"

@@ -9,11 +9,11 @@ import time
 import pytest
 
 from perdure.controller.exporter import senders
-from perdure.controller.exporter.news import JobEvent
+from perdure.controller.exporter.notifications import JobEvent
 from perdure.controller.exporter.senders import Destination, NotifyCommand, post_to_webhook
 from perdure.controller.exporter.task import NotDelivered
 
-from ..past import running
+from ..synthetic_history import running
 from ..webhook import SECRET, webhook
 
 

@@ -10,7 +10,7 @@ import pytest
 from perdure.controller.exporter import server as module
 from perdure.controller.exporter.server import MAX_CLIENTS, MetricsServer
 
-from ..past import running
+from ..synthetic_history import running
 
 
 @pytest.fixture

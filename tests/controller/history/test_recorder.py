@@ -12,7 +12,7 @@ from perdure.controller.history.recorder import DETAILED, FAULT_LINES_PER_ROUND,
 from perdure.controller.history.records import ControllerReplaced, LoggedLine
 from perdure.protocol.messages.controller_agent import Stage
 
-from ..past import START, Past, running
+from ..synthetic_history import START, Past, running
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import msgspec
 from rich.console import Console
 
-from perdure.controller.exporter.news import DEGRADED_S, NotificationFinder
+from perdure.controller.exporter.notifications import DEGRADED_S, NotificationFinder
 from perdure.controller.history.records import LoggedLine
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import HealthState
@@ -11,7 +11,7 @@ from perdure.controller.views.status import status_screen
 from perdure.controller.views.summary import summary
 
 from ..exporter.test_metrics import samples
-from ..past import START, Past, running
+from ..synthetic_history import START, Past, running
 
 REASON = f"rank 0 could not write its shard: {'/long' * 200}: EACCES"
 

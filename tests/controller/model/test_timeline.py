@@ -19,7 +19,7 @@ from perdure.controller.model.types import MAX_POINTS, Part
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Stage
 
-from ..past import START, running
+from ..synthetic_history import START, running
 
 
 @pytest.fixture

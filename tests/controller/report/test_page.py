@@ -13,7 +13,7 @@ from perdure.controller.report import charts
 from perdure.controller.report.page import render_page
 
 from ..large_job import SLOW_RANK_SHARE
-from ..past import running
+from ..synthetic_history import running
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("chromium")]
 

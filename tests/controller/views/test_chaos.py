@@ -11,7 +11,7 @@ from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, R
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 
-from ..past import Past, running
+from ..synthetic_history import Past, running
 
 NAN = Rejection("loss", "nan", "nan", "")
 

@@ -11,7 +11,7 @@ from perdure.controller.views.json_lines import encode_round
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.names import AgentName
 
-from ..past import Past, running
+from ..synthetic_history import Past, running
 
 
 @pytest.fixture

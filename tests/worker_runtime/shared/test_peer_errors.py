@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.worker_runtime.agent.machine.last_words import exception_of
+from perdure.worker_runtime.agent.machine.stderr_exception import exception_of
 from perdure.worker_runtime.rank.failure import is_peer_error
 
 

@@ -36,7 +36,7 @@ from .desired_state import DesiredState
 from .failover import ControllerWatch
 from .gathering import Outbox, may_wait
 from .hang import RankProgress
-from .lingering import record_lingering
+from .pending_exits import record_lingering
 from .rank_messages import LiveMessage, apply_message
 from .reconcile import JobTerms
 from .recovery import end_steps, record_step

@@ -14,9 +14,9 @@ from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase,
 from ....protocol.names import NO_ROUND
 from ...shared.torchrun_variables import round_variables
 from .actions import Action, HoldPort, SendToRank, Spawn
-from .last_words import exception_of
 from .reconcile import JobTerms, assignment_of, enter_message
 from .slot import LocalSlot
+from .stderr_exception import exception_of
 
 OVER = "the job is over"
 

@@ -13,7 +13,7 @@ from .actions import HoldPort, KillProcess, Spawn
 from .desired_state import DesiredState
 from .early_variables import EarlyVariables
 from .gathering import Outbox
-from .lingering import track_lingering
+from .pending_exits import track_lingering
 from .reconcile import position_actions, reconcile_slot
 from .slot import LocalSlot
 

@@ -14,7 +14,7 @@ from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
 from .hang import NEARLY, RankProgress, check_hang
-from .lingering import check_lingering, deadline
+from .pending_exits import check_lingering, deadline
 from .recovery import check_step, step_deadline, step_limit_s
 from .slot import LocalSlot
 from .slot_table import SlotTable

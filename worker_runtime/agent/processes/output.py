@@ -25,8 +25,8 @@ import trio
 
 from ....protocol.host.line_state import LineWriter, create_state, state_path
 from ...shared.stderr import PREFIX
+from .console_buffer import ConsoleBuffer, LogCallback
 from .output_files import OutputFiles
-from .screen import ConsoleBuffer, LogCallback
 
 KEEP_BYTES = 65_536
 KEEP_LINES = 200

@@ -5,7 +5,7 @@ import shutil
 from contextlib import suppress
 
 from ....protocol.host.write_queue import WriteQueue
-from .screen import LogCallback
+from .console_buffer import LogCallback
 
 QUEUE_BYTES = 4 << 20
 """The default capacity of the queue of `OutputFiles`."""

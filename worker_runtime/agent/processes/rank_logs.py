@@ -24,9 +24,9 @@ from typing import Any
 
 import trio
 
+from .console_buffer import ConsoleBuffer, LogCallback
 from .output import Outlet, Outlets
 from .output_files import OutputFiles
-from .screen import ConsoleBuffer, LogCallback
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The variable that names the file to which torch's `@record` writes an exception."""

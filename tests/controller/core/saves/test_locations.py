@@ -31,7 +31,7 @@ def address_of(number):
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "copies"), [(12_500, 2), (200, 3)])
 def test_many_nodes_with_long_names_resume_from_the_local_tier(nodes, copies, monkeypatch):
-    module = benchmark("crowd")
+    module = benchmark("agent_events")
     monkeypatch.setattr(module, "AgentName", lambda name: name_of(int(name[1:])))
     crowd = module.Crowd(nodes, 1, Settings(non_persistent_local_ckpt_dir="/local"))
     crowd.join()

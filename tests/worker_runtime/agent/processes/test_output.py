@@ -15,7 +15,8 @@ import trio
 import trio.testing
 
 from perdure.protocol.names import Slot
-from perdure.worker_runtime.agent.processes import screen as screen_module
+from perdure.worker_runtime.agent.processes import console_buffer as screen_module
+from perdure.worker_runtime.agent.processes.console_buffer import ConsoleBuffer
 from perdure.worker_runtime.agent.processes.output import (
     KEEP_BYTES,
     KEEP_LINES,
@@ -30,7 +31,6 @@ from perdure.worker_runtime.agent.processes.rank_process import (
     spawn,
     wait_exit,
 )
-from perdure.worker_runtime.agent.processes.screen import ConsoleBuffer
 
 MEMORY, FILE = 10_000, 100_000
 Run = Callable[[Callable[[], Any]], Any]
@@ -346,8 +346,13 @@ def test_lines_of_ranks_do_not_run_into_each_other(run: Run, shown: ScreenReader
 def test_output_being_read_from_the_spill_file_survives_close(
     shown: ScreenReader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    screen: Any = shown.screen
-    read, wait_for, taken, ending = screen._file.read, screen._changed.wait_for, threading.Event(), threading.Event()
+    console_buffer: Any = shown.screen
+    read, wait_for, taken, ending = (
+        console_buffer._file.read,
+        console_buffer._changed.wait_for,
+        threading.Event(),
+        threading.Event(),
+    )
 
     def slow(size: int) -> bytes:
         data = read(size)
@@ -360,8 +365,8 @@ def test_output_being_read_from_the_spill_file_survives_close(
             ending.set()
         return wait_for(is_settled, limit_s)
 
-    monkeypatch.setattr(screen._file, "read", slow)
-    monkeypatch.setattr(screen._changed, "wait_for", end)
+    monkeypatch.setattr(console_buffer._file, "read", slow)
+    monkeypatch.setattr(console_buffer._changed, "wait_for", end)
     printed, seen = lines_of(0, 4 * MEMORY), bytearray()
     shown.put(printed)
 
@@ -371,7 +376,7 @@ def test_output_being_read_from_the_spill_file_survives_close(
         return taken.is_set()
 
     shown.until(look)
-    screen.close()
+    console_buffer.close()
     ending.set()
     look()
-    assert screen.unshown.read_bytes().endswith(printed[len(seen) :])
+    assert console_buffer.unshown.read_bytes().endswith(printed[len(seen) :])

@@ -3,9 +3,9 @@
 import pytest
 
 from perdure.worker_runtime.agent.processes import rank_logs
+from perdure.worker_runtime.agent.processes.console_buffer import ConsoleBuffer
 from perdure.worker_runtime.agent.processes.output import Outlets
 from perdure.worker_runtime.agent.processes.rank_logs import EVERY_RANK, LogOptions, RankLog, RankLogs
-from perdure.worker_runtime.agent.processes.screen import ConsoleBuffer
 
 
 def fail(level, text):

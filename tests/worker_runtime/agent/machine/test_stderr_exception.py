@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.worker_runtime.agent.machine.last_words import LastException, exception_of
+from perdure.worker_runtime.agent.machine.stderr_exception import LastException, exception_of
 
 PROGRAMS = {
     "def f():\n    raise ValueError('boom')\nf()": ("ValueError", "ValueError: boom", 2),

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from crowd import Crowd
+from agent_events import Crowd
 from harness import Row, argument_parser, parse_options, progress, report
 from msgspec.structs import replace
 
@@ -235,7 +235,7 @@ def main() -> int:
         progress(name := storm.__name__.replace("_", " "))
         large, small = spent_s(storm(agents)), spent_s(storm(agents // 10))
         rows.append(Row(name, f"CPU, {agents * PER_AGENT} ranks", "s", [large], [10 * small], "if linear"))
-    report("storms", rows, options.json)
+    report("report_bursts", rows, options.json)
     return 0
 
 

@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from perdure.controller.exporter.news import MAX_EVENTS, JobEvent, NotificationFinder, UnsentEvents, message
+from perdure.controller.exporter.notifications import MAX_EVENTS, JobEvent, NotificationFinder, UnsentEvents, message
 from perdure.controller.model.types import Health, HealthState
 
-from ..past import START, running
+from ..synthetic_history import START, running
 
 
 def names(events):

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Finish, Raised, Ready, Returned
-from perdure.worker_runtime.collectives.memories import CACHES, CODE, ENTRIES, GlobalCache, GlobalCaches
+from perdure.worker_runtime.collectives.global_caches import CACHES, CODE, ENTRIES, GlobalCache, GlobalCaches
 from perdure.worker_runtime.shared.environment_rules import numbers
 
 from ...warm import run_warm
@@ -113,7 +113,7 @@ NEVER_COMPILES = """
     from unittest import mock
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Shard, distribute_tensor
-    from perdure.worker_runtime.collectives.memories import GlobalCaches
+    from perdure.worker_runtime.collectives.global_caches import GlobalCaches
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     memories = GlobalCaches(print)
     memories.watch(dist.device_mesh)

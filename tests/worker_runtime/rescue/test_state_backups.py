@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.worker_runtime.rescue.capsules import HOLDERS, Replica, holders_of
+from perdure.worker_runtime.rescue.state_backups import HOLDERS, Replica, holders_of
 
 
 @pytest.mark.parametrize("nodes", [[0], [0, 0], [0, 0, 0, 0], [0, 1], [0, 0, 0, 1], [0, 1, 1, 2, 2, 2, 3]])
