@@ -13,6 +13,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from ....protocol.messages.controller_agent import Stage
 from ..state.job_state import JobState
+from ..state.phase import JobPhase
 from ..state.roster import ALIVE, SlotRecord
 from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
@@ -146,7 +147,8 @@ def _require_stop(job: JobState, step: int) -> None:
 def _conclude(job: JobState) -> None:
     """Account for the checkpoints of the last round, now that the job waits for none of them."""
     outcomes, round = current(job), job.round
-    if job.stop.request is not None and (round.to_return or any(r.state.left for r in round.seats.values())):
+    is_cut_short = round.to_return or any(r.state.left for r in round.seats.values())
+    if job.stop.request is not None and (is_cut_short or (job.phase is JobPhase.RELEASED and may_be_writing(job))):
         resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
         pinged = [record.state.step for record in round.seats.values() if record.state.round == round.index]
         pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced

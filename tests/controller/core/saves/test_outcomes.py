@@ -120,6 +120,21 @@ def test_a_stop_between_rounds_requires_the_step_that_was_reached(reached, code)
     assert core.ending[0] == code
 
 
+@pytest.mark.parametrize(("is_written", "code"), [(True, 0), (False, 99)])
+def test_a_stop_that_cuts_off_a_last_save_before_its_first_shard_is_no_success(is_written, code):
+    core = running()
+    core.published(10)
+    for slot in core.seats:
+        core.report(slot, step=15)
+    core.returns(*core.seats)
+    core.stop(0)
+    if is_written:
+        core.published(15)
+    else:
+        core.wait()
+    assert core.ending[0] == code
+
+
 def test_a_step_is_written_again_when_all_ranks_wait_and_its_files_are_deleted():
     core = running()
     core.written(20, LOCAL)
