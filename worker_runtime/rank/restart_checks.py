@@ -3,12 +3,15 @@
 Both run before the trainer learns of the stop, so they also protect a loop that cannot continue after its last save.
 """
 
+import ast
 import os
 import sys
 import tempfile
 import threading
 import time
 import types
+from contextlib import suppress
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import cast
 
@@ -66,7 +69,33 @@ def uncompilable(since: float) -> str:
         except OSError as error:
             if name == "__main__" and not isinstance(error, NotADirectoryError):  # the script may be in an archive
                 return f"{path}: {error.strerror}"  # whereas the new code may no longer need a module
+    return _missing_import()
+
+
+def _missing_import() -> str:
+    """Describe an unconditional, absolute import of one of the user's modules that has been removed, if any."""
+    libraries = {"perdure", *sys.stdlib_module_names}
+    files = ((name, path) for name, path in _source_files() if name.partition(".")[0] not in libraries)
+    own = [(name, path) for name, path in files if not _is_installed(path)]
+    removed = {name for name, path in own if not os.path.exists(path) and not _is_found(name)}
+    for _, path in own if removed else ():
+        with suppress(OSError, SyntaxError, ValueError, RecursionError):
+            for node in ast.parse(path.read_bytes()).body:
+                if missing := removed.intersection(_imported_by(node)):
+                    return f"{path}, line {node.lineno}: the module {min(missing)} no longer exists"
     return ""
+
+
+def _is_found(name: str) -> bool:
+    """Whether a new process would find the module, for example in an archive or as a package."""
+    package = sys.modules.get(name.rpartition(".")[0])
+    return PathFinder.find_spec(name.rpartition(".")[2], getattr(package, "__path__", None)) is not None
+
+
+def _imported_by(node: ast.stmt) -> list[str]:
+    if isinstance(node, ast.ImportFrom) and node.module and not node.level:
+        return [node.module]
+    return [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
 
 
 def _is_installed(path: Path) -> bool:

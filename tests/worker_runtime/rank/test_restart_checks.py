@@ -22,3 +22,14 @@ def test_a_changed_module_must_compile_but_may_be_removed(tmp_path, monkeypatch)
     assert "layers.py, line 2: SyntaxError" in uncompilable(changed_at)
     path.unlink()
     assert uncompilable(changed_at) == ""
+
+
+def test_a_removed_module_must_not_be_imported_any_more(tmp_path, monkeypatch):
+    for name in ("recipe", "recipe_hooks"):
+        monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
+        sys.modules[name].__file__ = str(tmp_path / f"{name}.py")
+    (tmp_path / "recipe.py").write_text("import os\nfrom recipe_hooks import log\n")
+    assert uncompilable(float("inf")).endswith("recipe.py, line 2: the module recipe_hooks no longer exists")
+    (tmp_path / "recipe_hooks").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert uncompilable(float("inf")) == "", "the module has become a package"
