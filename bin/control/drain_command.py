@@ -12,5 +12,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    done = f"the job will save a checkpoint and continue without {args.target}"
+    done = f"the job is restarting without {args.target}"
     return live_job.request(args, Action.DRAIN, done, target=args.target)

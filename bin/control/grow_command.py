@@ -11,4 +11,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    return live_job.request(args, Action.GROW, "the job will save a checkpoint and continue with more ranks")
+    return live_job.request(args, Action.GROW, "the job is restarting with more ranks")

@@ -11,4 +11,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    return live_job.request(args, Action.RELOAD, "the job will save a checkpoint and continue in new processes")
+    return live_job.request(args, Action.RELOAD, "the job is restarting in new processes")

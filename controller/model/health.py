@@ -89,7 +89,7 @@ def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
     problems, notes = list(_problems(live)), list[str]()
     state = HealthState.HEALTHY
     if live.phase == "released":
-        notes.append("the training function has returned, and the script continues")
+        notes.append("the training function has returned; the script or its last checkpoint is still finishing")
     elif (progress_at := _progress_at(live)) is None:
         state = HealthState.RUNNING
         notes.append("the ranks have reported no step, so their progress is unknown")
