@@ -178,7 +178,7 @@ class Budget:
         if round.is_plain or (settings.save is None and settings.non_persistent_local_ckpt_dir is None):
             return True
         has_interval = settings.save_interval or settings.non_persistent_save_interval
-        return not (has_interval or self.reached >= 0 or round.resumes_from is not None)
+        return not (has_interval or self._furthest_save >= 0 or round.resumes_from is not None)
 
     def spend(self, round: RoundState, settings: Settings, *, restored: int | None) -> float:
         """Count the restart after a failed round. Return the seconds of training that count as progress.

@@ -245,7 +245,10 @@ class JobState:
     @property
     def past(self) -> AttemptCarryover:
         """The history to pass to the next attempt if the job is requeued."""
-        retries = self.retries.for_next_attempt(self._reached, self.budget.pending_restarts)
+        budget, times, worked_s = self.budget, self.round.times, 0.0
+        if times.runs_since is not None and budget.counts_time(self.round, self.settings):
+            worked_s = times.ran_s or self.now - times.runs_since
+        retries = self.retries.for_next_attempt(self._reached, budget.restarts_at(-1, worked_s))
         cases = self.verdicts.for_next_attempt()
         return msgspec.structs.replace(retries, simulated=self.chaos.has_simulated, cases=cases)
 

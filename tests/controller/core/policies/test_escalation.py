@@ -210,6 +210,25 @@ def test_a_crash_loop_that_outlasts_each_time_limit_ends(function, gain):
     assert codes == [ExitCode.REQUEUE] * 3 + [ExitCode.REQUEUE if gain else ExitCode.NO_PROGRESS]
 
 
+def test_a_long_last_round_clears_the_restarts_of_a_trainer_without_pings():
+    past = AttemptCarryover()
+    for _ in range(3):
+        core = CoreHarness((2,), msgspec.structs.replace(RANK, num_in_job_restarts=1), past=past).form()
+        fail(core, -1)
+        assert core.phase is JobPhase.RUNNING
+        core.now += LONG_ROUND_S
+        core.stop_at_once(ExitCode.REQUEUE, "the time limit")
+        past = core.state.past
+
+
+def test_long_rounds_are_progress_if_save_is_set_but_unused():
+    core = trained(save_interval=None, non_persistent_save_interval=None, num_in_job_restarts=2)
+    for step_in_epoch in (95, 40, 70, 10, 55):
+        core.now += LONG_ROUND_S
+        fail(core, step_in_epoch)
+        assert core.phase is JobPhase.RUNNING
+
+
 def test_a_step_of_an_earlier_attempt_is_no_progress():
     core = SavingHarness((2,), SETTINGS)
     core.state.budget.inherit(0, 0, (0, 95))
