@@ -123,7 +123,7 @@ class Target:
             raise MismatchReasons(self._problems)
 
     def check(self, values: Mapping[str, object]) -> None:
-        """Raise Misfit if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
+        """Raise MismatchReasons if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
         for name in self._pickled.keys() & values.keys():
             merged(name, self._pickled[name], values[name], None)
 
@@ -356,7 +356,7 @@ class Target:
 
 
 def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node | None, name: str = "") -> None:
-    """Raise Misfit if a container of the state held sharded entries of Megatron when it was saved, and now holds none.
+    """Raise MismatchReasons if a container held sharded entries of Megatron when it was saved, and now holds none.
 
     That is the case for an optimizer before its first step. Single entries may be missing, because another pipeline
     stage may have them now. containers, saved: `ShardedState.containers`, now and when the state was saved.

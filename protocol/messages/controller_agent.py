@@ -286,7 +286,7 @@ class Unwritable(msgspec.Struct, frozen=True, tag="unwritable"):
 
 
 class InjectionFailed(msgspec.Struct, frozen=True, tag="unharmed"):
-    """An agent's reply to Harm: fault `number` of the chaos plan could not be injected."""
+    """An agent's reply to `InjectFault`: fault `number` of the chaos plan could not be injected."""
 
     number: int
     why: str
