@@ -75,7 +75,10 @@ def unfinished(folder: Path) -> list[str]:
     strange = [
         name
         for name in os.listdir(folder)
-        if name not in whole and name != "filler" and not name.startswith((CLAIM, FENCE, ".perdure-training."))
+        if name not in whole
+        and name != "filler"
+        and not name.startswith((CLAIM, FENCE))
+        and ".perdure-training." not in name
     ]
     for name in whole & set(os.listdir(folder)):
         if name.startswith("iter_"):

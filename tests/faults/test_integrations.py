@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import sys
+import tempfile
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
@@ -62,10 +63,11 @@ class Script:
             **self.env,
             "MASTER_ADDR": "127.0.0.1",
             "TORCHELASTIC_RUN_ID": "alone",
-            "TMPDIR": str(folder),
         }
         env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(self.ranks))
         with ExitStack() as stack:
+            # Loader workers create sockets there, whose paths are limited to 108 bytes.
+            env["TMPDIR"] = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
             env["MASTER_PORT"] = str(stack.enter_context(closing(HeldPort())).number)
             output, ranks = stack.enter_context(open(folder / "output", "w")), []
             for rank in map(str, range(self.ranks)):
@@ -218,6 +220,7 @@ def test_the_example_runs(launch, tmp_path, framework):
 
 
 @pytest.mark.parametrize("framework", MODULES)
+@pytest.mark.timed
 def test_a_slow_rank_is_named(script, framework):
     steady = {"args": {"eval_strategy": "no", "save_strategy": "no"}} if framework == "huggingface" else {}
     job = script(framework, straggler=1, **steady).run_job({}, save=False, heartbeat_interval=0.5)

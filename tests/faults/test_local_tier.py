@@ -115,7 +115,7 @@ def local_folder(folder: Path, node: str, step: int) -> Path:
 def names_of(folder: Path, node: str) -> list[str]:
     """Everything in the node's directory, apart from the claims of a running job and the training's record."""
     names = os.listdir(folder / "local" / node)
-    return sorted(name for name in names if not name.startswith((CLAIM, ".perdure-training-")))
+    return sorted(name for name in names if not name.startswith(CLAIM) and ".perdure-training-" not in name)
 
 
 def steps_of(folder: Path, node: str) -> list[int]:
@@ -137,7 +137,7 @@ def assert_tidy(folder: Path, nodes: Iterable[str]) -> None:
         root = folder / "local" / node
         assert len(names_of(folder, node)) <= 2, names_of(folder, node)
         files = [path.name for path in root.rglob("*") if path.is_file()]
-        strange = [name for name in files if not name.startswith(("__", "BAD", ".perdure-training-"))]
+        strange = [name for name in files if not name.startswith(("__", "BAD")) and ".perdure-training-" not in name]
         assert strange == [], strange
 
 

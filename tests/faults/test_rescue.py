@@ -39,7 +39,7 @@ def test_ddp_loses_no_step_wherever_a_rank_fails(start):
     assert_same_bits(job)
     assert (lost_steps(job), reasons(job)) == ([0] * len(plans), [])
     assert [each["from_replicas"] for each in job.log("rescue")] == [[0], [1]] * 3 + [[0]] + [[]] * 4
-    kept = [name for name in os.listdir(job.folder.parent / "local" / "n0") if not name.startswith(".perdure-training")]
+    kept = [name for name in os.listdir(job.folder.parent / "local" / "n0") if ".perdure-training" not in name]
     assert len(kept) <= 2, "only the newest rescue is kept"
 
 

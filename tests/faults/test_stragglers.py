@@ -8,6 +8,7 @@ from .harness import Job
 
 
 @pytest.mark.smoke
+@pytest.mark.timed
 def test_a_straggler_is_logged_with_its_section_until_it_recovers(launch: Callable[..., Job]) -> None:
     """All ranks wait in the collective that DistributedDataParallel runs at the end of `backward`."""
     job = launch(

@@ -27,6 +27,7 @@ def batch(submit, tmp_path):
     return start
 
 
+@pytest.mark.timed
 def test_a_step_with_a_task_per_rank_survives_losing_the_controllers_node(batch):
     if node_daemon("n1") is None:
         pytest.skip("the nodes of this cluster are not daemons on this machine")

@@ -383,6 +383,7 @@ def test_a_requeue_avoids_the_node_whose_rank_keeps_dying(submit: Callable[..., 
     assert (state["Restarts"], state["NodeList"]) == ("1", "n[0,3]")
 
 
+@pytest.mark.timed
 def test_a_step_without_slurm_commands_survives_its_batch_node_and_is_requeued(submit, tmp_path: Path) -> None:
     """As in a container, only the tasks have perdure in PATH, and only the batch script has Slurm's commands."""
     if node_daemon("n0") is None:

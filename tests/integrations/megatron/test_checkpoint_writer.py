@@ -45,6 +45,7 @@ def problems(checkpoint):
     return [each.problem for each in verify_save(checkpoint) if each.problem]
 
 
+@pytest.mark.timed
 def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, tmp_path):
     faults = ("raise_in_first_layer:1:3", "hang:0:8", "kill:1:14", "preempt:0:18")
     given = options("dp", faults, checkpoint={**WRITER, "load": None, "most_recent_k": 2})
