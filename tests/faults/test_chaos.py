@@ -118,7 +118,7 @@ def test_an_injected_bit_flip_and_a_full_disk_are_detected(launch: Callable[...,
     with ThreadPoolExecutor() as thread:
         breaking = thread.submit(run_chaos, job, '[[fault]]\nkind = "disk_full"\nafter = "10ms"\nlasts = "200s"')
         job.wait_for(lambda: any("File too large" in line["text"] for line in job.log()), "a save to fail")
-        assert job.finish() == 0
+        assert job.finish() == 99, "the disk is still full, so the latest checkpoint has failed"
     code, (full,), said = breaking.result()
     assert code == 0, said
     assert "File too large" in full["found"]
