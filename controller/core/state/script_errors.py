@@ -8,7 +8,7 @@ _IMPORT_ERRORS = frozenset({"ImportError", "ModuleNotFoundError"})
 _CODE_ERRORS = frozenset(
     {
         "SyntaxError", "IndentationError", "TabError", "NameError", "TypeError", "AttributeError", "ArgumentError",
-        "ConfigurationError", "UnknownSection",
+        "ConfigurationError", "UnknownSection", "UnsupportedVersion",
     }
 )  # fmt: skip
 
