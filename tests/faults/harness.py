@@ -71,8 +71,8 @@ KNOBS: dict[str, object] = {
 """Default settings. Requeuing is off, so the exit code shows how the job ended."""
 
 UNEXAMINED: dict[str, object] = {
-    "soft_timeout": 600,
-    "hard_timeout": 700,
+    "soft_timeout": 450,
+    "hard_timeout": 500,  # below the default timeout of NCCL groups
     "heartbeat_timeout": 600,
     "barrier_timeout": 800,
     "completion_timeout": 600,
