@@ -33,7 +33,7 @@ spec:
       - action: FailJob         # another attempt would end in the same way: docs/exit-codes.md
         onExitCodes:
           operator: In
-          values: [1, 17, 78, 90, 93, 95, 96, 97, 98]
+          values: [1, 17, 78, 90, 93, 95, 96, 97, 98, 99]
   template:
     spec:
       subdomain: train          # the Service, so that the first pod is train-0.train
