@@ -12,14 +12,17 @@ LEAVING = {"sys.exit(0)": 0, "sys.exit(3)": 3, "os._exit(0)": 0, "os._exit(3)": 
 
 def test_exiting_in_the_function_while_others_run_is_a_fault(launch: Callable[..., Job]) -> None:
     """Each round uses a different statement from LEAVING."""
-    job = launch(f"""
+    job = launch(
+        f"""
         LEAVING = {list(LEAVING)}
         def fault(round, step):
             if round.index < len(LEAVING) and (round.rank, step) == (round.index % 3, 5):
                 wait_flag(f"leave-{{round.index}}", round)
                 exec(LEAVING[round.index])
         run(fault)
-        """)
+        """,
+        completion_timeout=20,
+    )
     for index in range(len(LEAVING)):
         before = job.wait_round(index)
         job.set_flag(f"leave-{index}")
