@@ -133,7 +133,10 @@ class Owner:
         self.ranks = chance.randint(max(1, total - 3), total)
         self.has_reserve = self.ranks < total
         self.settings = settings_with(
-            granularity=chance.choice(("node", "rank")), active_world_size=self.ranks, **draw_checkpoints(seed)
+            granularity=chance.choice(("node", "rank")),
+            active_world_size=self.ranks,
+            require_stored=False,  # this storage loses checkpoints at random; trainings/ checks that exit code
+            **draw_checkpoints(seed),
         )
         step = chance.choice((chance.randint(1, 45), SAVE_EVERY + 1))
         self.wrong = WrongResult(kind, step, chance.randrange(self.ranks), worsens=chance.random() < 0.3)
