@@ -35,7 +35,7 @@ main("round")
 def test_rounds_start_alike_and_what_cannot_be_resumed_is_refused():
     with trainer(SOURCE, torch=True) as rank:
         rank.start()
-        assert "TypeError: Framework has no attribute 'renamed'" in rank.expect(Raised).fault.message
+        assert "UnsupportedVersion: Framework has no attribute 'renamed'" in rank.expect(Raised).fault.message
         rank.start(1)
         assert "Toy is asked to train a second time" in rank.expect(Raised).fault.message
         rank.start(2)
