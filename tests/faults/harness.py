@@ -71,15 +71,15 @@ KNOBS: dict[str, object] = {
 """Default settings. Requeuing is off, so the exit code shows how the job ended."""
 
 UNEXAMINED: dict[str, object] = {
-    "soft_timeout": 450,
-    "hard_timeout": 500,  # below the default timeout of NCCL groups
-    "heartbeat_timeout": 600,
-    "barrier_timeout": 800,
-    "completion_timeout": 600,
-    "forming_timeout": 600,
-    "startup_timeout": 600,
+    "soft_timeout": 45,
+    "hard_timeout": 50,
+    "heartbeat_timeout": 10,  # not longer, because it postpones the timers that are set during a controller failover
+    "barrier_timeout": 100,
+    "completion_timeout": 45,
+    "forming_timeout": 100,
+    "startup_timeout": 120,
 }
-"""Replaces the timeouts of `KNOBS` in a test that sets none of them. They cannot expire before the test's deadline."""
+"""Replaces the timeouts of `KNOBS` in a test that sets none of them, to leave more room for a busy machine."""
 
 HANGS: dict[str, object] = {"soft_timeout": 2, "hard_timeout": 4}
 """Timeouts for hang tests."""
