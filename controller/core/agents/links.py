@@ -85,7 +85,7 @@ def log_newcomers(job: JobState) -> bool:
 def _end_wait_if_all_reconnected(job: JobState) -> None:
     """End the wait for reconnecting agents as soon as none is missing."""
     if Timer.ATTACH in job.timers and not job.roster.away:
-        del job.timers[Timer.ATTACH]
+        job.resume_timers()
         # If no fault occurred while the controller was away, later recoveries can be timed.
         job.round.times.untimed = job.round.times.untimed and (
             bool(job.round.faults.findings) or job.round.times.entered is None

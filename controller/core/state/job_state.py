@@ -202,6 +202,8 @@ class JobState:
     fault_rate: FaultRate = NO_FAULTS
     """The fault statistics of the rounds before the current one."""
     timers: dict[Timer, float] = field(default_factory=dict[Timer, float])
+    postponed: dict[Timer, tuple[float, float]] = field(default_factory=dict[Timer, tuple[float, float]])
+    """For each timer that waits for reconnecting agents: the time to which it was postponed, and its own duration."""
     links: dict[AgentName, float] = field(default_factory=dict[AgentName, float])
     """The deadline for each disconnected agent to reconnect."""
     grace_is_short: bool = False
@@ -329,8 +331,18 @@ class JobState:
     # ---- timers -----------------------------------------------------------------------------------------------
 
     def arm(self, timer: Timer, seconds: float) -> None:
-        """Set a timer. While agents are reconnecting, it fires no earlier than their deadline."""
-        self.timers[timer] = max(self.now + seconds, self.timers.get(Timer.ATTACH, self.now))
+        """Set a timer. While agents are reconnecting, it is postponed until their deadline or `resume_timers`."""
+        at = self.timers[timer] = max(self.now + seconds, self.timers.get(Timer.ATTACH, self.now))
+        if Timer.ATTACH in self.timers:
+            self.postponed[timer] = (at, seconds)
+
+    def resume_timers(self) -> None:
+        """End the wait for reconnecting agents. Each postponed timer then runs for at most its own duration."""
+        del self.timers[Timer.ATTACH]
+        for timer, (at, seconds) in self.postponed.items():
+            if self.timers.get(timer) == at:
+                self.timers[timer] = min(at, self.now + seconds)
+        self.postponed.clear()
 
     def is_due(self, timer: Timer) -> bool:
         """Whether `timer` has fired. A fired timer is removed, so that `deadline` never returns a past time twice."""

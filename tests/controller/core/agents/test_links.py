@@ -177,6 +177,16 @@ def test_the_completion_timeout_waits_for_reconnecting_agents() -> None:
     assert core.phase is JobPhase.RELEASED
 
 
+def test_a_postponed_timer_runs_from_the_return_of_the_last_agent() -> None:
+    core = CoreHarness((2, 2), with_(completion_timeout=1.0, heartbeat_timeout=60.0)).form()
+    reopen(core)
+    core.attach("n0")
+    core.returns("n0/0", "n0/1")
+    core.now += 5.0
+    core.attach("n1")
+    assert core.job.deadline() == pytest.approx(core.now + 1.0)
+
+
 def test_the_next_controller_repeats_the_end_of_the_job() -> None:
     """The previous controller may have died before it wrote the exit status."""
     core = CoreHarness((1,)).form()
