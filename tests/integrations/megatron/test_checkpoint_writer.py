@@ -101,7 +101,7 @@ def test_switching_the_writer_between_jobs_loses_nothing(pretrain, plain, undist
 
 
 @pytest.mark.parametrize(
-    "layout", ["ep", *(pytest.param(each, marks=release) for each in ("tp", "pp", "tp-dp", "pp-dp"))]
+    "layout", ["ep", "tp", "pp", *(pytest.param(each, marks=release) for each in ("tp-dp", "pp-dp"))]
 )
 def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
     model = {**LAYOUTS[layout], "gated_linear_unit": True, "batch_p2p_sync": False}
