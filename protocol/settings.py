@@ -25,6 +25,8 @@ LEARNING = "the setting applies only to learned timeouts"
 DETECTION = {"straggler_detection": "rank speeds are not compared otherwise"}
 NOTIFYING = {"notify_webhook or notify_command": "notifications need a destination"}
 
+SAVE_TIMEOUT_S = 600.0
+
 LEAVE_SHARE = 0.9
 """The fraction of `preempt_time` that ranks may use. The rest is for stopping processes and writing verdict.json,
 because a job that is killed before that is not requeued."""
@@ -498,8 +500,21 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = "skip"
     save_timeout: Annotated[
-        float, Knob("Fail a checkpoint that takes longer than this to write and commit.", needs=ANY_TIER, max_days=20)
-    ] = 600.0
+        float,
+        Knob(
+            "Fail a checkpoint that makes no progress for this long. If set explicitly, this limits the total time to "
+            "write and commit it.",
+            needs=ANY_TIER,
+            max_days=20,
+        ),
+    ] = SAVE_TIMEOUT_S
+    save_timeout_mode: Annotated[
+        Literal["auto", "total", "stall"],
+        Knob(
+            "Choose what save_timeout limits: the total time, or the time without progress (stall). auto is total if "
+            "save_timeout is set explicitly."
+        ),
+    ] = "auto"
     require_stored: Annotated[
         bool, Knob("Exit with code 99 instead of 0 if the last checkpoint is missing or has failed.")
     ] = True
@@ -558,6 +573,12 @@ class Settings(msgspec.Struct, frozen=True):
             needs={LOCAL: "only a local checkpoint can lose some of its shards with a node"},
         ),
     ] = "stop"
+
+    @property
+    def save_is_total(self) -> bool:
+        """Whether `save_timeout` limits the total time of a checkpoint instead of its time without progress."""
+        mode = self.save_timeout_mode
+        return mode == "total" or (mode == "auto" and self.save_timeout != SAVE_TIMEOUT_S)
 
     @property
     def lead_s(self) -> float:

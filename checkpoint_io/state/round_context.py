@@ -55,5 +55,7 @@ class RoundContext:
     faults: FaultRate = NO_FAULTS
     waited: Callable[[float], object] = lambda seconds: None
     compare: Callable[[int, Mapping[str, Any] | None], None] = lambda step, state: None
+    spills: Callable[[int], bool] = lambda step: False
+    """Whether a step's local checkpoint also goes to the durable tier, because the local tier is full."""
     is_tentative: Callable[[], bool] = lambda: False
     must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False

@@ -172,6 +172,38 @@ class PublishLateEvent(LogEvent, tag="publish_late", frozen=True):
     """
 
 
+class SaveProgressEvent(LogEvent, tag="save_progress", frozen=True, kw_only=True):
+    """A checkpoint that takes long is still being written."""
+
+    step: int
+    """The step of the checkpoint."""
+    tier: str
+    """The tier that is being written."""
+    nbytes: int
+    """The bytes that all ranks have written so far."""
+
+
+class SaveReplacedEvent(LogEvent, tag="save_replaced", frozen=True, kw_only=True):
+    """An unfinished checkpoint is left out in favour of a newer one, because the storage is too slow for both."""
+
+    step: int
+    """The step of the checkpoint that is left out."""
+
+
+class WriteWaitEvent(LogEvent, tag="write_wait", frozen=True, kw_only=True):
+    """A restart waits, or does not wait, for a checkpoint that the ranks were writing at the fault."""
+
+    step: int
+    """The step of the checkpoint."""
+
+
+class TierTakeoverEvent(LogEvent, tag="tier_takeover", frozen=True):
+    """The durable tier takes the checkpoints of a full local tier, or has stopped doing so.
+
+    Action: Free space in the local checkpoint directory.
+    """
+
+
 class CommitWaitEvent(LogEvent, tag="commit_wait", frozen=True, kw_only=True):
     """A restart waits for the commit of a checkpoint that all ranks have written."""
 

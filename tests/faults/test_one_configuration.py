@@ -88,6 +88,7 @@ SET: dict[str, Any] = {
     "async_save": True,
     "on_busy": "wait",
     "save_timeout": 57.0,
+    "save_timeout_mode": "stall",
     "non_persistent_local_ckpt_dir": "local",
     "non_persistent_save_interval": 3,
     "non_persistent_local_ckpt_algo": "atomic",
