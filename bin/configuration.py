@@ -202,6 +202,9 @@ class ConfigurationBuilder:
                 del self.values[name], self.sources[name]
                 self.ignored.setdefault(f"{' and '.join(needed)} {'are' if needed[1:] else 'is'} off", []).append(name)
         settings = Settings(**cast(dict[str, Any], self.values))
+        if "save_timeout" in self.sources and settings.save_timeout_mode == "auto" and not settings.save_is_total:
+            # Other processes cannot distinguish an explicit default from none.
+            settings = msgspec.structs.replace(settings, save_timeout_mode="total")
         # An invalid value was replaced by its default, so rules about that setting would be misleading.
         broken = {name for violation in self.wrong for name in violation.knobs}
         between = [each for each in violations(settings, self.sources) if not broken.intersection(each.knobs)]

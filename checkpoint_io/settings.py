@@ -1,5 +1,7 @@
 """The settings that a rank needs to save and restore checkpoints."""
 
+from typing import Literal
+
 import msgspec
 
 from ..protocol.settings import KNOBS, Settings
@@ -31,6 +33,12 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     on_busy: str = DEFAULTS.on_busy
     save_timeout: float = DEFAULTS.save_timeout
     trainer_save_dir: str | None = DEFAULTS.trainer_save_dir
+    save_timeout_mode: Literal["auto", "total", "stall"] = DEFAULTS.save_timeout_mode
+
+    @property
+    def save_is_total(self) -> bool:
+        """See `Settings.save_is_total`."""
+        return Settings(save_timeout=self.save_timeout, save_timeout_mode=self.save_timeout_mode).save_is_total
 
     @property
     def keeps(self) -> bool:

@@ -33,6 +33,8 @@ SKIPPED = "skipped: "
 """Starts the failure reason of a shard that was not staged."""
 BUSY = ("both buffers are in use", "its only buffer is in use")
 """Follows SKIPPED if `on_busy=skip` has left a checkpoint out, which is no sign of broken storage."""
+REPLACED = SKIPPED + "a newer checkpoint has replaced it"
+"""The failure reason of a periodic shard that was still waiting for the durable tier when a newer one arrived."""
 
 
 def due_tiers(step: int, local_every: int | None, durable_every: int | str | None) -> list[Tier]:
@@ -104,6 +106,8 @@ class SaveEvent(str, Enum):
 
     WRITTEN = "written"
     """A shard was synced to storage."""
+    PROGRESS = "progress"
+    """A shard is staged, and its write or replication, or the one that it waits for, has advanced."""
     FAILED = "failed"
     """A shard could not be written; see `why`."""
     BAD = "bad"
@@ -125,7 +129,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     rank: The shard's rank in the world that saved it, which had `world_size` ranks.
     node: The node, for the local tier; empty for the durable tier.
-    nbytes: The shard's size.
+    nbytes: The shard's size. For PROGRESS, the bytes that are written so far.
     digest: The digest of the shard's sidecar, which holds its files' digests. For a committed checkpoint, the result of
         `checkpoint_digest`.
     seconds: The time since `save` was called.
@@ -153,6 +157,12 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The whole checkpoint was written by a drop-in function, to a path of the script's choice."""
     unconfirmed: bool = False
     set_aside: bool = False
+    total_bytes: int = 0
+    """For PROGRESS, the shard's size, or 0 if it is not known yet."""
+    write_s: float = 0.0
+    """The part of `seconds` since the write to this tier began, without the wait behind other shards."""
+    periodic: bool = False
+    """The checkpoint was only due by its interval, so a newer one may replace it."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):

@@ -3,6 +3,8 @@
 Each survivor sends a `RescueOffer` and waits. When the controller has all offers, it sends one `RescueOrder` to all.
 """
 
+from math import inf
+
 import msgspec
 
 from ..checkpoints import Tier
@@ -40,7 +42,8 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     absent: The ranks that write no shard themselves.
     stand_ins: Pairs of an absent rank and the replica that writes its shard.
     joins: The trainer's own checkpoint of `step` is unfinished, and only its missing shards are written.
-    limit_s: The timeout for writing.
+    limit_s: How long writing may make no progress.
+    total_s: How long writing may take in all.
     """
 
     round: int
@@ -50,3 +53,4 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     stand_ins: tuple[tuple[int, int], ...] = ()
     joins: bool = False
     limit_s: float = 0.0
+    total_s: float = inf
