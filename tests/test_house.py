@@ -127,6 +127,7 @@ def test_integrations_use_only_the_public_api() -> None:
         if module.startswith("perdure.") and module not in public
         # These modules share a directory, its tracker files and its format with perdure's own commit.
         if not path.match("megatron/checkpoint_*.py") and not path.match("megatron/lm_resume.py")
+        if not path.match("pytorch/*.py")  # these implement a part of the public API
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
     ]
     assert wrong == []

@@ -1,48 +1,26 @@
 """Saves and restores the global random number generators of Python, NumPy and torch."""
 
-import random
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
-import torch
+from ...checkpoint_io.random_state import (
+    RandomSnapshot,
+    get_random,
+    preserved_random,
+    set_random,
+    state_bytes,
+    state_tensor,
+)
 
-RandomSnapshot = tuple[Any, Any, bytes, bytes | None]
-"""The states of Python's, NumPy's, torch's CPU and the current GPU's generator. A checkpoint stores it as one value."""
-
-
-def state_bytes(state: torch.Tensor) -> bytes:
-    return state.numpy().tobytes()
-
-
-def state_tensor(state: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(state), dtype=torch.uint8)
-
-
-def get_random() -> RandomSnapshot:
-    """Return the state of the global generators. This never creates a CUDA context."""
-    cuda = state_bytes(torch.cuda.get_rng_state()) if torch.cuda.is_initialized() else None
-    return random.getstate(), np.random.get_state(legacy=False), state_bytes(torch.get_rng_state()), cuda
-
-
-def set_random(snapshot: RandomSnapshot) -> None:
-    python, numpy, cpu, cuda = snapshot
-    random.setstate(python)
-    np.random.set_state(numpy)
-    torch.set_rng_state(state_tensor(cpu))
-    if cuda is not None and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state_tensor(cuda), torch.cuda.current_device())
-
-
-@contextmanager
-def preserved_random() -> Generator[None]:
-    """Undo all changes that a block makes to the global generators."""
-    before = get_random()
-    try:
-        yield
-    finally:
-        set_random(before)
+__all__ = [
+    "RandomSnapshot",
+    "RandomState",
+    "get_random",
+    "preserved_random",
+    "set_random",
+    "state_bytes",
+    "state_tensor",
+]
 
 
 class RandomState:

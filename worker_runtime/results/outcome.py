@@ -13,12 +13,13 @@ from typing import Any
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
+from ...checkpoint_io.random_state import digest_of, get_random, streams_of
 from .checks import Result
 from .device import gpus_of
 from .fsdp import managed_by_fsdp
 from .reading import read
 from .signature import signature
-from .step_snapshot import MAIN_GRAD, RandomNumbers
+from .step_snapshot import MAIN_GRAD
 
 MIXER = 0x9E3779B97F4A7C15 - (1 << 64)
 """An odd multiplier that combines the signatures of several microbatches in an order-dependent way."""
@@ -78,7 +79,7 @@ class Recorder:
             **{check: repr(result.value) for check, result in results.items()},
             **_read(summed),
             **_read(buffers),
-            "random numbers": RandomNumbers(gpus).digest(),
+            "random numbers": f"{digest_of(streams_of(get_random(gpus))):016x}",
         }
 
     def _named(self, members: Any) -> Iterable[tuple[str, Tensor]]:

@@ -1,0 +1,221 @@
+"""The one snapshot of a process's random number generators, for checkpoints, rounds, loaders and reruns of a step.
+
+A *stream* is one generator. The global streams are `python`, `numpy`, `torch`, `cuda` for the current GPU, `cuda+N` for
+the GPU N places after it, and `megatron/NAME` for each state of Megatron's RNG tracker. GPUs are numbered relative to
+the current one, because a rank may resume on another GPU. All states are plain data without tensors.
+"""
+
+import os
+import pickle
+import random
+import sys
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from ctypes import string_at
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+
+Streams = dict[str, Any]
+"""The states of generators, by name."""
+
+RandomSnapshot = tuple[Any, ...]
+"""The states of the `BASIC` streams, and from format 2 on a dict with the other streams and the world size. A
+checkpoint stores it as one value."""
+
+FORMAT = 2
+BASIC = ("python", "numpy", "torch", "cuda")
+MEGATRON = "megatron.core.tensor_parallel.random"
+
+_MERSENNE_BYTES = 624 * 4 + 4
+_SEED_BYTES = 8
+"""The state of a CUDA generator is its seed, followed by its offset."""
+
+
+def state_bytes(state: torch.Tensor) -> bytes:
+    return state.numpy().tobytes()
+
+
+def state_tensor(state: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(state), dtype=torch.uint8)
+
+
+def launched_world_size() -> int:
+    """Return the world size from the environment, which perdure sets in each round."""
+    return int(os.environ.get("WORLD_SIZE") or 1)
+
+
+def get_random(gpus: Sequence[torch.device] | None = None) -> RandomSnapshot:
+    """Return the state of the global generators. This never creates a CUDA context.
+
+    gpus: the GPUs to include. By default the current one, and all others on which random numbers were drawn.
+    """
+    streams = _host_streams() | _gpu_streams(gpus)
+    for name, state in _tracked_states().items():
+        streams[f"megatron/{name}"] = state_bytes(state if isinstance(state, torch.Tensor) else state.get_state())
+    return snapshot_of(streams)
+
+
+def set_random(snapshot: RandomSnapshot) -> None:
+    set_streams(streams_of(snapshot))
+
+
+@contextmanager
+def preserved_random() -> Generator[None]:
+    """Undo all changes that a block makes to the global generators."""
+    before = get_random()
+    try:
+        yield
+    finally:
+        set_random(before)
+
+
+def snapshot_of(streams: Mapping[str, Any]) -> RandomSnapshot:
+    others = {name: state for name, state in streams.items() if name not in BASIC}
+    return *map(streams.get, BASIC), {"format": FORMAT, "world_size": launched_world_size(), "streams": others}
+
+
+def streams_of(snapshot: RandomSnapshot) -> Streams:
+    streams = {name: state for name, state in zip(BASIC, snapshot, strict=False) if state is not None}
+    for more in snapshot[len(BASIC) :]:
+        if more["format"] != FORMAT:
+            raise ValueError(f"the random state has format {more['format']}, not {FORMAT}: upgrade perdure")
+        streams |= more["streams"]
+    return streams
+
+
+def world_size_of(snapshot: RandomSnapshot) -> int | None:
+    """Return the world size in which a snapshot was taken. Format 1 does not record it."""
+    return snapshot[-1]["world_size"] if len(snapshot) > len(BASIC) else None
+
+
+def basic_streams() -> Streams:
+    current = [torch.device("cuda", torch.cuda.current_device())] if torch.cuda.is_initialized() else []
+    return _host_streams() | _gpu_streams(current)
+
+
+def set_streams(streams: Mapping[str, Any]) -> None:
+    """Set the global streams among `streams`, and ignore other names."""
+    tracked: Streams = {}
+    for name, state in streams.items():
+        if name == "python":
+            random.setstate(state)
+        elif name == "numpy":
+            _NumpyCache.latest = b"", None
+            np.random.set_state(state)
+        elif name == "torch":
+            torch.set_rng_state(state_tensor(state))
+        elif name.startswith("megatron/"):
+            tracked[name.removeprefix("megatron/")] = state_tensor(state)
+        elif name.partition("+")[0] == "cuda" and torch.cuda.is_available():
+            _set_gpu(int(name.partition("+")[2] or 0), state)
+    if tracked and MEGATRON in sys.modules:
+        _set_tracked_states(tracked)
+
+
+# ---- single generators ------------------------------------------------------------------------------------------
+
+
+def is_generator(value: object) -> bool:
+    kinds = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
+    return issubclass(type(value), kinds) and not isinstance(value, random.SystemRandom)
+
+
+def get_state(generator: Any) -> Any:
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    return state_bytes(generator.get_state())
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    else:
+        generator.set_state(state_tensor(state) if isinstance(state, bytes) else state)
+
+
+def seeded_like(state: Any, seed: int) -> Any:
+    """Return the state that a generator of the same kind has after it is seeded with the 64-bit `seed`."""
+    if isinstance(state, bytes):
+        if len(state) > _MERSENNE_BYTES:
+            return state_bytes(torch.Generator().manual_seed(seed).get_state())
+        return seed.to_bytes(_SEED_BYTES, sys.byteorder).ljust(len(state), b"\0")
+    if isinstance(state, tuple):
+        return random.Random(seed).getstate()
+    return getattr(np.random, state["bit_generator"])(seed).state
+
+
+def digest_of(state: Any) -> int:
+    """Return a 64-bit hash of a generator's state, or of `Streams`, that is equal in all processes."""
+    if state.__class__ is dict:
+        state = repr([(name, digest_of(each)) for name, each in state.items()]).encode()
+    elif state.__class__ is np.ndarray:
+        state = state.tobytes()
+    return xxhash.xxh3_64_intdigest(state if isinstance(state, bytes) else pickle.dumps(state, 4))
+
+
+# ---- the global generators --------------------------------------------------------------------------------------
+
+
+class _NumpyCache:
+    latest: tuple[bytes, Any] = b"", None
+    """The memory of NumPy's global generator, and the state that it stands for."""
+
+
+def _numpy_state() -> Any:
+    """Return NumPy's global state. That call is slow, so its result is cached until the generator changes."""
+    module: Any = np.random
+    generator = module.get_bit_generator()
+    if generator.__class__ is not module.MT19937:
+        return module.get_state(legacy=False)
+    memory = string_at(generator.ctypes.state_address, _MERSENNE_BYTES)
+    kept, state = _NumpyCache.latest
+    if memory != kept or state["has_gauss"]:  # the second normal value of a pair is kept outside that memory
+        state = module.get_state(legacy=False)
+        _NumpyCache.latest = memory, state
+    return state
+
+
+def _host_streams() -> Streams:
+    return {"python": random.getstate(), "numpy": _numpy_state(), "torch": state_bytes(torch.get_rng_state())}
+
+
+def _gpu_streams(gpus: Sequence[torch.device] | None) -> Streams:
+    if not torch.cuda.is_initialized():
+        return {}
+    current, count = torch.cuda.current_device(), torch.cuda.device_count()
+    used = (index for index, each in enumerate(torch.cuda.default_generators) if each.get_offset())
+    streams: Streams = {}
+    for index in dict.fromkeys([current, *used]) if gpus is None else (each.index for each in gpus):
+        distance = (index - current) % count
+        streams[f"cuda+{distance}" if distance else "cuda"] = state_bytes(torch.cuda.get_rng_state(index))
+    return streams
+
+
+def _set_gpu(distance: int, state: bytes) -> None:
+    if distance < (count := torch.cuda.device_count()):
+        torch.cuda.set_rng_state(state_tensor(state), (torch.cuda.current_device() + distance) % count)
+
+
+def _tracker() -> Any:
+    return getattr(sys.modules.get(MEGATRON), "_CUDA_RNG_STATE_TRACKER", None)
+
+
+def _tracked_states() -> dict[str, Any]:
+    return {} if (tracker := _tracker()) is None else tracker.get_states()
+
+
+def _set_tracked_states(states: dict[str, Any]) -> None:
+    for name, present in _tracked_states().items():
+        if name in states and not isinstance(present, torch.Tensor):  # CUDA graphs refer to this generator
+            present.set_state(states[name])
+            states[name] = present
+    (_tracker() or sys.modules[MEGATRON].get_cuda_rng_tracker()).set_states(states)
