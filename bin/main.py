@@ -27,6 +27,7 @@ COMMANDS = {
     "keys": "make the keys for a job whose nodes join by address, without a shared run directory",
     "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
+    "rehearse": "test whether a script resumes exactly, by comparing short runs with and without injected faults",
     "status": "show whether a job is healthy, with its step, checkpoints, incidents and goodput",
     "inspect": "show a job's incidents and goodput, and the history of its rounds",
     "report": "write one self-contained HTML file with a job's progress, goodput and incidents",
@@ -41,7 +42,7 @@ MODULES = {
     "inspect": "inspect_command",
     "status": "status_command",
     "report": "report_command",
-    **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest")},
+    **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest", "rehearse")},
     **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "requeue", "keys")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
 }
@@ -69,6 +70,7 @@ USAGES = {
     "run": "perdure run [options] -- COMMAND",
     "controller": "perdure controller [options]",
     "slurm": "perdure slurm [options] -- COMMAND",
+    "rehearse": "perdure rehearse [options] -- COMMAND",
     "doctor": "perdure doctor [options]",
 }
 """Short usage lines for commands with an option per setting, so that an error message stays on the screen."""

@@ -39,6 +39,14 @@ SHORT_HELP = {
 """,
         ("--nodes", "--nproc", "--reserves", "--sbatch", "--config", "--save", "--save-interval"),
     ),
+    "rehearse": ShortHelp(
+        """\
+  # Compare 30 steps on two ranks, with and without faults:
+  perdure rehearse --steps 30 --nproc 2 -- python train.py
+  # Exit codes: 0 exact, 1 differs, 2 inconclusive, 3 nondeterministic, 97 refused
+""",
+        ("--steps", "--nproc", "--sweeps", "--scratch", "--keep", "--json", "--config"),
+    ),
     "doctor": ShortHelp(
         """\
   # Check this node:

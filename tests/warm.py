@@ -49,6 +49,7 @@ WITH_TORCH = (
     "torch._dynamo",
     "perdure.checkpoint_io.api.checkpointer",
     "perdure.worker_runtime.rescue.updates",
+    "perdure.worker_runtime.rehearsal.probe",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""
@@ -138,9 +139,10 @@ def _is_understood(command: list[str], python: str) -> bool:
 
 
 def _is_parent(command: list[str]) -> bool:
-    """Return whether `command` is an agent or a self-test, whose child processes also get a warm start."""
+    """Return whether `command` is an agent or starts agents, so that its child processes also get a warm start."""
     program, *words = itertools.dropwhile("-m".__eq__, _program_of(command))
-    return os.path.basename(program) in ("perdure", "perdure.bin.main") and words[:1] in (["run"], ["selftest"])
+    is_perdure = os.path.basename(program) in ("perdure", "perdure.bin.main")
+    return is_perdure and words[:1] in (["run"], ["selftest"], ["rehearse"])
 
 
 @functools.cache

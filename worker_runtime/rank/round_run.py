@@ -54,6 +54,7 @@ from ..collectives.store import Port, host_store
 from ..collectives.teardown import ProcessUnusable, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
+from ..rehearsal import PLAN_VARIABLE
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
 from ..shared.stderr import print_line
@@ -62,7 +63,7 @@ from .agent_link import AgentLink
 from .blocked import BlockedWatch
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
-from .failure import FaultFactory, exit_status, forget
+from .failure import FaultFactory, exit_status, forget, is_user_code
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .process_hooks import registered_resets, set_current_round
 from .rescuing import RescueServices, Rescuing
@@ -229,6 +230,10 @@ class RoundRun:
     def _train(self, function: Callable[[Round], Any], round: Round) -> Any:
         """Call the training function. During an orderly stop, wait for its checkpoints afterwards."""
         value, stop = None, self.call.stop
+        if PLAN_VARIABLE in os.environ:
+            from ..rehearsal.probe import probe_of_process  # imports torch
+
+            function = partial(probe_of_process(is_user_code).run, function, self.enter.function, lambda: stop.held)
         try:
             value = function(round)
         except AllLeave:

@@ -1,0 +1,1 @@
+"""`perdure rehearse`: runs a script with and without faults, and compares its state after each step."""

@@ -1,0 +1,49 @@
+"""Derives the likely fix from the entries that differ. Pure."""
+
+from collections.abc import Collection, Iterable
+
+from .comparison import Mismatch, StateEntry
+
+ADD = "to round.steps(...) or exact_state(...)"
+SHOWN = 6
+
+
+def listed(names: Iterable[str]) -> str:
+    unique = list(dict.fromkeys(names))
+    return ", ".join(unique[:SHOWN]) + (f" and {len(unique) - SHOWN} more" if unique[SHOWN:] else "")
+
+
+def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Collection[str]) -> str:
+    """Return advice for `mismatch`. `changing` has the entries that training changes, `given` the state's objects."""
+
+    def names(entries: Iterable[StateEntry]) -> str:
+        return listed(each.name if each.variable in given else each.variable for each in entries)
+
+    if mismatch.cause is not None and mismatch.cause.was_caught:
+        return "The script has caught the exception and continued. Let it propagate, so that the step is repeated."
+    differing = {each.variable for each in mismatch.entries}
+    objects = [each for each in mismatch.suspects if each.group == "outside"]
+    values = [each for each in mismatch.suspects if each.group == "values"]
+    if carried := [each for each in objects if each in changing]:
+        how = "Include it in its object's state_dict()" if carried[0].variable in given else f"Pass it {ADD}"
+        return f"The training changes {names(carried)}, which is not restored. {how}."
+    if objects:
+        return f"A restart builds {names(objects)} differently. Seed the code that creates it, or pass it {ADD}."
+    if modes := [each for each in values if each.name.endswith(".training")]:
+        return f"{names(modes)} differs, and no checkpoint has it. Call train() after each evaluation."
+    advice = ""
+    if any(name.startswith("random.") for name in differing):
+        advice = (
+            "The random numbers differ. Use round.steps, or else build the state with exact_state, restore it directly "
+            "before the loop, and save at the very end of a step, after any evaluation. "
+        )
+    if "batch" in differing:
+        advice += "The batches differ. Pass the loader to round.steps, or add it to the state as a ResumableLoader. "
+    if carried := [each for each in values if each in changing]:
+        advice += f"Not restored: {names(carried)}. Keep what affects the training in a dict, and pass that {ADD}."
+    if not advice and (rates := [each.name for each in mismatch.entries if each.name.endswith(".lr")]):
+        return f"The learning rate differs ({rates[0]}). Pass the scheduler {ADD}, and step it before the step's save."
+    return advice.strip() or (
+        f"The step depends on something that is not restored, such as an iterator or a closure. Pass it {ADD}, check "
+        "that each state_dict() is complete, and change the state only before the step's save."
+    )

@@ -1,0 +1,99 @@
+"""`perdure rehearse [options] -- python train.py ...`: tests whether a script resumes exactly after faults."""
+
+import argparse
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.config.rules import ConfigurationError, Violation
+from ...worker_runtime.agent.recognition import calls_resilient
+from .. import configuration, early_signals
+from ..launch import torchrun_options
+from .launching import RehearsalInterrupted, ScriptLauncher
+from .rehearsal import MIN_STEPS, rehearse
+from .report import EXIT_CODES, format_report
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--steps", type=int, default=30, metavar="N", help="End each run after N steps. (default: 30)")
+    add(
+        *("--nproc", "--nproc-per-node"),
+        type=torchrun_options.ranks,
+        default=1,
+        metavar="N",
+        help="Start N ranks on this node; gpu, cpu or auto starts one per device. (default: 1)",
+    )
+    sweeps = "Use up to N runs with faults to reach all lines of the loop. (default: 3)"
+    add("--sweeps", type=int, default=3, metavar="N", help=sweeps)
+    timeout = "End a run that reports no step for this long. (default: 900)"
+    add("--timeout", type=float, default=900.0, metavar="SECONDS", help=timeout)
+    add("--scratch", metavar="DIR", help="Put the temporary checkpoints and logs below DIR. (default: $TMPDIR)")
+    add("--keep", action="store_true", help="Keep the temporary directory, which has the output of all runs.")
+    add("--json", action="store_true", help="Print the result as one JSON object.")
+    add("--no-plain", action="store_true", help="Run COMMAND even if its source shows no resilient function.")
+    add("-m", "--module", action="store_true", help="Run COMMAND as a Python module.")
+    configuration.add_arguments(parser)
+    add("program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs.")
+
+
+def main(args: argparse.Namespace) -> int:
+    """Rehearse the script, print the result and return its exit code."""
+    words = ["--", *args.program[args.program[:1] == ["--"] :]]
+    program = argparse.Namespace(program=words, module=args.module, no_python=False, run_path=False)
+    command = torchrun_options.command_of(program, os.environ)
+    if wrong := list(_violations(args, command)):
+        raise ConfigurationError(wrong)
+    args.save = "/replaced-by-the-rehearsal"  # for the settings that need a directory
+    chosen = configuration.load(args, os.environ, Path.cwd())
+    signals = early_signals.hold()
+    scratch = _make_scratch(args.scratch)
+    try:
+        print(
+            "The script runs several times, and its own outputs (logs, exported models) are written as usual.\n"
+            f"The checkpoints of perdure and its integrations go to {scratch}.",
+            file=sys.stderr,
+        )
+        launcher = ScriptLauncher(command, os.environ, chosen, scratch, args.nproc, args.steps, args.timeout, signals)
+        report = rehearse(launcher.run, args.sweeps)
+    except RehearsalInterrupted:
+        print("perdure rehearse: interrupted", file=sys.stderr)
+        return 128 + signals[0]
+    finally:
+        if not args.keep:
+            shutil.rmtree(scratch, ignore_errors=True)
+    print(msgspec.json.format(msgspec.json.encode(report)).decode() if args.json else format_report(report))
+    return EXIT_CODES[report.result]
+
+
+def _violations(args: argparse.Namespace, command: list[str]) -> Iterator[Violation]:
+    for name, least in (("steps", MIN_STEPS), ("nproc", 1), ("sweeps", 1), ("timeout", 1)):
+        if not (value := getattr(args, name)) >= least:
+            yield Violation((), f"the minimum is {least}", f"give --{name} {least} or more", f"--{name} {value}")
+    given = shlex.join(command)
+    script = next((word for word in command[:3] if word.endswith(".py")), None)
+    if not command:
+        yield Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
+    elif launcher := torchrun_options.launcher_in(command):
+        yield Violation((), "the rehearsal starts the ranks itself", f"remove {launcher}, and pass --nproc", given)
+    elif args.no_plain or calls_resilient(command, Path.cwd(), os.environ):
+        return
+    elif script is not None and not os.path.exists(script):
+        yield Violation((), f"{script} does not exist", "correct its path", given)
+    else:
+        rule = "no resilient function was found, and an unmodified script would use its real checkpoints"
+        yield Violation((), rule, "use perdure.resilient or an integration; if the script does, pass --no-plain", given)
+
+
+def _make_scratch(parent: str | None) -> Path:
+    try:
+        return Path(tempfile.mkdtemp(prefix="perdure-rehearse-", dir=parent)).resolve()
+    except OSError as error:
+        rule = f"the scratch directory must exist and be writable: {error.strerror}"
+        raise ConfigurationError([Violation((), rule, "choose another with --scratch", parent or "$TMPDIR")]) from None

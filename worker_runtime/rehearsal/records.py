@@ -1,0 +1,103 @@
+"""What `perdure rehearse` and its ranks exchange: a plan for each launch, and one file of records for each process.
+
+Both exist only during one rehearsal, so they have no version. All processes share one machine's monotonic clock.
+"""
+
+from typing import Literal
+
+import msgspec
+
+Digests = dict[str, str]
+"""A short text for each entry of a state: the value of a number, or else a hash."""
+
+
+class SourceLine(msgspec.Struct, frozen=True, order=True, array_like=True):
+    file: str
+    number: int
+
+
+class PlannedFault(msgspec.Struct, frozen=True):
+    """A fault that is injected once, after `rank` has reported `step` and before it reports the next.
+
+    line, visit: The fault precedes that execution of the line. Without a line, it follows the report directly.
+    """
+
+    kind: Literal["exception", "kill", "stop"]
+    step: int
+    rank: int = 0
+    line: SourceLine | None = None
+    visit: int = 1
+
+
+class RehearsalPlan(msgspec.Struct, frozen=True):
+    """The instructions for the ranks of one launch.
+
+    records: The directory for the records of this run.
+    redirected: The directory that replaces the checkpoint directories of the frameworks.
+    steps: How many steps an undisturbed run takes.
+    last_step: The last step of the undisturbed run, once that is known.
+    """
+
+    records: str
+    redirected: str
+    steps: int
+    last_step: int | None = None
+    faults: tuple[PlannedFault, ...] = ()
+
+
+class Fingerprint(msgspec.Struct):
+    """A rank's state after one step.
+
+    state: What was given to perdure, the global generators and the batch.
+    outside: Models, optimizers, generators and tensors that the script holds, but has not given to perdure.
+    values: The script's other variables, such as timers and sums for the log.
+    """
+
+    state: Digests = {}
+    outside: Digests = {}
+    values: Digests = {}
+
+
+class RankRecord(msgspec.Struct, tag=True):
+    time: float
+    rank: int
+
+
+class StepRecord(RankRecord):
+    """A reported step.
+
+    seconds: The time since the previous step, without saves and fingerprints. None for a round's first step.
+    visits: The lines that have run since the previous step, each with its count and whether the loop's own function
+        contains it.
+    """
+
+    step: int
+    fingerprint: Fingerprint
+    round_began: float
+    seconds: float | None = None
+    visits: list[tuple[SourceLine, int, bool]] = []
+
+
+class FaultRecord(RankRecord):
+    fault: PlannedFault
+
+
+class SaveRecord(RankRecord):
+    seconds: float
+
+
+class LeakRecord(RankRecord):
+    """A model of which `copies` from earlier rounds are still in memory."""
+
+    name: str
+    copies: int
+
+
+class EndRecord(RankRecord):
+    """The rehearsal has ended the script. `problem` is the reason if the script cannot be rehearsed."""
+
+    problem: str = ""
+    note: str = ""
+
+
+AnyRecord = StepRecord | FaultRecord | SaveRecord | LeakRecord | EndRecord
