@@ -23,7 +23,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Start: [Overview: index.md, tutorial.md, support.md, selftest.md]
+  - Start: [Overview: index.md, tutorial.md, rehearse.md, support.md, selftest.md]
   - Write a trainer: [trainer.md, checkpoints.md, rescue.md, results.md, gpus.md]
   - Use a framework: [frameworks.md, huggingface.md, lightning.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
   - Launch: [scripts.md, nvrx.md, nodes.md, slurm.md, kubernetes.md, security.md]

@@ -17,7 +17,7 @@ NOT_OF_FRAMEWORKS = {
     *("_initializing", "_manager", "_reconstruct", "_reconstructor", "_register_atexit", "_replace", "_send_signal"),
     *("_run_module_as_main", "_SHUTTING_DOWN", "_signal", "_Unpickler", "_wait_for_tstate_lock"),
     # perdure's own, where another file defines them or none does.
-    *("_leave_page", "_perdure_assignment", "_PERDURE_SELFTEST", "_wait_until_served"),
+    *("_leave_page", "_perdure_assignment", "_PERDURE_REHEARSAL", "_PERDURE_SELFTEST", "_wait_until_served"),
 }
 SUFFIX_METHODS = ("endswith", "removesuffix")
 
