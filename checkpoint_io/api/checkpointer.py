@@ -17,7 +17,9 @@ from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat, Uninitialized
 from ..state.round_context import RoundContext
-from ..state.sharded import Wrappers
+from ..state.sharded import ShardedState, Wrappers
+from ..state.statefuls import without_side_effects
+from ..state.values import dump_each
 from . import interface
 
 
@@ -33,6 +35,8 @@ class Checkpointer(Saver):
         """Both are reset in each round."""
         self.restored_entries: tuple[str, ...] = ()
         """For perdure's own use: the top-level keys of the state of this round's latest `restore`."""
+        self.differing_values: tuple[str, ...] = ()
+        """For the rehearsal: `Restored.differing` of this round's restores."""
         self._must_warn_interval = settings.keeps and not (
             settings.save_interval or settings.non_persistent_save_interval
         )
@@ -84,7 +88,7 @@ class Checkpointer(Saver):
                 self.prepare(state)
             return None
         flat = self._read(state, trust=trust, wrappers=self._wrappers)
-        if self._wrappers:
+        if self._wrappers or flat.wrappers:
             self.prepare(state)
         elif self._keeps:
             self._buffers.prepare(flat, context)
@@ -117,9 +121,18 @@ class Checkpointer(Saver):
             trainer_save=Path(settings.trainer_save_dir) if settings.trainer_save_dir else None,
         )
         try:
-            restored, flat = fill(state, resume, where, trust=trust, partial=partial, wrappers=wrappers)
+            restored, flat = fill(
+                state,
+                resume,
+                where,
+                trust=trust,
+                partial=partial,
+                wrappers=wrappers,
+                same_job=resume.save.epoch == context.epoch,
+            )
         finally:
             self._end_fetching()
+        self.differing_values = tuple(dict.fromkeys((*self.differing_values, *restored.differing)))
         for text in restored.notes if context.rank == 0 and not partial else ():  # the other ranks would repeat them
             self._log("warning", f"restore: {text}")
         return flat
@@ -129,10 +142,20 @@ class Checkpointer(Saver):
 
     # ---- for the runtime --------------------------------------------------------------------------------------
 
+    def check(self, state: Mapping[str, Any]) -> None:
+        """Raise UnsavableState if `save` would, and prepare the staging buffers. Call it on all ranks after a step."""
+        if not self._keeps:
+            return
+        context = self._current_context()
+        with context.pause(self._settings.save_timeout), without_side_effects(), suppress(Uninitialized):
+            flat = ShardedState(state, self._wrappers).flatten(context.rank)
+            dump_each(flat.values)
+            self._buffers.prepare(flat, context)
+
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
         self._has_restored = self._warned_rollback = False
-        self.restored_entries = ()
+        self.restored_entries = self.differing_values = ()
         super().begin(context)
 
     def end_round(self) -> None:

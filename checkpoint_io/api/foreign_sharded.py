@@ -103,7 +103,7 @@ def _load_common(file: Path, rest: dict[str, Any], *, partial: bool) -> None:
     """Fill the entries that are not sharded."""
     common = flatten(torch.load(file, map_location="cpu", weights_only=False) if rest and file.exists() else {})
     is_saved = {prefix for name in common.paths for prefix in prefixes(name)}.__contains__
-    target = Target(rest, SavedState(describe(common), True, is_saved, is_saved), partial=partial)
+    target = Target(rest, SavedState(describe(common), True, is_saved, is_saved), partial=partial, keep_objects=True)
     problems = [
         f"{name!r} is in the state, and was not saved in this form"
         for name in target.flat.paths

@@ -41,6 +41,7 @@ class TensorNode(msgspec.Struct, frozen=True, array_like=True, tag=1):
     device: the device type, such as `cuda`.
     sharding: None for a plain tensor.
     tied_to: the name of an earlier tensor with the same memory, if there is one.
+    parts: for a tensor subclass, the tensors inside it; see `state/subclasses.py`.
     """
 
     dtype: str
@@ -50,6 +51,7 @@ class TensorNode(msgspec.Struct, frozen=True, array_like=True, tag=1):
     tied_to: str = ""
     requires_grad: bool = False
     is_parameter: bool = False
+    parts: "dict[str, TensorNode] | None" = None
 
 
 class ListNode(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -13,23 +13,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
-from torch.nn.parameter import is_lazy
 
 from ..format.structure import MappingNode, Sharding, TensorNode
 from ..state.describe import kind_of, mesh_digest, sharding_of
 from ..state.dtensors import is_dtensor, local_of
-from ..state.statefuls import is_stateful
+from ..state.kinds import entries_of, objects_in
+from ..state.subclasses import address_of, distributed_like, is_wrapper
 from ..state.values import NotData, NoValue, as_data
 from .locate import dtype_of
-from .pickled import entries_of
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
-_DEPTH = 4
-"""How many levels of attributes and containers are searched for meshes and devices."""
-_ENTRIES = 100_000
-"""Larger containers are not searched."""
 _FACTORIES = ("bool", "dict", "float", "int", "list", "set", "str", "tuple")
 
 
@@ -83,7 +78,7 @@ class TensorFactory:
         dtype = dtype_of(node.dtype)
         like = parameter if parameter is not None and parameter.shape == node.shape and node.shape else None
         if like is not None and is_dtensor(like):
-            made = torch.empty_like(like, dtype=dtype)
+            made = plain_like(like, dtype=dtype)
         elif like is None and node.sharding is not None:
             made = self._dtensor(node, node.sharding)
         else:
@@ -100,7 +95,7 @@ class TensorFactory:
 
     @cached_property
     def _objects(self) -> list[Any]:
-        return list(_objects_in(self._state, _DEPTH, set()))
+        return [each for _, each in objects_in(self._state)]
 
     @cached_property
     def _parameters(self) -> set[int]:
@@ -123,14 +118,14 @@ class TensorFactory:
         alike = self._by_shape.get(node.shape, {})
         for sharding, tensor in alike.items():
             if sharding == saved:
-                return torch.empty_like(tensor, dtype=dtype)
+                return plain_like(tensor, dtype=dtype)
         if self._same_world and (made := self._on_saved_mesh(node, saved)) is not None:
             return made
         # The tensor is resharded: place it like the tensors of its shape, provided that this is unambiguous.
         matching = [each for sharding, each in alike.items() if sharding.placements == saved.placements]
         for candidates in (matching, list(alike.values())):
             if len(candidates) == 1:
-                return torch.empty_like(candidates[0], dtype=dtype)
+                return plain_like(candidates[0], dtype=dtype)
         if (made := self._on_saved_mesh(node, saved)) is not None:
             return made
         is_alone = not dist.is_initialized() or dist.get_world_size() == 1
@@ -193,15 +188,16 @@ def with_saved_flags(tensor: Tensor, node: TensorNode) -> Tensor:
     return tensor.requires_grad_(node.requires_grad)
 
 
-def address_of(tensor: Tensor) -> int:
-    """Return where this rank's part of a tensor starts, or 0 if it has no plain memory."""
-    return (
-        0 if is_lazy(tensor) or tensor.is_nested or tensor.layout is not torch.strided else local_of(tensor).data_ptr()
-    )
+def plain_like(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """Like `torch.empty_like`, but without a subclass that wraps the data. A DTensor stays a DTensor."""
+    if is_wrapper(tensor):
+        local = local_of(tensor)
+        tensor = distributed_like(tensor)(torch.empty(local.shape, dtype=local.dtype, device=local.device))
+    return torch.empty_like(tensor, dtype=dtype)
 
 
 def tensors_held_by(stateful: object) -> Iterable[Tensor]:
-    return (tensor for each in _objects_in(stateful, _DEPTH, set()) for tensor in _tensors_of(each))
+    return (tensor for _, each in objects_in(stateful) for tensor in _tensors_of(each))
 
 
 def _tensors_of(found: Any) -> Iterable[Tensor]:
@@ -212,21 +208,3 @@ def _tensors_of(found: Any) -> Iterable[Tensor]:
         parameters = (each for group in found.param_groups for each in group["params"])
         return *parameters, *(each for each in states if isinstance(each, Tensor))
     return [found] if isinstance(found, Tensor) else []
-
-
-def _objects_in(value: Any, depth: int, seen: set[int]) -> Iterable[Any]:
-    """Yield the tensors, meshes, modules and optimizers in a state, and in the attributes of stateful objects."""
-    if id(value) in seen or depth < 0:
-        return
-    seen.add(id(value))
-    if isinstance(value, Tensor | DeviceMesh | torch.nn.Module | torch.optim.Optimizer):
-        yield value
-    elif is_stateful(value):
-        for each in getattr(value, "__dict__", {}).values():
-            yield from _objects_in(each, depth - 1, seen)
-    elif isinstance(value, Mapping | list | tuple):
-        entries: Any = cast("Any", value).values() if isinstance(value, Mapping) else cast("Any", value)
-        # A loader may hold a dataset with millions of entries.
-        for each in entries if len(entries) <= _ENTRIES else ():
-            if not isinstance(each, int | float | str):
-                yield from _objects_in(each, depth, seen)

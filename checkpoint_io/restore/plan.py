@@ -28,6 +28,7 @@ from ..format.names import named
 from ..format.pieces import as_chunk, parse_piece
 from ..format.sidecar import SMALL_BYTES, Item, Sidecar
 from ..state.boxes import Box, intersection, subtract
+from ..state.comparing import overlaps_itself
 from ..state.dtensors import is_dtensor, local_of
 from ..state.ownership import Chunk
 from .locate import RestoreError, dtype_of
@@ -513,19 +514,6 @@ def convert_into(name: str, target: torch.Tensor, saved: torch.Tensor) -> None:
                     ]
                 )
     target.copy_(saved)
-
-
-def overlaps_itself(tensor: torch.Tensor) -> bool:
-    """Whether two elements of the tensor may share memory."""
-    dims = sorted((step, size) for size, step in zip(tensor.shape, tensor.stride(), strict=True) if size > 1)
-    if not tensor.numel():
-        return False
-    reached = 0
-    for step, size in dims:
-        if step <= reached:
-            return True
-        reached += (size - 1) * step
-    return False
 
 
 def _share_no_memory(needs: Iterable[RequiredTensor]) -> None:

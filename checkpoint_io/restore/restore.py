@@ -20,7 +20,7 @@ small tensors of rank r modulo the old size, and a note names those that differe
 
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -28,8 +28,9 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
 from ..format.names import named
-from ..format.pieces import CONTAINERS
+from ..format.pieces import CONTAINERS, PIECES
 from ..format.sidecar import Item, Sidecar
+from ..format.structure import MappingNode, has_tensors
 from ..state.flatten import Flat
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object
@@ -70,6 +71,8 @@ class Restored:
     seconds: the duration.
     shards: rank, tier and node (for the local tier) of each shard that was read.
     notes: log lines about anything that is not bit for bit what this rank saved.
+    differing: the values other than tensors that an object reports differently than it saved them, such as timers.
+    entries: the top-level entries with tensors that this rank saved, whether or not they were restored.
     """
 
     save: SaveId
@@ -77,6 +80,8 @@ class Restored:
     seconds: float
     shards: tuple[tuple[int, Tier, str], ...]
     notes: tuple[str, ...] = ()
+    differing: tuple[str, ...] = ()
+    entries: tuple[str, ...] = ()
 
 
 def restore(
@@ -106,17 +111,23 @@ def fill(
     trust: bool,
     partial: bool = False,
     wrappers: Wrappers | None = None,
+    same_job: bool = False,
 ) -> tuple[Restored, Flat]:
-    """Like `restore`, and also return the restored state flattened, without Megatron's sharded entries."""
+    """Like `restore`, and also return the restored state flattened, without Megatron's sharded entries.
+
+    same_job: see `SavedState`.
+    """
     began = monotonic()
     RESUME_WATCH.note_read(resume.save)
     sharded = ShardedState(state, wrappers)
 
-    def attempt(shards: Shards, own: Sidecar) -> tuple[_Passes, Target]:
+    def attempt(shards: Shards, own: Sidecar) -> tuple[_Passes, Target, MappingNode]:
         saved = saved_state(own, resume, where, set(map(str, state)), same_world=shards.same_world)
         if not partial:
             refuse_lacking_shards(state, sharded.containers, saved.root.entries.get(CONTAINERS))
-        target = Target(sharded.rest, saved, partial=partial)
+        # Megatron compares the saved `args` with the present ones.
+        keeps = bool(sharded.entries)
+        target = Target(sharded.rest, replace(saved, same_job=same_job), partial=partial, keep_objects=keeps)
         flat = target.flat
         tensors, names, padded = flat.tensors | sharded.targets(), [*flat.values, *sharded.objects], sharded.padded()
         plan = Plan(
@@ -126,13 +137,13 @@ def fill(
         values = passes.run(own, target.check, trust=trust)
         target.deliver({name: value for name, value in values.items() if name in flat.values})
         sharded.deliver(values)
-        return passes, target
+        return passes, target, saved.root
 
     try:
-        passes, target = _from_committed_tier(Shards(resume, where), attempt)
+        passes, target, root = _from_committed_tier(Shards(resume, where), attempt)
     except MismatchReasons as misfit:
         raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
-    notes = passes.notes()
+    notes = passes.notes() + target.loader.notes()
     if target.left_out and not partial:
         notes += (
             f"{named(target.left_out)}: saved by only some ranks and not in this rank's state, so not restored on "
@@ -141,7 +152,9 @@ def fill(
     if orphans := of_missing_ranks(resume, where, set(map(str, state)), target.flat.paths):
         notes += (f"{named(orphans)}: saved only by ranks that no longer exist; lost unless another rank asks for it",)
     used = tuple((shard.rank, shard.tier, shard.node) for shard in passes.used.values())
-    return Restored(resume.save, passes.reader.nbytes, monotonic() - began, used, notes), target.flat
+    entries = tuple(name for name, node in root.entries.items() if name != PIECES and has_tensors(node))
+    seconds, differing = monotonic() - began, tuple(target.loader.differing)
+    return Restored(resume.save, passes.reader.nbytes, seconds, used, notes, differing, entries), target.flat
 
 
 def read(

@@ -19,12 +19,14 @@ class SavedState:
     same_world: the reader is that very rank.
     saved_by_any, saved_by_all: whether any rank, or every rank, saved an entry with this name or something inside it.
         These read all sidecars, so they are only called where the state differs from `root`.
+    same_job: the running job saved the state, so the trainer's code and options have not changed since.
     """
 
     root: MappingNode
     same_world: bool
     saved_by_any: Callable[[str], bool]
     saved_by_all: Callable[[str], bool]
+    same_job: bool = False
 
 
 def saved_state(

@@ -8,9 +8,9 @@ wherever they fit. The restore fills that tree, and `deliver` then updates the c
    such as a slice of the dataset. Only the tensors of modules and optimizers are read into directly, to save memory.
    Model parameters, and entries that a module loads by torch's default rule, cannot take another shape or name, so
    they are matched by rule 2, and a misfit is found before anything is changed.
-2. Elsewhere, the caller's tensors are filled in place and must fit. Arrays, lists and random generators are updated in
-   place if possible. Other values, None and empty containers are replaced by what was saved. A saved value that the
-   state lacks is added. A saved tensor that the state lacks is an error, because the trainer would not notice it.
+2. Elsewhere, the caller's tensors are filled in place and must fit. Arrays, lists, random generators and plain objects
+   are updated in place if possible. Other values and None are replaced by what was saved. A saved value that the state
+   lacks is added. A saved tensor that the state lacks is an error, because the trainer would not notice it.
 3. Top-level entries that the state lacks are not restored.
 4. If the ranks now divide the state differently, as pipeline stages do after a change of the world size, a rank takes
    the names that it asks for, and leaves the tensors that only some of the saving ranks had to the other ranks.
@@ -26,13 +26,19 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from ..format.structure import ListNode, MappingNode, Node, TensorNode, ValueNode, has_tensors
+from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
-from ..state.flatten import Path, flatten, is_one_value, is_same_view
-from ..state.statefuls import is_stateful, refuse_hidden_state
-from .allocate import CannotCreate, TensorFactory, address_of, new_key, new_mapping, tensors_held_by, with_saved_flags
-from .pickled import contains_tensors, entries_of, merged, reused
-from .plan import MismatchReasons, overlaps_itself
+from ..state.flatten import Path, flatten, is_one_value, part_name
+from ..state.kinds import OptionalState, entries_of, has_default_loading, is_plain_object, is_stateful
+from ..state.plain_objects import CLASS, PlainObject, References, needs_adapter
+from ..state.statefuls import refuse_hidden_state
+from ..state.subclasses import RECIPE, address_of, is_wrapper
+from .allocate import CannotCreate, TensorFactory, new_key, new_mapping, with_saved_flags
+from .loading import Loader, Loading
+from .pickled import contains_tensors, merged
+from .plan import MismatchReasons
 from .saved_state import SavedState, prefixes
+from .subclass_target import SubclassTarget
 
 _ABSENT: Any = object()
 """Stands for an entry that the caller's state does not have."""
@@ -54,7 +60,7 @@ class _Place(NamedTuple):
     def child(self, key: str | int) -> "_Place":
         flexible = self.flexible
         if not self.inner and isinstance(self.owner, torch.nn.Module):
-            flexible = not _has_default_loading(self.owner, str(key))
+            flexible = not has_default_loading(self.owner, str(key))
         name = f"{self.name}.{key}" if self.path else str(key)
         return _Place((*self.path, key), self.owner, (*self.inner, key), flexible, name)
 
@@ -78,10 +84,14 @@ class Target:
     tree: the saved structure, with the caller's tensors where they fit.
     flat: `tree`, flattened.
     left_out: the names of saved entries that were left out by rule 4 or because of `partial`.
+    loader: loads the stateful objects, and has the findings of their checks.
     """
 
-    def __init__(self, state: Mapping[str, Any], saved: SavedState, *, partial: bool) -> None:
+    def __init__(
+        self, state: Mapping[str, Any], saved: SavedState, *, partial: bool, keep_objects: bool = False
+    ) -> None:
         """partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
+        keep_objects: replace pickled plain objects in the state, and leave the trainer's instances unchanged.
 
         Raises MismatchReasons, or TypeError or ValueError for a state that could not be saved either. Changes nothing.
         """
@@ -94,19 +104,22 @@ class Target:
         """Saved entries that the state has no place for."""
         self._slots: dict[str, tuple[Any, Any]] = {}
         """For each value, its container in `tree` and its key."""
-        self._steps: list[Callable[[], object]] = []
+        self._steps: deque[Callable[[], object]] = deque()
         """What `deliver` does, in order."""
         self._uses: dict[int, list[_Use]] = {}
         """The caller's tensors in `tree`, by address."""
-        self._updated: set[int] = set()
         self._allocated: dict[str, Tensor] = {}
         self._twins: list[tuple[str, Tensor, str, Tensor]] = []
         """Tensors that share memory in the state but were saved separately, and must turn out equal."""
         self._pickled: dict[str, Any] = {}
         """The caller's values that may contain tensors."""
         self._parameters: dict[int, list[Tensor]] = {}
-        self._shadowed: list[tuple[Tensor, Tensor]] = []
-        """For the stateful object that is being matched: its tensors that would have fitted, and the new ones."""
+        self.loader = Loader(same_world=saved.same_world, same_job=saved.same_job, keep_objects=keep_objects)
+        self._loading = Loading("", None)
+        """The stateful object that is being matched."""
+        self._references = References(state)
+        self._subclasses: list[tuple[SubclassTarget, Any, Any]] = []
+        """Each tensor subclass, with its container in `tree` and its key."""
         self._reshapes = 0
         """Counts the differences between fresh and saved state dicts."""
         holder: list[Any] = [None]
@@ -126,34 +139,54 @@ class Target:
         """Raise MismatchReasons if a pickled value cannot fill the tensors of the caller's value. Changes nothing."""
         for name in self._pickled.keys() & values.keys():
             merged(name, self._pickled[name], values[name], None)
+        for subclass, _, _ in self._subclasses:
+            subclass.check(values.get(part_name(subclass.name, RECIPE)))
 
     def deliver(self, values: Mapping[str, object]) -> None:
         """Update the caller's state, once the tensors of `tree` are filled. Raises MismatchReasons."""
         for name, tensor, other_name, other in self._twins:
-            if not torch.equal(_bytes_of(tensor), _bytes_of(other)):
+            if not same_bits(tensor, other):
                 raise MismatchReasons(
                     [f"{other_name!r} and {name!r} share memory in the state, but differ in the checkpoint"]
                 )
         filled = set(self._uses)
-        for name, value in values.items():
-            container, key = self._slots[name]
+        for subclass, container, key in self._subclasses:
+            container[key] = subclass.result()
+        for name in filter(self._slots.__contains__, values):
+            (container, key), value = self._slots[name], values[name]
             container[key] = merged(name, self._pickled[name], value, filled) if name in self._pickled else value
-        for step in self._steps:
-            step()
+        direct = (use for uses in self._uses.values() for use in uses if use.container[use.key] is use.tensor)
+        with self.loader.checking({use.place.name: use.tensor for use in direct if not use.place.flexible}):
+            while self._steps:  # each step releases what only it needed
+                self._steps.popleft()()
 
     # ---- building the tree --------------------------------------------------------------------------------------
 
     def _entry(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> bool:
         """Set `container[key]` for the caller's `given`. Returns whether `given` itself is filled, not replaced."""
-        if place.owner is None and is_stateful(given):
-            reshapes, self._shadowed = self._reshapes, []
-            fresh = given.state_dict()
-            self._entry(container, key, fresh, node, place._replace(owner=given, inner=(), flexible=True))
-            self._steps.append(partial(_load, given, container, key, place.name, self._reshapes > reshapes))
-            self._steps.append(partial(_fill_shadowed, given, self._shadowed))
+        if isinstance(given, OptionalState) and node is None:
+            container[key] = {}
             return True
+        if place.owner is None and is_stateful(given):
+            self._stateful(container, key, given, node, place)
+            return True
+        if place.owner is None and _is_object(given, node):
+            adapter = PlainObject(given if is_plain_object(given) else None, place.name, self._references)
+            self._stateful(container, key, adapter, node, place)
+            self._steps.append(lambda: container.__setitem__(key, adapter.value))
+            return adapter.value is not None
+        return self._data(container, key, given, node, place)
+
+    def _data(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> bool:
+        """Like `_entry`, for a tensor, a container or a value."""
         if isinstance(given, Tensor) and place.flexible and self._has_parameters(given, place):
             place = place._replace(flexible=False)
+        if isinstance(given, Tensor) and isinstance(node, TensorNode):
+            self.loader.note_fresh(place.name, given, node)
+        if isinstance(given, Tensor) and (is_wrapper(given) or (isinstance(node, TensorNode) and node.parts)):
+            if self._subclass(container, key, given, node, place):
+                return True
+            given = None
         if isinstance(given, Tensor) and (node is None or isinstance(node, TensorNode) or not place.flexible):
             self._tensor(container, key, given, node, place)
             return True
@@ -166,6 +199,35 @@ class Target:
             return True
         self._replacement(container, key, given, node, place)
         return False
+
+    def _stateful(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> None:
+        reshapes = self._reshapes
+        loading = self._loading = Loading(place.name, given)
+        self._entry(container, key, given.state_dict(), node, place._replace(owner=given, inner=(), flexible=True))
+        loading.is_reshaped = self._reshapes > reshapes
+        loader = self.loader  # a step that referred to `self` would keep the state alive in a cycle
+        self._steps.append(lambda: loader.load(loading, container[key]))
+
+    def _subclass(self, container: Any, key: Any, given: Tensor, node: Node | None, place: _Place) -> bool:
+        """Match a tensor that is, or was saved as, a subclass. Returns False if it must be created anew."""
+        subclass = SubclassTarget(place.name, node if isinstance(node, TensorNode) else None)
+        misfit = subclass.read_into(given, may_replace=place.flexible)
+        if place.flexible and node is not None and (misfit or not self._factory.is_model_state(given)):
+            return False
+        if misfit:
+            self._problems.append(f"{place.name!r} {misfit}")
+        container[key] = subclass.entry
+        self._subclasses.append((subclass, container, key))
+        return True
+
+    def _new_subclass(self, container: Any, key: Any, node: TensorNode, place: _Place) -> None:
+        subclass = SubclassTarget(place.name, node)
+        try:
+            subclass.allocate(self._factory, self._parameter_of(place))
+        except CannotCreate as error:
+            self._problems.append(f"{place.name!r} {error}")
+        container[key] = subclass.entry
+        self._subclasses.append((subclass, container, key))
 
     def _replacement(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> None:
         """Create the entry as it was saved, without regard to `given`."""
@@ -181,7 +243,9 @@ class Target:
             self._problems.append(f"{place.name!r} is a tuple or generator in the state, and was not saved as one")
         place = place._replace(flexible=True)
         self._reshapes += 1
-        if isinstance(node, TensorNode):
+        if isinstance(node, TensorNode) and node.parts:
+            self._new_subclass(container, key, node, place)
+        elif isinstance(node, TensorNode):
             container[key] = self._allocate(node, place)
         elif isinstance(node, ListNode):
             container[key] = self._list([], node, place)
@@ -212,9 +276,7 @@ class Target:
                 continue
             is_filled = self._entry(made, keys[name], given.get(keys[name], _ABSENT), entry, inside)
             if not rebuilt and not is_filled:
-                self._steps.append(
-                    partial(_hand_over, given, made, keys[name], self._updated if place.owner is None else None)
-                )
+                self._steps.append(partial(_hand_over, self.loader, given, made, keys[name], inside))
         if not rebuilt and place.owner is not None:
             self._steps.append(partial(container.__setitem__, key, given))
 
@@ -289,7 +351,7 @@ class Target:
             inside = saved[number] if number < len(saved) else None
             is_filled = self._entry(made, number, entry, inside, place.child(number))
             if not is_filled and not place.flexible and place.owner is None:
-                self._steps.append(partial(_hand_over, given, made, number, self._updated))
+                self._steps.append(partial(_hand_over, self.loader, given, made, number, place.child(number)))
         return made
 
     def _tensor(self, container: Any, key: Any, given: Tensor, node: Node | None, place: _Place) -> None:
@@ -302,7 +364,7 @@ class Target:
         elif saved is not None and place.flexible and not self._factory.is_model_state(given):
             separate = with_saved_flags(torch.empty_like(given), saved)
             container[key] = self._allocated.setdefault(saved.tied_to or place.name, separate)
-            self._shadowed.append((given, container[key]))
+            self._loading.shadowed.append((given, container[key]))
         elif (saved is not None or not self._partial) and (address := address_of(given)):
             source = saved.tied_to or place.name if saved is not None else place.name
             self._uses.setdefault(address, []).append(_Use(given, source, place, container, key))
@@ -384,17 +446,24 @@ def _is_traversed(given: list[Any], place: _Place) -> bool:
         return True
     if place.owner is not None or set(map(type, given)) <= {int, float, str}:
         return False
-    return any(is_stateful(each) or (isinstance(each, list) and _is_traversed(each, place)) for each in given)  # pyright: ignore[reportUnknownArgumentType]
+    lists: list[Any] = [each for each in given if issubclass(each.__class__, list)]
+    return any(is_stateful(each) or needs_adapter(each) for each in given) or any(
+        _is_traversed(e, place) for e in lists
+    )
 
 
-def _hand_over(given: Any, made: Any, key: Any, updated: set[int] | None) -> None:
-    """Put a restored entry into the caller's container, in place if possible: the trainer may hold the old value.
-
-    updated: the `id` of each value that was updated in place so far. None: always replace.
-    """
+def _hand_over(loader: Loader, given: Any, made: Any, key: Any, place: _Place) -> None:
+    """Put a restored entry into the caller's container, in place if possible: the trainer may hold the old value."""
     restored: Any = made[key]
     old = entries_of(given).get(key) if isinstance(made, dict) else given[key]
-    given[key] = restored if updated is None else reused(old, restored, updated)
+    given[key] = loader.update_value(place.name, old, restored) if place.owner is None else restored
+
+
+def _is_object(given: Any, node: Node | None) -> bool:
+    """Whether the entry is a plain object that is restored attribute by attribute."""
+    if isinstance(node, MappingNode) and CLASS in node.entries:
+        return given is None or given is _ABSENT or is_plain_object(given)
+    return needs_adapter(given)
 
 
 def _is_direct(place: _Place) -> bool:
@@ -402,57 +471,8 @@ def _is_direct(place: _Place) -> bool:
     return place.owner is None or isinstance(place.owner, torch.nn.Module)
 
 
-def _fill_shadowed(stateful: Any, shadowed: list[tuple[Tensor, Tensor]]) -> None:
-    """Fill the tensors that an object still holds after `load_state_dict`.
-
-    `torch.distributed.checkpoint` reads into the fresh state dict, so some objects load nothing themselves.
-    """
-    held: dict[int, list[Tensor]] = {}
-    for tensor in tensors_held_by(stateful) if shadowed else ():
-        held.setdefault(address_of(tensor), []).append(tensor)
-    sources: dict[int, set[int]] = {}
-    for fresh, restored in shadowed:
-        sources.setdefault(address_of(fresh), set()).add(id(restored))
-    for fresh, restored in shadowed:
-        # Memory that stood for several saved tensors cannot hold them all, so the object must have loaded them itself.
-        others = held.get(address_of(fresh) or -1, ()) if len(sources[address_of(fresh)]) == 1 else ()
-        if any(is_same_view(local_of(fresh), local_of(each)) for each in others):
-            with torch.inference_mode():
-                local_of(fresh).copy_(local_of(restored))
-
-
-def _load(stateful: Any, container: Any, key: Any, name: str, reshaped: bool) -> None:
-    try:
-        stateful.load_state_dict(container[key])
-    except (RuntimeError, ValueError, KeyError, IndexError, TypeError, AssertionError) as error:
-        # Errors of devices and collectives are subclasses, and are not about the state.
-        if not reshaped or type(error).__module__ != "builtins":
-            raise
-        raise MismatchReasons(
-            [f"{name!r} rejects the state that it saved, which is not like its present one: {error!r}"]
-        ) from error
-
-
-def _has_default_loading(module: torch.nn.Module, key: str) -> bool:
-    """Whether no hook or override can change how `module.load_state_dict` treats the entry `key`."""
-    if key.endswith("_extra_state") or type(module).load_state_dict is not torch.nn.Module.load_state_dict:
-        return False
-    inside: Any = module
-    default = vars(torch.nn.Module)["_load_from_state_dict"]
-    for part in key.split("."):
-        if inside.__class__._load_from_state_dict is not default or inside._load_state_dict_pre_hooks:
-            return False
-        if part not in inside._modules or (inside := inside._modules[part]) is None:
-            break
-    return True
-
-
 def _fits(given: Tensor, node: TensorNode) -> bool:
     if is_lazy(given) or given.is_meta or given.layout is not torch.strided or given.is_nested:
         return False
     same = given.shape == node.shape and str(given.dtype) == f"torch.{node.dtype}"
     return same and not overlaps_itself(local_of(given))
-
-
-def _bytes_of(tensor: Tensor) -> Tensor:
-    return local_of(tensor).detach().resolve_conj().contiguous().view(-1).view(torch.uint8)

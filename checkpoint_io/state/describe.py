@@ -4,10 +4,11 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import xxhash
+from msgspec.structs import replace
 
 from ..format.structure import ListNode, MappingNode, Node, Sharding, TensorNode, ValueNode
 from .dtensors import is_dtensor
-from .flatten import Container, Flat, Path
+from .flatten import Container, Flat, Path, part_name
 from .values import dump
 
 if TYPE_CHECKING:
@@ -42,10 +43,16 @@ class _Describer:
             return ListNode([self._node((*path, number)) for number in container.keys])
         if container is not None:
             return self.mapping(path, container)
+        tensors = self._flat.tensors
+        if path in self._flat.wrappers:
+            name, parts = self._flat.wrappers[path]
+            assert parts.whole is not None
+            inside = {key: self._tensor(part_name(name, key), each) for key, each in parts.tensors.items()}
+            return replace(self._tensor(name, parts.whole), parts=inside)
         name = self._names[path]
-        tensor = self._flat.tensors.get(name)
-        if tensor is None:
-            return ValueNode()
+        return self._tensor(name, tensors[name]) if name in tensors else ValueNode()
+
+    def _tensor(self, name: str, tensor: torch.Tensor) -> TensorNode:
         return TensorNode(
             dtype=str(tensor.dtype).removeprefix("torch."),
             shape=tuple(tensor.shape),

@@ -3,6 +3,7 @@
 Names and paths match the flattening of `torch.distributed.checkpoint`, so that `dcp.load` finds what perdure saved:
 - A mapping is traversed. Its keys become strings, which are joined by dots. An empty mapping produces no name.
 - A list is traversed if it contains a tensor or a mapping, directly or in a nested list. Otherwise it is one value.
+- A tensor subclass that wraps other tensors becomes those tensors and one value (`subclasses.py`).
 - Everything else, including a tuple, is one value.
 
 This runs on the training thread at every save, so each tensor is visited once, and values are inspected only as far as
@@ -13,7 +14,7 @@ outlive a round.
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -22,7 +23,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parameter import is_lazy
 
 from ...protocol.errors import PerdureError
+from .comparing import is_same_view
 from .dtensors import is_dtensor, is_dtensor_class
+from .kinds import UnsavableState
+from .subclasses import RECIPE, Parts, is_wrapper, split
 
 Path = tuple[str | int, ...]
 
@@ -67,6 +71,7 @@ class Flat:
     containers: every mapping and list that was traversed, by path.
     ties: for a tensor that is the same view of memory as an earlier one, the earlier one's name.
     signature: equal for two states if and only if they can share a layout.
+    wrappers: the name and the parts of each tensor subclass that was taken apart, by path.
     """
 
     tensors: dict[str, Tensor]
@@ -76,6 +81,7 @@ class Flat:
     containers: dict[Path, Container]
     ties: dict[str, str]
     signature: Hashable
+    wrappers: dict[Path, tuple[str, Parts]] = field(default_factory=dict[Path, tuple[str, Parts]])
 
 
 class _Walk:
@@ -86,6 +92,7 @@ class _Walk:
         self.paths: dict[str, Path] = {}
         self.containers: dict[Path, Container] = {}
         self.ties: dict[str, str] = {}
+        self.wrappers: dict[Path, tuple[str, Parts]] = {}
 
     def mapping(self, prefix: str, path: Path, value: Mapping[Any, object]) -> None:
         factory = value.default_factory if isinstance(value, defaultdict) else None
@@ -94,8 +101,18 @@ class _Walk:
             name = key if type(key) is str else _name_of_key(prefix, key)
             self.visit(prefix + name, (*path, name), each)
 
+    def parts(self, fqn: str, path: Path, parts: Parts) -> None:
+        self.wrappers[path] = fqn, parts
+        for name, tensor in parts.tensors.items():
+            self.visit(part_name(fqn, name), (*path, name) if name else path, tensor)
+        self.visit(part_name(fqn, RECIPE), (RECIPE, fqn), OneValue(parts.recipe))
+
     def visit(self, fqn: str, path: Path, value: object) -> None:
-        if isinstance(value, Tensor):
+        if isinstance(value, Parts):
+            self.parts(fqn, path, value)
+        elif isinstance(value, Tensor) and is_wrapper(value):
+            self.parts(fqn, path, split(value))
+        elif isinstance(value, Tensor):
             if fqn in self.paths:
                 raise _twice(fqn, self.paths[fqn], path)
             _refuse_tensor(fqn, value)
@@ -118,9 +135,14 @@ class _Walk:
             self.paths[fqn] = path
 
 
+def part_name(fqn: str, part: str) -> str:
+    """Return the flattened name of a part of the tensor subclass `fqn`."""
+    return f"{fqn}.{part}" if part else fqn
+
+
 def _name_of_key(prefix: str, key: object) -> str:
     if isinstance(key, Tensor):
-        raise TypeError(
+        raise UnsavableState(
             f"{prefix.removesuffix('.') or 'the state'!r} has tensors as keys, which a restore cannot match to the"
             " tensors of a new model; use names as keys, or save the optimizer instead of optimizer.state"
         )
@@ -128,7 +150,7 @@ def _name_of_key(prefix: str, key: object) -> str:
 
 
 def _twice(fqn: str, one: Path, other: Path) -> ValueError:
-    return ValueError(
+    return UnsavableState(
         f"two entries of the state have the flattened name {fqn!r}: {one} and {other}; a checkpoint could hold only one"
         " of them, so rename a key"
     )
@@ -138,7 +160,7 @@ def is_one_value(values: list[object]) -> bool:
     """Whether a list is saved as one value, because neither it nor a nested list contains a tensor or a mapping."""
     # By type first: long lists of numbers are common (samplers, generators), and have one type.
     for kind in set(map(type, values)):
-        if issubclass(kind, Tensor | Mapping):
+        if issubclass(kind, Tensor | Mapping | Parts):
             return False
         if issubclass(kind, list) and not all(
             is_one_value(cast("list[object]", each)) for each in values if isinstance(each, list)
@@ -155,15 +177,17 @@ def _refuse_tensor(fqn: str, tensor: Tensor) -> None:
     if kind not in _AS_THEY_ARE and is_lazy(tensor):
         raise Uninitialized(f"{fqn!r} belongs to a lazy module and has no data yet; run a forward pass before saving")
     if tensor.layout is not torch.strided:
-        raise TypeError(f"{fqn!r} is a tensor of layout {tensor.layout}; only dense ones can be saved: use to_dense()")
+        raise UnsavableState(
+            f"{fqn!r} is a tensor of layout {tensor.layout}; only dense ones can be saved: use to_dense()"
+        )
     if tensor.dtype in UNSAVED:
-        raise TypeError(
+        raise UnsavableState(
             f"{fqn!r} has the dtype {tensor.dtype}, which torch.save does not write as plain numbers: convert it"
         )
     if tensor.is_nested or _is_wrapped(tensor):
-        raise TypeError(f"{fqn!r} is a nested tensor, or one inside of torch.func; save plain tensors or DTensors")
+        raise UnsavableState(f"{fqn!r} is a nested tensor, or one inside of torch.func; save plain tensors or DTensors")
     if tensor.is_meta:
-        raise TypeError(f"{fqn!r} is on the meta device and has no data to save; materialize it first")
+        raise UnsavableState(f"{fqn!r} is on the meta device and has no data to save; materialize it first")
 
 
 def _no_plain_dtypes() -> frozenset[torch.dtype]:
@@ -183,21 +207,22 @@ _is_wrapped: Callable[[Tensor], bool] = getattr(
 
 def _refuse_kind(fqn: str, kind: type[Tensor]) -> None:
     if any(base.__name__ == "ShardedTensorBase" for base in kind.__mro__):
-        raise TypeError(
+        raise UnsavableState(
             f"{fqn!r} is a ShardedTensor, which perdure does not save; use DTensor (with FSDP: fully_shard, or"
             " a state dict of torch.distributed.checkpoint.state_dict.get_state_dict)"
         )
     # A subclass that overrides __torch_dispatch__ may keep its data elsewhere.
     if getattr(kind, "__torch_dispatch__", None) is not getattr(Tensor, "__torch_dispatch__", None):
-        raise TypeError(
-            f"{fqn!r} is a {kind.__name__}, a tensor subclass that wraps its data; save plain tensors or DTensors"
+        raise UnsavableState(
+            f"{fqn!r} is a {kind.__name__}, a tensor subclass that wraps its data and has no __tensor_flatten__;"
+            " implement that method and __tensor_unflatten__, or save plain tensors or DTensors"
         )
 
 
 def _refuse_sharded(fqn: str, value: object) -> None:
     """Refuse an entry of Megatron's sharded state dict that `ShardedState` could not take out of the state."""
     if isinstance(value, getattr(sys.modules.get(MEGATRON), "ShardedBase", ())):
-        raise TypeError(
+        raise UnsavableState(
             f"{fqn!r} has a {type(value).__name__} of Megatron inside a tuple or an object's state_dict(), where a"
             " restore would not fill it; put the sharded state dict into the state directly"
         )
@@ -224,9 +249,11 @@ def _refuse_hidden(fqn: str, value: object) -> None:
         if not issubclass(kind, Tensor):
             continue
         if in_set:
-            raise TypeError(f"{fqn!r} has tensors in a set, which has no order to load them by; use a list or a dict")
+            raise UnsavableState(
+                f"{fqn!r} has tensors in a set, which has no order to load them by; use a list or a dict"
+            )
         if kind not in _AS_THEY_ARE:
-            raise TypeError(f"{fqn!r} has a {kind.__name__} in a {holder}; put it in a list or a dict")
+            raise UnsavableState(f"{fqn!r} has a {kind.__name__} in a {holder}; put it in a list or a dict")
     for each in inside:
         _refuse_hidden(fqn, each)
 
@@ -250,7 +277,7 @@ def _signature(walk: _Walk) -> Hashable:
             entries.append((paths[fqn], tensor.dtype, tensor.shape))
         address = local.data_ptr()
         if address < _HIGH and local.numel() and not local.untyped_storage().nbytes():
-            raise TypeError(
+            raise UnsavableState(
                 f"{fqn!r} has no memory: its storage was freed, as FSDP does with the parameters that it has gathered;"
                 " take the state from state_dict(), between two steps"
             )
@@ -259,17 +286,10 @@ def _signature(walk: _Walk) -> Hashable:
             walk.ties[fqn] = first
         elif address:
             others.append((fqn, local))
+    wholes = ((path, parts.whole) for path, (_, parts) in walk.wrappers.items())
+    entries += [(path, whole.dtype, whole.shape) for path, whole in wholes if whole is not None]
     values = tuple(paths[fqn] for fqn in walk.values)
     return tuple(entries), values, tuple(walk.containers.items()), tuple(walk.ties.items())
-
-
-def is_same_view(one: Tensor, other: Tensor) -> bool:
-    """Whether two plain tensors that start at the same address are interchangeable, as tied weights are."""
-    return _view(one) == _view(other)
-
-
-def _view(tensor: Tensor) -> tuple[object, ...]:
-    return tensor.device, tensor.dtype, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
 
 
 def _settled(fqn: str, local: Tensor) -> Tensor:
@@ -290,7 +310,7 @@ def _plain(mesh: DeviceMesh) -> Hashable:
 
 
 def flatten(state: Mapping[Any, object]) -> Flat:
-    """Flatten a state. Raises TypeError for unsupported entries, and ValueError for duplicate names or cycles."""
+    """Flatten a state. Raises UnsavableState for unsupported entries, duplicate names and cycles."""
     # Any object may arrive here: users call it through `save`.
     if not isinstance(cast("object", state), Mapping):
         raise TypeError(f"the state must be a mapping (a dict) of names to values, not a {type(state).__name__}")
@@ -301,5 +321,5 @@ def flatten(state: Mapping[Any, object]) -> Flat:
             walk.mapping("", (), state)
             signature = _signature(walk)
     except RecursionError as error:
-        raise ValueError("the state is nested too deeply, or contains itself") from error
-    return Flat(walk.tensors, walk.local, walk.values, walk.paths, walk.containers, walk.ties, signature)
+        raise UnsavableState("the state is nested too deeply, or contains itself") from error
+    return Flat(walk.tensors, walk.local, walk.values, walk.paths, walk.containers, walk.ties, signature, walk.wrappers)

@@ -1,53 +1,50 @@
-"""Replaces the objects in a state by their state dicts, and refuses objects whose tensors a restore could not fill.
+"""Replaces the objects in a state by their state dicts, and refuses values whose tensors a restore could not fill.
 
-An object with `state_dict()` and `load_state_dict()` is *stateful*, as in `torch.distributed.checkpoint.stateful`:
-models, optimizers, schedulers, data loaders. torch looks for such objects at the top level only; here they may be
-anywhere in dicts and lists. Whatever a stateful object returns is saved as it is, and is handed back by a restore.
-
-Any other object is pickled, and a restore puts a new object in its place. If the object held a model, the trainer would
-go on with the untouched original. So such an object is refused.
+torch looks for stateful objects (`kinds.py`) at the top level only; here they may be anywhere in dicts and lists.
+Whatever a stateful object returns is saved as it is, and is handed back by a restore.
 """
 
 import pickle
-from collections import OrderedDict, abc, defaultdict, deque
+import random
+from collections import abc, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
+import torch
 from torch import Generator, Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from .flatten import is_one_value
+from .in_place import with_entries
+from .kinds import SCALARS, UnsavableState, all_scalars, is_stateful, nested_entries
+from .plain_objects import PlainObject, References, needs_adapter
 
-_PLAIN = frozenset({int, float, bool, complex, str, bytes, type(None)})
-_CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
 _COUNTER_ELEMENTS = 4096
 """A larger tensor of an optimizer is taken for weights or gradients, which a step with zero gradients leaves alone."""
 
 
-def is_stateful(value: Any) -> bool:
-    """Like `isinstance(value, Stateful)`, but False for a class.
+def map_statefuls(state: Mapping[str, Any], replace: Callable[[str, Any], Any]) -> Any:
+    """Return `state` with `replace(name, object)` in place of each stateful object. `state` itself is not changed.
 
-    For a mapping or list the class is inspected, because many dict subclasses treat any attribute as a key.
+    A plain object that holds tensors is passed as a `PlainObject`. Containers without a replacement are not copied.
+    Raises UnsavableState for a value that hides tensors, and for a state that contains itself.
     """
-    kind = cast("type[object]", type(value))
-    if kind in _PLAIN or kind in _CONTAINERS or isinstance(value, Tensor | type):
-        return False
-    where = kind if isinstance(value, Mapping | list) else value
-    return callable(getattr(where, "state_dict", None)) and callable(getattr(where, "load_state_dict", None))
+    try:
+        return _mapped(state, "", replace, References(state)) if isinstance(cast("object", state), Mapping) else state
+    except RecursionError as error:
+        raise UnsavableState("the state is nested too deeply, or contains itself") from error
 
 
 def unwrapped(state: Mapping[str, Any]) -> Any:
-    """Return `state` with the state dicts of its stateful objects. `state` itself is not changed.
+    """Return `state` with the state dicts of its stateful objects. Raises UnsavableState."""
+    return map_statefuls(state, _state_dict_of)
 
-    Raises TypeError for an object that hides tensors, and ValueError for a state that contains itself.
-    """
-    try:
-        return _unwrapped(state, "") if isinstance(cast("object", state), Mapping) else state
-    except RecursionError as error:
-        raise ValueError("the state is nested too deeply, or contains itself") from error
+
+def _state_dict_of(name: str, stateful: Any) -> Any:
+    return stateful.state_dict()
 
 
 @contextmanager
@@ -55,15 +52,30 @@ def fresh_optimizers_kept() -> abc.Generator[None]:
     """Undo the step that a `state_dict` method in this block runs on a fresh optimizer.
 
     torch's `get_state_dict` creates an optimizer's state by a step with zero gradients. The optimizer would count that
-    step, in its state, its groups or an attribute, and so compute other weights than in a run without perdure.
+    step, in its state, its groups or an attribute, and so compute other weights than in a run without perdure. The
+    optimizer's step hooks do not run, because their effects could not be undone.
     """
 
     def record(optimizer: Optimizer, *_: object) -> None:
         if not optimizer.state:
             undo.callback(optimizer.state.clear)  # it may be a mapping of another class
             _restore_later(vars(optimizer), undo, set())
+            for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"):
+                hooks = getattr(optimizer, name, {})
+                undo.callback(hooks.update, dict(hooks))
+                hooks.clear()
 
     with ExitStack() as undo, register_optimizer_step_pre_hook(record):
+        yield
+
+
+@contextmanager
+def without_side_effects() -> abc.Generator[None]:
+    """Wrap calls of `state_dict` that the trainer has not asked for. They must not step or draw random numbers."""
+    with ExitStack() as undo, fresh_optimizers_kept():
+        undo.callback(random.setstate, random.getstate())
+        undo.callback(np.random.set_state, np.random.get_state(legacy=False))
+        undo.callback(torch.set_rng_state, torch.get_rng_state())
         yield
 
 
@@ -90,64 +102,51 @@ def _restore_entries(entries: dict[Any, Any], before: dict[Any, Any]) -> None:
     entries.update(before)
 
 
-def _unwrapped(value: Any, prefix: str) -> Any:
+def _mapped(value: Any, name: str, replace: Callable[[str, Any], Any], references: References) -> Any:
     if is_stateful(value):
-        return value.state_dict()
-    if isinstance(value, Mapping):
-        mapping = cast("Mapping[Any, Any]", value)
-        return _with_entries(mapping, mapping.items(), lambda: dict(mapping), prefix)
-    if isinstance(value, list):
-        entries = cast("list[Any]", value)
-        made = entries if _all_plain(entries) else _with_entries(entries, enumerate(entries), entries.copy, prefix)
-        if made is not entries and is_one_value(made):
-            raise TypeError(
-                f"{prefix.removesuffix('.')!r} is a list of objects whose state_dict() returns no dict, which a restore"
-                " could not tell apart; put the objects into a dict"
-            )
-        return made
-    refuse_hidden_state(prefix.removesuffix("."), value)
-    return value
-
-
-def _with_entries(value: Any, entries: Iterable[tuple[Any, Any]], copied: Callable[[], Any], prefix: str) -> Any:
+        return replace(name, value)
+    is_list = issubclass(value.__class__, list)
+    if not is_list and not issubclass(value.__class__, Mapping):
+        if needs_adapter(value):
+            return replace(name, PlainObject(value, name, references))
+        refuse_hidden_state(name, value)
+        return value
     new = {
-        place: inside
-        for place, each in entries
-        if type(each) not in _PLAIN
+        key: inside
+        for key, each in nested_entries(value).items()
+        if type(each) not in SCALARS
         and not isinstance(each, Tensor)
-        and (inside := _unwrapped(each, f"{prefix}{place}.")) is not each
+        and (inside := _mapped(each, f"{name}.{key}" if name else str(key), replace, references)) is not each
     }
     if not new:
         return value
-    copy = copied()
-    for place, inside in new.items():
-        copy[place] = inside
-    return copy
-
-
-def _all_plain(entries: Iterable[Any]) -> bool:
-    """Whether all entries are of plain types. Checks each type once, because long lists of numbers are common."""
-    return set(map(type, entries)) <= _PLAIN
+    made = with_entries(list(value) if is_list else dict(value), new)
+    if is_list and replace is _state_dict_of and is_one_value(made):
+        raise UnsavableState(
+            f"{name!r} is a list of objects whose state_dict() returns no dict, which a restore could not tell apart;"
+            " put the objects into a dict"
+        )
+    return made
 
 
 def refuse_hidden_state(name: str, value: Any) -> None:
-    """Raise TypeError if a value that will be pickled contains something that a restore must fill in place.
+    """Raise UnsavableState if a value that will be pickled contains something that a restore must fill in place.
 
     Tensors and generators directly inside tuples, lists, deques and dicts are allowed: `restore/target.py` fills them.
     """
-    if type(value) in _PLAIN or isinstance(value, Tensor | Generator):
+    if type(value) in SCALARS or isinstance(value, Tensor | Generator):
         return
     if is_stateful(value):
-        raise TypeError(
+        raise UnsavableState(
             f"{name!r} has a {type(value).__name__} inside a tuple or deque, where it would be pickled and a restore"
             " would not load it; use a list or a dict"
         )
     if isinstance(value, Mapping | tuple | list | deque | set | frozenset):
         entries = cast("Any", value).values() if isinstance(value, Mapping) else cast("Iterable[Any]", value)
-        for each in () if _all_plain(entries) else entries:
+        for each in () if all_scalars(entries) else entries:
             refuse_hidden_state(name, each)
     elif found := _hidden_in(value):
-        raise TypeError(
+        raise UnsavableState(
             f"{name!r} is or contains a {type(value).__name__} that holds a {found}. The object would be pickled, and a"
             " restore would not fill the tensors that the trainer uses. Give its class state_dict() and"
             " load_state_dict(), or put its contents into the state directly"

@@ -35,6 +35,8 @@ from typing import Any, NoReturn, cast
 import numpy
 import torch
 
+from .kinds import UnsavableState
+
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in"]
 
 _RECORD = "data.pkl"
@@ -209,7 +211,7 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
         except Exception as error:
             kind = type(values[name]).__name__
             text = f"{name}, a {kind}, cannot be saved: {error}; values in the state must be picklable"
-            raise TypeError(text) from error
+            raise UnsavableState(text) from error
         if found:
             foreign[name] = found
     return dumped, foreign

@@ -223,7 +223,7 @@ def test_exit_reports_lost_checkpoints_without_waiting_for_dead_ranks(tmp_path: 
     ends = two(LEAVES, str(tmp_path), "one cannot")
     assert [code for _, code in ends] == [0, 1], ends
     assert f"perdure: {tmp_path / 'step_3'} is lost" in ends[0][0]
-    assert "rank 1: failed: TypeError: hook, a function" in ends[0][0]
+    assert "rank 1: failed: UnsavableState: hook, a function" in ends[0][0]
     assert (checkpoint_io.read_back(tmp_path / "step_2")["w"] == 2).all()
     assert not (tmp_path / "step_3").exists()
 

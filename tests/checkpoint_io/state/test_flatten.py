@@ -140,7 +140,7 @@ def test_a_dtensor_whose_local_shard_is_a_wrapper(four_ranks: None) -> None:
     assert local.data_ptr()
     assert torch.equal(local, torch.arange(20_000.0))
     wrapped = make(TwoTensor(torch.ones(2), torch.ones(2)), mesh, [Shard(0)])
-    refused(TypeError, "'x' is a TwoTensor, a tensor subclass that wraps its data", {"x": wrapped})
+    assert list(flatten({"x": wrapped}).tensors) == ["x.a", "x.b"]
 
 
 def test_a_tuple_of_tensors_is_a_value_as_with_dcp() -> None:

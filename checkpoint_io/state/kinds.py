@@ -1,0 +1,162 @@
+"""Defines what a state consists of. Save, restore, rescue and rehearsal all classify entries with these functions.
+
+- A *stateful* object has `state_dict` and `load_state_dict`. Its state dict is saved, and a restore hands it back.
+- An *ordinary* module or optimizer is a stateful object whose state dict only lists what it holds. No code of the
+  trainer runs in its `state_dict`, so the call has no side effect, and may be made late or not at all.
+- A *container* is a mapping or a list. Stateful objects may be anywhere in containers.
+- A *plain object* keeps all its data in attributes, as a dataclass does. If pickling would detach it from the trainer's
+  tensors, `plain_objects.py` makes it stateful. Otherwise it is a value.
+- A *leaf* is a tensor, or a *value*, which is pickled whole. `subclasses.py` splits tensors that wrap other tensors.
+"""
+
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from types import MemberDescriptorType, SimpleNamespace
+from typing import Any, cast
+
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+
+from ...protocol.errors import PerdureError
+
+SCALARS = frozenset({int, float, bool, complex, str, bytes, type(None)})
+_CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
+_SEARCH_DEPTH = 4
+"""How many levels of attributes `objects_in` searches."""
+_SEARCH_ENTRIES = 100_000
+"""Larger containers are not searched, because a loader may hold a list with millions of samples."""
+
+
+class UnsavableState(PerdureError, TypeError, ValueError):
+    """The state has an entry that no checkpoint can hold. The job ends, because a restart would fail again."""
+
+
+class OptionalState:
+    """Base class of stateful objects that a restore leaves alone if the checkpoint does not have them."""
+
+
+def is_stateful(value: Any) -> bool:
+    """Like `isinstance(value, Stateful)`, but False for a class.
+
+    For a mapping or list the class is inspected, because many dict subclasses treat any attribute as a key.
+    """
+    kind = cast("type[object]", type(value))
+    if kind in SCALARS or kind in _CONTAINERS or isinstance(value, Tensor | type):
+        return False
+    where = kind if isinstance(value, Mapping | list) else value
+    return callable(getattr(where, "state_dict", None)) and callable(getattr(where, "load_state_dict", None))
+
+
+def is_ordinary(value: Any) -> bool:
+    """Whether `value` is a module or optimizer whose state dict no override and no hook of the trainer changes."""
+    if isinstance(value, nn.Module):
+        return all(map(_is_ordinary_layer, value.modules()))
+    hooks = "_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks"
+    return isinstance(value, Optimizer) and inherits(value, Optimizer, "state_dict") and not _hooks_of(value, *hooks)
+
+
+def _is_ordinary_layer(module: nn.Module) -> bool:
+    if not inherits(module, nn.Module, "state_dict", "get_extra_state", "_save_to_state_dict"):
+        return False
+    return all(map(_is_neutral, _hooks_of(module, "_state_dict_pre_hooks", "_state_dict_hooks")))
+
+
+def _is_neutral(hook: Any) -> bool:
+    """Whether a state dict hook is one of torch's that only rename entries, or reshard FSDP2's parameters."""
+    home = str(getattr(getattr(hook, "func", hook), "__module__", ""))
+    return home.startswith(("torch.distributed.fsdp._fully_shard.", "torch.distributed.algorithms._checkpoint."))
+
+
+def _hooks_of(value: object, *registries: str) -> list[Any]:
+    return [hook for name in registries for hook in getattr(value, name, {}).values()]
+
+
+def inherits(value: object, base: type, *methods: str) -> bool:
+    """Whether neither the class of `value` nor the instance replaces these methods of `base`."""
+    return all(getattr(type(value), name) is getattr(base, name) and name not in vars(value) for name in methods)
+
+
+def loads_by_default(optimizer: Optimizer) -> bool:
+    """Whether no hook or override takes part in `optimizer.load_state_dict`."""
+    hooks = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
+    return inherits(optimizer, Optimizer, "load_state_dict") and not _hooks_of(optimizer, *hooks)
+
+
+def has_default_loading(module: nn.Module, key: str) -> bool:
+    """Whether no hook or override can change how `module.load_state_dict` treats the entry `key`."""
+    if key.endswith("_extra_state") or type(module).load_state_dict is not nn.Module.load_state_dict:
+        return False
+    inside: Any = module
+    default = vars(nn.Module)["_load_from_state_dict"]
+    for part in key.split("."):
+        if inside.__class__._load_from_state_dict is not default or inside._load_state_dict_pre_hooks:
+            return False
+        if part not in inside._modules or (inside := inside._modules[part]) is None:
+            break
+    return True
+
+
+def all_scalars(entries: Iterable[Any]) -> bool:
+    """Whether all entries are scalars. Checks each type once, because long lists of numbers are common."""
+    return set(map(type, entries)) <= SCALARS
+
+
+def entries_of(value: Any) -> Mapping[Any, Any]:
+    """Return the entries of a mapping, list, tuple or deque by key or index. Anything else has none."""
+    if isinstance(value, Mapping):
+        return cast("Mapping[Any, Any]", value)
+    return dict(enumerate(cast("list[Any]", value))) if isinstance(value, tuple | list | deque) else {}
+
+
+def nested_entries(value: Any) -> Mapping[Any, Any]:
+    """Like `entries_of`, but empty for a sequence of scalars, in which there is nothing to find."""
+    is_flat = isinstance(value, tuple | list | deque) and all_scalars(cast("list[Any]", value))
+    return {} if is_flat else entries_of(value)
+
+
+def is_plain_object(value: object) -> bool:
+    """Whether `value` keeps all its data in attributes, and is neither stateful nor a container."""
+    return _is_plain_class(type(value)) and not is_stateful(value)
+
+
+@lru_cache(maxsize=256)
+def _is_plain_class(kind: Any) -> bool:
+    base: Any = SimpleNamespace if issubclass(kind, SimpleNamespace) else object
+    # A class that is implemented in C, a singleton or an enum has its own way to be created or pickled.
+    is_usual = all(getattr(kind, name) is getattr(base, name) for name in ("__new__", "__reduce__", "__reduce_ex__"))
+    return is_usual and kind.__module__ != "builtins" and not issubclass(kind, Mapping | DataLoader | DeviceMesh)
+
+
+def attributes_of(value: object) -> dict[str, Any]:
+    """Return the instance attributes of an object, including those in slots."""
+    slotted = (base for base in type(value).__mro__ if "__slots__" in vars(base))
+    slots = (name for base in slotted for name, each in vars(base).items() if isinstance(each, MemberDescriptorType))
+    return {name: getattr(value, name) for name in slots if hasattr(value, name)} | dict(getattr(value, "__dict__", {}))
+
+
+def objects_in(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the tensors, meshes, modules, optimizers and data loaders that `value` refers to, each once with a name.
+
+    This searches containers and the attributes of stateful and plain objects, and calls no `state_dict`.
+    """
+    return _objects_in(value, name, _SEARCH_DEPTH, {})
+
+
+def _objects_in(value: Any, name: str, depth: int, seen: dict[int, object]) -> Iterator[tuple[str, Any]]:
+    if id(value) in seen or depth < 0:
+        return
+    seen[id(value)] = value
+    inside: Mapping[Any, Any] = {}
+    if isinstance(value, Tensor | DeviceMesh | nn.Module | Optimizer | DataLoader):
+        yield name, value
+    elif is_stateful(value) or (is_plain_object(value) and not isinstance(value, Dataset)):
+        inside, depth = attributes_of(cast("object", value)), depth - 1
+    elif isinstance(value, Mapping | list | tuple) and len(cast("Any", value)) <= _SEARCH_ENTRIES:
+        inside = nested_entries(value)
+    for key, each in list(inside.items()):
+        if type(each) not in SCALARS:
+            label = key if isinstance(key, str | int) else type(key).__name__
+            yield from _objects_in(each, f"{name}/{label}" if name else str(label), depth, seen)
