@@ -42,6 +42,7 @@ __all__ = [
     "SeenSamples",
     "StateMismatch",
     "StepChecker",
+    "Steps",
     "StepsDiffer",
     "UnknownSection",
     "UnsupportedVersion",
@@ -85,6 +86,7 @@ _MODULES = {
     "SeenSamples": "worker_runtime",
     "StateMismatch": "checkpoint_io.restore.plan",
     "StepChecker": "worker_runtime.trainers.step_checker",
+    "Steps": "worker_runtime.rank.steps",
     "StepsDiffer": "worker_runtime.results.agreement",
     "UnknownSection": "worker_runtime.rank.round",
     "UnsupportedVersion": "protocol.patching.internals",
@@ -132,6 +134,7 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.rank.process_hooks import current_round, register_reset
     from perdure.worker_runtime.rank.progress import MonitorStatus, ProgressMonitor
     from perdure.worker_runtime.rank.round import UnknownSection
+    from perdure.worker_runtime.rank.steps import Steps
     from perdure.worker_runtime.results.agreement import PeerResultRejected, StepsDiffer, ValuesDiffer
     from perdure.worker_runtime.results.samples import RepeatedSample
     from perdure.worker_runtime.results.step_snapshot import CannotReplay

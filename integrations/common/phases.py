@@ -63,8 +63,8 @@ class TrainingPhases:
 
     def progress(self) -> None:
         """Restart the timeout after a micro-batch, or a batch of an evaluation."""
-        if self._phase is self._evaluation:
-            self._enter(self._evaluation)
+        if self._phase in (self._evaluation, self._long_work):
+            self._enter(self._phase)
         elif self._phase is nullcontext:
             with self._round.pause(max=1):  # a ping would end the setup, and count as a step for straggler detection
                 pass

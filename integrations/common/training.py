@@ -19,7 +19,6 @@ import torch
 
 from ... import Round, resilient
 from ...protocol.patching.patches import Patches
-from ..pytorch.random_state import get_random, set_random
 from .files import FrameworkSaves
 from .phases import TrainingPhases
 from .reuse import InitialWeights
@@ -60,7 +59,7 @@ class FrameworkRound:
         self.framework_saved = False
         self.step = self._stored_step = 0
         self._framework, self._call, self._initial = framework, call, initial
-        self._has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
+        self.has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
         self._rescues, self._updates = rescue, MarkedUpdates(round)
         self.patches.callback(self._updates.abandon)
@@ -84,7 +83,7 @@ class FrameworkRound:
         self.has_trained = True
         if not self.saves:
             self.use_native_checkpoints("the job has no checkpoint directory (set save, or --save of perdure run)")
-        elif not self._has_interval:
+        elif not self.has_interval:
             self.log(
                 f"save_interval is not set, so perdure saves when {self._framework} does, at a stop and at the end"
             )
@@ -114,6 +113,7 @@ class FrameworkRound:
         model: the model, if the script has created it.
         """
         self._updates.abandon()
+        self.round.keep_initial_random()
         self.step = self._stored_step = finished_steps()
         if model is not None and not self.step:
             self._initial.check(model)
@@ -145,13 +145,20 @@ class FrameworkRound:
         round.ping(step)
         stops = round.must_save(step)
         if self.saves:
-            if stops or self.framework_saved or (self._has_interval and round.checkpointer.due(step)):
+            if stops or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
                 self._save(source)
         elif stops and not self.framework_saved:
             source.save_natively()
         if round.should_stop(step):  # a planned restart is called off if its checkpoint fails
             raise SystemExit(0)
         self.framework_saved = False
+        self.phases.begin_step()
+
+    def postpone_boundary(self, step: int) -> None:
+        """Report a step that ends with pending gradients. A save or a stop that is due moves to the next boundary."""
+        self.phases.end_step()
+        self.round.ping(step)
+        self.round.checkpointer.postpone(step)
         self.phases.begin_step()
 
     def end_last_step(self, step: int, source: StepSource) -> None:
@@ -213,17 +220,9 @@ def resilient_main(
 
     @functools.wraps(function)
     def main(*args: Any, **kwargs: Any) -> Any:
-        # The script may build its model and data with unseeded or earlier seeded generators.
-        seed, random, rounds = torch.initial_seed(), get_random(), 0
         number, initial = next(_calls), InitialWeights()
 
         def attempt(round: Round) -> Any:
-            nonlocal rounds
-            if rounds:
-                # This also seeds a GPU that the first round has initialized.
-                torch.manual_seed(seed)  # pyright: ignore[reportUnknownMemberType]
-                set_random(random)
-            rounds += 1
             call = functools.partial(function, *args, **kwargs)
             if takes_round:
                 call = functools.partial(_call_with_round, function, round, args, kwargs)

@@ -27,10 +27,11 @@ from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT
 from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
+from .initial_random import InitialRandom
 from .interrupt import FunctionCall
 from .process_hooks import set_current_round
 from .results import Results
-from .round import Round, end_round
+from .round import Round, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
 from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
@@ -60,7 +61,8 @@ def resilient(
 
     Each call is a *round*. After a fault, perdure raises `RoundInterrupted` in the function on every rank, destroys
     the process groups and calls the function again, until it has returned on all ranks. The rank and world size may
-    change between rounds, so create process groups, models and data loaders inside the function.
+    change between rounds, so create process groups, models and data loaders inside the function. Each round starts
+    with the same global random number generators.
 
     Call the decorated function from the main thread, without the `round` argument. Outside of `perdure run` it prints a
     notice and runs once; use `require` to make that an error.
@@ -90,16 +92,9 @@ def resilient(
         @perdure.resilient
         def train(round, steps):
             torch.distributed.init_process_group()
-            model, optimizer = build()
-            state = {"model": model, "optimizer": optimizer}
-            done = round.checkpointer.restore(state) or 0
-            for step in range(done + 1, steps + 1):
-                train_step(model, optimizer, step)
-                round.ping(step)
-                if round.checkpointer.due(step):
-                    round.checkpointer.save(step, state)
-                if round.should_stop(step):
-                    break
+            model, optimizer, loader = build()
+            for step, batch in round.steps(steps, model=model, optimizer=optimizer, loader=loader):
+                train_step(model, optimizer, batch)
 
 
         train(steps=10_000)
@@ -157,7 +152,8 @@ def _run_once(function: Callable[[Round], Any]) -> Any:
     round = _unsupervised_round()
     set_current_round(round)
     try:
-        return function(round)
+        with scope_of(round):
+            return function(round)
     finally:
         end_round(round)
 
@@ -210,6 +206,8 @@ class _SupervisedCall:
         self._page = self._around.page
         self._link = self._around.link
         self._port: Port | None = None
+        self._random = InitialRandom(self._link.warn_once)
+        self._kept: dict[str, Any] = {}
 
     def serve(self, function: Callable[[Round], Any]) -> Any:
         link, around = self._link, self._around
@@ -247,7 +245,7 @@ class _SupervisedCall:
         order = self._wait_at_barrier(ready)
         while isinstance(order, RoundRun):
             round_run = order
-            round_run.run(function, self._port)
+            round_run.run(functools.partial(self._call, function, round_run.enter), self._port)
             if os.getpid() != self._around.pid:
                 return round_run.value
             next_order = self._wait_after_return(round_run) if round_run.returned else None
@@ -265,6 +263,12 @@ class _SupervisedCall:
         if order.exits:
             raise SystemExit(0)  # no rank runs the rest of the script, so a hot spare must not either
         return None if order.code == 0 else _exit_with(order)
+
+    def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
+        self._random.begin(enter)
+        with scope_of(round) as scope:
+            scope.kept, scope.keep_random = self._kept, self._random.keep
+            return function(round)
 
     def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""

@@ -10,6 +10,7 @@ effect, and makes the other methods raise an error.
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import index
+from pkgutil import resolve_name
 from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
@@ -44,6 +45,7 @@ from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
 from .rescuing import Rescuing, Update
 from .results import Results
+from .steps import IMPLEMENTATION, FunctionScope, Steps
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -160,7 +162,7 @@ class Round:
 
     `resilient` creates a `Round` for each call and passes it to the function. Once the function has exited, the
     round is over: `ping`, `section` and `pause` have no effect, and `atomic`, `should_stop`, `checkpointer`,
-    `update`, `replayable` and `validate` raise RuntimeError.
+    `steps`, `update`, `replayable` and `validate` raise RuntimeError.
 
     Attributes:
         index: The number of the round, starting at 0.
@@ -190,6 +192,7 @@ class Round:
         "_note",
         "_rescuing",
         "_results",
+        "_scope",
         "_sections",
         "_stop",
         "_thread",
@@ -238,7 +241,8 @@ class Round:
         self._words = words
         self._sections = {name: Section(words, number, name) for number, name in enumerate(sections)}
         self._atomic = _Atomic(call)
-        self._stop = call.stop
+        self._stop = stop = call.stop
+        self._scope = FunctionScope(lambda: stop.left or stop.signalled)
         self._thread = get_ident()
 
     @property
@@ -267,6 +271,66 @@ class Round:
 
     def __repr__(self) -> str:
         return f"Round(index={self.index}, rank={self.rank}, world_size={self.world_size})"
+
+    def steps(
+        self,
+        total: int | None = None,
+        *,
+        epochs: int | None = None,
+        accumulate: int | None = None,
+        loader: Iterable[Any] | None = None,
+        **state: Any,
+    ) -> Steps[Any]:
+        """Return the training loop, which restores, reports progress, saves, stops and writes the last checkpoint.
+
+        The state is restored when the `for` statement begins. A step is finished when the loop's body ends, so logging
+        and evaluation may be anywhere in the body. `break` or `return`, on all ranks, ends the training for good. At a
+        stop, the loop raises `SystemExit(0)`, so the code after it runs only when the training has ended.
+
+        Args:
+            total: The number of the last step. The first is 1. None means no limit.
+            epochs: The number of passes over `loader`. None means no limit.
+            accumulate: Yield a list of this many batches in each step, or fewer at the end of an epoch. In a world of
+                another size, the number changes so that the global batch stays the same, if the sizes allow that.
+            loader: A DataLoader or any other iterable. The loop saves its position and calls its sampler's
+                `set_epoch`. Without a loader, each batch is None.
+            **state: Everything that training changes, under any names: models, optimizers, schedulers, scalers,
+                tensors, and dicts with values such as the best loss. The random number generators are added.
+
+        Returns:
+            An iterable of `(step, batch)`.
+
+        Raises:
+            TypeError: If an argument is invalid, or cannot be restored in place, like a number.
+            RuntimeError: From the loop, if it uses a model, optimizer, scheduler or scaler that is not in `state`, or
+                is the second loop of the function.
+
+        Example:
+            ```python
+            for step, batch in round.steps(10_000, model=model, optimizer=optimizer, loader=loader):
+                optimizer.zero_grad()
+                model(batch).backward()
+                optimizer.step()
+            ```
+        """
+        if self.over:
+            raise round_over_error(self.index, "steps")
+        loop = resolve_name(IMPLEMENTATION)
+        return loop(self, self._scope, state, total=total, epochs=epochs, accumulate=accumulate, loader=loader)
+
+    def keep_initial_random(self) -> None:
+        """Make new processes and later launches enter the function with this rank's first random number generators.
+
+        Even an unseeded script then splits its data alike after every restart. `steps`, `exact_state` and the
+        integrations call this. Call it yourself only if your checkpoints include the generators.
+
+        Example:
+            ```python
+            round.keep_initial_random()
+            ```
+        """
+        if not self.over:
+            self._scope.keep_random()
 
     def ping(self, step: SupportsIndex) -> None:
         """Report that training has reached `step`. Takes about a microsecond.
@@ -628,6 +692,7 @@ class Round:
         if self.over:
             raise round_over_error(self.index, "should_stop")
         if step >= stop.limit:
+            self._scope.is_leaving = lambda: True
             return True
         while stop.step is None:
             if stop.passes_after_all(step):
@@ -639,6 +704,10 @@ class Round:
             if self._call.wanted is not None:
                 break
         return stop.ends_with(step)
+
+
+def scope_of(round: Round) -> FunctionScope:
+    return round._scope  # pyright: ignore[reportPrivateUsage]
 
 
 def end_round(round: Round) -> None:

@@ -1,0 +1,1 @@
+"""`Round.steps`: the training loop for plain PyTorch."""

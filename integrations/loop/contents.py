@@ -1,0 +1,103 @@
+"""Finds the modules, optimizers and other objects that the entries of a loop's state contain."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from numbers import Number
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, Dataset
+
+from ..pytorch.loader import ResumableLoader
+
+DEPTH = 6
+_IMMUTABLE = (Number, str, bytes, frozenset)
+_NOT_SEARCHED = (nn.Module, Tensor, ResumableLoader, DataLoader, Dataset, type, ModuleType, FunctionType, MethodType)
+
+
+def checked_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries to save. Raises TypeError for one that a restore could not change in place."""
+    checked: dict[str, Any] = {}
+    for name, entry in entries.items():
+        items = list(cast("tuple[Any, ...]", entry)) if isinstance(entry, tuple) else [entry]
+        if any(isinstance(each, _IMMUTABLE) for each in items):
+            raise TypeError(
+                f"round.steps cannot restore {name}={entry!r:.80}, because it cannot assign to your variable: keep the "
+                f"value in a dict, as in stats = {{{name!r}: ...}}, and pass stats=stats"
+            )
+        if entry is not None:  # such as an optional scheduler
+            checked[name] = items if isinstance(entry, tuple) else entry
+    return checked
+
+
+class StateContents:
+    """The objects in a state, by path. An object's attributes count too, because its state dict may include them."""
+
+    def __init__(self, entries: Mapping[str, Any]) -> None:
+        self._entries = entries
+        self._found: dict[int, tuple[str, Any]] = {}
+        self._search()
+        self.modules: dict[str, nn.Module] = self._of_type(nn.Module)
+        self.optimizers: dict[str, Optimizer] = self._of_type(Optimizer)
+
+    def __contains__(self, value: object) -> bool:
+        if id(value) not in self._found:
+            self._search()  # a container may have received it since
+        return id(value) in self._found
+
+    def parameters(self) -> dict[str, Tensor]:
+        """Return each parameter and other trained tensor once, under a name that is the same in every round."""
+        named = {id(each): (path, each) for path, each in self._of_type(Tensor).items() if each.requires_grad}
+        for path, module in self.modules.items():
+            named |= {id(each): (f"{path}/{name}", each) for name, each in module.named_parameters()}
+        return {name: each for name, each in named.values() if each.is_leaf}
+
+    def unsaved_parameter(self, optimizer: Optimizer) -> Tensor | None:
+        """Return a parameter that `optimizer` is about to update, and that is certainly not in the state."""
+        self._search()
+        objects = (each for _, each in self._found.values() if not isinstance(each, nn.Module | LRScheduler))
+        if any(hasattr(each, "state_dict") and not type(each).__module__.startswith("torch.") for each in objects):
+            return None  # such an object can save anything
+        modules = self._of_type(nn.Module).values()
+        saved = [*self._of_type(Tensor).values(), *(t for m in modules for t in (*m.parameters(), *m.buffers()))]
+        storages = set(map(_storage, saved))
+        trained = (each for each in parameters_of(optimizer) if each.grad is not None)
+        return next((each for each in trained if _storage(each) not in storages and _storage(each)), None)
+
+    def _of_type(self, kind: type) -> dict[str, Any]:
+        return {path: each for path, each in self._found.values() if isinstance(each, kind)}
+
+    def _search(self) -> None:
+        self._found, level = {}, list(self._entries.items())
+        for _ in range(DEPTH):
+            inner: list[tuple[str, Any]] = []
+            for path, value in level:
+                if id(value) not in self._found:
+                    self._found[id(value)] = path, value
+                    inner += [(f"{path}/{key}", v) for key, v in _members(value) if not isinstance(v, _IMMUTABLE)]
+            level = inner
+
+
+def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
+    return (each for group in optimizer.param_groups for each in group["params"])
+
+
+def _storage(tensor: Tensor) -> int:
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return tensor.untyped_storage().data_ptr() if is_plain else 0
+
+
+def _members(value: object) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, _NOT_SEARCHED):
+        return ()
+    if isinstance(value, dict):
+        return cast("dict[Any, Any]", value).items()
+    if isinstance(value, list | tuple):
+        return enumerate(cast("list[Any]", value))
+    # A scheduler does not save its optimizer, and an optimizer does not save its parameters.
+    omitted = ("optimizer",) if isinstance(value, LRScheduler) else ()
+    omitted = ("param_groups", "state") if isinstance(value, Optimizer) else omitted
+    return [(key, each) for key, each in getattr(value, "__dict__", {}).items() if key not in omitted]

@@ -1,0 +1,111 @@
+"""Reads from a trainer's bytecode how it has left a `for` loop, which Python does not report to the iterator.
+
+A `for` statement keeps its iterator on the frame's value stack. `break`, `return` and an exception all drop it, and
+CPython then closes a generator at once. They differ in the instruction that the frame is executing at that moment. For
+`break` and `return` it is the pop of that very stack slot. For an exception it is the instruction that has raised it.
+
+Only the first counts as a deliberate exit. So if a later Python compiles loops differently, a `break` is not recognized
+and the loop reports an error, but an exception is never taken for a `break`.
+"""
+
+import dis
+import functools
+from collections.abc import Iterator
+from inspect import CO_GENERATOR
+from itertools import pairwise
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+_POPS = frozenset({"POP_TOP", "POP_ITER"})
+_ENDS_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+
+
+class ForStatement(NamedTuple):
+    """A running `for` statement. The frame is given by its ID, because a reference would keep its tensors alive."""
+
+    frame: int
+    code: CodeType
+    offset: int
+
+
+def running_statements(frame: FrameType | None) -> list[ForStatement]:
+    """Return the `for` statements that are waiting for an item: that of `frame`, and those beyond wrappers like tqdm."""
+    return [ForStatement(id(each), each.f_code, each.f_lasti) for each in _consumers(frame)]
+
+
+def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool:
+    """Return whether `frame`, or a frame beyond wrappers, is leaving one of `statements` by `break` or `return`."""
+    return any(
+        _drops_iterator(each.f_code, statement.offset, each.f_lasti)
+        for each in _consumers(frame)
+        for statement in statements
+        if statement.frame == id(each) and statement.code is each.f_code
+    )
+
+
+def line_of_later_loop(frame: FrameType | None) -> int | None:
+    """Return the line of a call of `round.steps` that can follow the running `for` statement of `frame`, if any."""
+    for each in _consumers(frame):
+        flow = _flow(each.f_code)
+        reached, todo = set[int](), [each.f_lasti]
+        while todo:
+            if (offset := todo.pop()) not in reached and offset in flow:
+                reached.add(offset)
+                todo += flow[offset].successors
+        for (owner, _), (method, _) in pairwise(flow.values()):
+            if (owner.argval, method.argval) == ("round", "steps") and method.offset in reached and method.positions:
+                return method.positions.lineno
+    return None
+
+
+def _consumers(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        is_wrapper = frame.f_code.co_flags & CO_GENERATOR or frame.f_code.co_name == "__next__"
+        frame = frame.f_back if is_wrapper else None
+
+
+def _drops_iterator(code: CodeType, loop: int, offset: int) -> bool:
+    names = dis.opname[code.co_code[loop]], dis.opname[code.co_code[offset]]
+    if names[0] != "FOR_ITER" or names[1] not in _POPS:
+        return False
+    # A debugger's trace function can raise an exception at any pop, such as the `break` of an inner loop.
+    depths = _stack_depths(code)
+    returns_value = dis.opname[code.co_code[offset - 2]] == "SWAP"  # the value has moved below the iterator
+    return loop in depths and depths.get(offset) == depths[loop] + returns_value
+
+
+class _Node(NamedTuple):
+    """An instruction, and the change of the stack's depth on the way to each instruction that can follow it."""
+
+    instruction: dis.Instruction
+    successors: dict[int, int]
+
+
+@functools.lru_cache(maxsize=16)
+def _flow(code: CodeType) -> dict[int, _Node]:
+    """Return the control flow graph of `code` by offset, without the edges of exceptions."""
+    instructions = list(dis.get_instructions(code))
+    flow: dict[int, _Node] = {}
+    for each, following in zip(instructions, [*instructions[1:], None], strict=True):
+        successors: dict[int, int] = {}
+        if following is not None and not each.opname.startswith(_ENDS_BLOCK):
+            is_start = each.opname == "RETURN_GENERATOR"  # before Python 3.13, stack_effect omits the first sent value
+            successors[following.offset] = 1 if is_start else dis.stack_effect(each.opcode, each.arg, jump=False)
+        if each.opcode in dis.hasjrel:
+            successors[each.argval] = dis.stack_effect(each.opcode, each.arg, jump=True)
+        flow[each.offset] = _Node(each, successors)
+    return flow
+
+
+def _stack_depths(code: CodeType) -> dict[int, int]:
+    """Return the depth of the value stack before each instruction."""
+    flow, depths = _flow(code), dict[int, int]()
+    handlers: Any = getattr(dis.Bytecode(code), "exception_entries", ())
+    todo: list[tuple[int, int]] = [*((each.target, each.depth + each.lasti + 1) for each in handlers), (0, 0)]
+    while todo:
+        offset, depth = todo.pop()
+        if offset not in depths:
+            depths[offset] = depth
+            todo += [(target, depth + change) for target, change in flow[offset].successors.items()]
+    return depths

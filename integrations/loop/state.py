@@ -1,0 +1,94 @@
+"""The state that a loop saves: that of `exact_state`, and the loop's own record as the entry `perdure_loop`.
+
+A checkpoint without that entry, from a loop that calls `save` itself, resumes too.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from ... import Checkpointer
+from ..common.updates import StateParts
+from ..pytorch.random_state import RandomSnapshot
+from ..pytorch.resizing import GlobalBatch
+from ..pytorch.state import exact_state
+from .carryover import Carryover
+
+ENTRY = "perdure_loop"
+FORMAT = 1
+
+
+@dataclass
+class LoopProgress:
+    """Where a loop stands, beyond its step.
+
+    epoch: the epoch of the latest step.
+    ended_last_epoch: that step has completed the number of epochs that the loop was given.
+    was_left: the trainer has ended the training at that step, as by `break`.
+    """
+
+    epoch: int = 0
+    ended_last_epoch: bool = False
+    was_left: bool = False
+
+
+@dataclass
+class _Record:
+    """The loop's entry. Until the loop starts, it returns what the restore has loaded."""
+
+    progress: LoopProgress
+    batch: GlobalBatch
+    carryover: Carryover
+    loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.loaded is not None:
+            return self.loaded
+        progress = FORMAT, dict(vars(self.progress))
+        return {"progress": progress, "batch": self.batch.state_dict(), **self.carryover.record()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.loaded = dict(state)
+        if state:
+            version, progress = state["progress"]
+            if version != FORMAT:
+                raise ValueError(f"the loop's progress has format {version}, not {FORMAT}: upgrade perdure")
+            vars(self.progress).update(progress)
+            self.batch.load_state_dict(state["batch"])
+
+
+class LoopState:
+    """A loop's `StepSource` and `UpdateSource`."""
+
+    def __init__(
+        self, entries: Mapping[str, Any], progress: LoopProgress, batch: GlobalBatch, carryover: Carryover
+    ) -> None:
+        self._record = _Record(progress, batch, carryover)
+        self._state = {**exact_state(**entries), ENTRY: self._record}
+
+    def restore(self, checkpointer: Checkpointer) -> int:
+        """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
+        restored, record = dict(self._state), self._record
+        step = checkpointer.restore(restored) or 0
+        for name, entry in self._state.items():
+            if restored[name] is not entry:
+                raise TypeError(
+                    f"round.steps cannot restore {name} ({type(entry).__name__}) in place: give it the methods "
+                    "state_dict and load_state_dict, or keep it in a dict and pass that"
+                )
+        if record.loaded:
+            record.carryover.restore(record.loaded)
+        record.loaded = None
+        return step
+
+    def state(self) -> Mapping[str, Any]:
+        return self._state
+
+    def save_natively(self) -> None:
+        """Do nothing, because a plain loop has no checkpoints of its own."""
+
+    def parts(self, *, is_updated: bool = True) -> StateParts:
+        return StateParts(self._state, {}, {})
+
+    def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
+        return parts.objects
