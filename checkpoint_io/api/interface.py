@@ -71,6 +71,18 @@ class Checkpointer(Protocol):
         """
         ...
 
+    def postpone(self, step: SupportsIndex) -> None:
+        """Move a checkpoint that is due after `step` to the next step. Call this instead of `due`, on all ranks.
+
+        Args:
+            step: A step that cannot be saved, for example because it has only accumulated gradients.
+
+        Example:
+            if step % accumulation:
+                round.checkpointer.postpone(step)
+        """
+        ...
+
     def save(self, step: SupportsIndex, state: Mapping[str, Any], *, last: bool = False) -> Saving | None:
         """Copy `state` to a staging buffer, and write it in the background. Call this on all ranks.
 

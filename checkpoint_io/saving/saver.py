@@ -106,6 +106,8 @@ class Saver:
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: dict[int, Tier | None] = {}
         """The steps passed to `save` in this round, each with its slowest tier, or None if it was skipped."""
+        self._postponed: dict[int, list[Tier]] = {}
+        """The tiers that are due at a step because the step before it could not be saved."""
         self._repeated: SaveId | None = None
         """The latest checkpoint for which `last=True` followed an earlier call."""
         self._wrappers: Wrappers = {}
@@ -126,9 +128,15 @@ class Saver:
             return True
         return bool(self._due(number))
 
+    def postpone(self, step: SupportsIndex) -> None:
+        """See `perdure.Checkpointer.postpone`."""
+        number = _number(step)
+        self._postponed = {number + 1: self._due(number)}
+
     def _due(self, step: int) -> list[Tier]:
         found = [Tier.DURABLE] if self._due_steps is not None and self._due_steps.is_saved(step) else []
-        return due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval) + found
+        found += due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
+        return [tier for tier in (Tier.LOCAL, Tier.DURABLE) if tier in found or tier in self._postponed.get(step, ())]
 
     def prepare(self, state: Mapping[str, Any]) -> None:
         """See `perdure.Checkpointer.prepare`."""
@@ -355,6 +363,7 @@ class Saver:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped and never committed."""
         self.context = context
         self._steps.clear()
+        self._postponed = {}
         self._writer.abandon(context.epoch, context.round)
         self._buffers.begin()
         self._end_store_threads()

@@ -32,6 +32,7 @@ _JOIN = "torch.distributed.algorithms.join"
 _WAITING_MODULES = frozenset(
     {
         _JOIN,
+        "perdure.integrations.loop.last_step",
         "torch.distributed.distributed_c10d",
         "torch.distributed.rendezvous",
         "torch.distributed.utils",
