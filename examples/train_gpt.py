@@ -7,9 +7,8 @@
 At the same world size, a run with faults ends with bitwise the same parameters as a run without, because:
 
 - The training function can be restarted at any time: it builds all its state or restores it from a checkpoint.
-- `exact_state` adds the random number generators and DDP's bucket layout to the model, optimizer and loader.
-- `round.checkpointer` commits checkpoints atomically, and all ranks resume from the same one.
-- `round.update` lets the survivors of a fault save the last finished step, so that no step is computed twice.
+- `round.steps` saves the model, the optimizer, the loader's position and the random number generators between steps.
+- The survivors of a fault save the last finished step, and all ranks resume from the same checkpoint.
 - `round.replayable` reruns a step with an implausible loss before the optimizer uses its gradients.
 """
 
@@ -31,6 +30,7 @@ import perdure
 
 VOCABULARY = 256  # bytes
 CORPUS_BYTES = 2_000_000
+PROGRESS_LINES = 8
 UNLIKELY_LOSS = 50.0  # random guessing gives ln(VOCABULARY) = 5.5
 ALONE = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
@@ -91,47 +91,35 @@ def digest_of(model: nn.Module) -> str:
 
 @perdure.resilient
 def train(round: perdure.Round, options: argparse.Namespace) -> Result:
-    with round.section("setup"):
-        on_gpu = torch.cuda.is_available()
-        device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if on_gpu else torch.device("cpu")
-        if on_gpu:
-            torch.cuda.set_device(device)  # otherwise every rank also creates a CUDA context on GPU 0
-        dist.init_process_group("nccl" if on_gpu else "gloo")
-        rank = dist.get_rank()
-        windows = read_corpus().unfold(0, options.context + 1, options.context)
-        loader = perdure.ResumableLoader(DataLoader(windows, options.batch_size, sampler=DistributedSampler(windows)))
+    on_gpu = torch.cuda.is_available()
+    device = torch.device("cuda", round.local_rank) if on_gpu else torch.device("cpu")
+    if on_gpu:
+        torch.cuda.set_device(device)  # otherwise every rank also creates a CUDA context on GPU 0
+    dist.init_process_group("nccl" if on_gpu else "gloo")
+    windows = read_corpus().unfold(0, options.context + 1, options.context)
+    loader = DataLoader(windows, options.batch_size, sampler=DistributedSampler(windows))
 
-        torch.manual_seed(rank)  # DDP copies rank 0's parameters; each rank has its own dropout masks
-        model = GPT(options.context).to(device)
-        parallel = DistributedDataParallel(model)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-        state = perdure.exact_state(model=parallel, optimizer=optimizer, loader=loader)
-        start = round.checkpointer.restore(state) or 0
+    torch.manual_seed(round.rank)  # DDP copies rank 0's parameters; each rank has its own dropout masks
+    model = GPT(options.context).to(device)
+    parallel = DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-    data = loader.cycle()
-    for step in range(start + 1, options.steps + 1):
-        with round.section("step"):
-            optimizer.zero_grad()
-            for batches in round.replayable(step, data, parallel):
-                loss = parallel(next(batches).to(device))
-                loss.backward()
-                round.validate("loss", loss, rejects=lambda value: value > UNLIKELY_LOSS, fatal=False)
-            with round.update(step, state):
-                optimizer.step()
-        round.ping(step)
-        if step == options.steps or round.checkpointer.due(step):
-            round.checkpointer.save(step, state, last=step == options.steps)
-            if rank == 0:
-                print(f"step={step} loss={loss.item():.4f} round={round.index}", flush=True)
-        start = step
-        if round.should_stop(step):
-            break
+    loop = round.steps(options.steps, model=parallel, optimizer=optimizer, loader=loader)
+    for step, batch in loop:
+        optimizer.zero_grad()
+        for batches in round.replayable(step, iter([batch]), parallel):
+            loss = parallel(next(batches).to(device))
+            loss.backward()
+            round.validate("loss", loss, rejects=lambda value: value > UNLIKELY_LOSS, fatal=False)
+        optimizer.step()
+        if round.rank == 0 and step % max(options.steps // PROGRESS_LINES, 1) == 0:
+            print(f"step={step} loss={loss.item():.4f} round={round.index}", flush=True)
 
     model.eval()
     with torch.no_grad():
         final_loss = model(windows[:: len(windows) // 16].to(device)).item()
     dist.destroy_process_group()
-    return Result(rank, start, final_loss, digest_of(model))
+    return Result(round.rank, loop.step, final_loss, digest_of(model))
 
 
 def main() -> None:

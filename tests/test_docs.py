@@ -302,11 +302,12 @@ def test_the_readme_links_to_every_page() -> None:
 @pytest.mark.fault
 def test_the_readme_example_runs(tmp_path: Path) -> None:
     (example,) = blocks((ROOT / "README.md").read_text(), "python")
-    (tmp_path / "train.py").write_text(example.replace("train(200)", "print(train(3))"))
+    (tmp_path / "train.py").write_text(example.replace("train(10_000)", "print(train(3))"))
     command = [Path(sys.executable).with_name("perdure"), "run", "--nproc", "2", "--", sys.executable, "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count("tensor([-0.3000") == 2
+    first, second = re.findall(r"\[\[.*\]\]", done.stdout)
+    assert first == second
 
 
 def run_shell(script: str, directory: Path) -> str:

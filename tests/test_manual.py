@@ -26,7 +26,7 @@ def test_the_site_builds_with_search_and_without_external_assets(tmp_path):
     index = json.loads((site / "search" / "search_index.json").read_text())
     assert "runbook.html#perdurejobstalled" in {entry["location"] for entry in index["docs"]}
     assert 'href="source/examples/train_gpt.py.html"' in (site / "trainer.html").read_text()
-    assert "exact_state" in (site / "source" / "examples" / "train_gpt.py.html").read_text()
+    assert "replayable" in (site / "source" / "examples" / "train_gpt.py.html").read_text()
     for page in site.glob("*.html"):
         html = page.read_text()
         assert not re.findall(r'<(?:script|link|img)[^>]*="(?:https?:)?//', html), page.name
@@ -58,7 +58,8 @@ def test_the_timeout_table_has_every_timeout_with_its_default():
 def test_the_recommended_loop_resumes_exactly(tmp_path):
     loop = re.search(r"```python\n(.*?)```", (ROOT / "docs" / "trainer.md").read_text(), re.DOTALL)[1]
     fault = "assert (round.index, round.rank, step) != (0, 1, 20); optimizer.zero_grad()"
-    loop = loop.replace("train(steps=1000)", "    print('result', done, model.module.weight.tolist())\ntrain(steps=40)")
+    result = "print('result', round.resume.step if round.resume else 0, model.module.weight.tolist())"
+    loop = loop.replace("train(steps=1000)", f"    {result}\ntrain(steps=40)")
     results = []
     for name, script in (("healthy", loop), ("faulty", loop.replace("optimizer.zero_grad()", fault))):
         (tmp_path / f"{name}.py").write_text(script)

@@ -29,7 +29,7 @@ class ForStatement(NamedTuple):
 
 
 def running_statements(frame: FrameType | None) -> list[ForStatement]:
-    """Return the `for` statements that are waiting for an item: that of `frame`, and those beyond wrappers like tqdm."""
+    """Return the `for` statements that wait for an item: that of `frame`, and those beyond wrappers like tqdm."""
     return [ForStatement(id(each), each.f_code, each.f_lasti) for each in _consumers(frame)]
 
 

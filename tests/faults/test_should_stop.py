@@ -1,7 +1,6 @@
 """On a stop request, all ranks leave after the same step, whatever they are doing at the time."""
 
 import random
-import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -163,7 +162,7 @@ def test_the_example_saves_a_checkpoint_when_it_leaves(launch: Callable[..., Job
     job.wait_log("checkpoint", "step 10 ")
     job.agents["n0"].send_signal(signal.SIGTERM)
     assert job.wait_end() == 143
-    step = int(re.findall(r"final step=(\d+) ", job.output())[0])
-    assert job.log("stop_step")[0]["step"] == step
+    assert "final step=" not in job.output(), "the code after the loop must not run"
+    step = job.log("stop_step")[0]["step"]
     assert (tmp_path / "saves" / f"iter_{step:07d}" / ".metadata").exists()
     assert job.log("kill") == []

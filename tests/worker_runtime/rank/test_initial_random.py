@@ -1,0 +1,56 @@
+"""Which generators a round starts with. Each `InitialRandom` stands for one process."""
+
+import random
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from perdure.protocol.messages.agent_rank import Enter
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rank.initial_random import DIRECTORY, InitialRandom
+
+
+def process(seed, warn=pytest.fail):
+    for seed_with in (random.seed, np.random.seed, torch.manual_seed):
+        seed_with(seed)
+    return InitialRandom(warn)
+
+
+@pytest.fixture
+def draws(tmp_path):
+    def begin(initial, round=0, rank=0, **fields):
+        initial.begin(Enter(round, rank, 2, 0, 2, "", 0, "job", settings=Settings(save=str(tmp_path)), **fields))
+        return random.random(), np.random.rand(), torch.rand(()).item()
+
+    return begin
+
+
+def test_every_round_of_a_process_starts_alike(draws):
+    initial = process(1)
+    assert draws(initial) == draws(initial, 1) == draws(initial, 2, rank=1)
+
+
+def test_kept_generators_follow_the_rank(draws):
+    first = draws(initial := process(1))
+    initial.keep()
+    assert draws(other := process(2), rank=1) != first
+    assert draws(other, 1) == draws(process(3), 1) == draws(process(4), epoch=1, resume=object()) == first
+    assert draws(process(5), 1, epoch=1) != first, "a new training"
+
+
+def test_a_later_function_shares_them_only_within_the_attempt_unless_they_are_kept(draws):
+    first = draws(process(1), function=1)
+    assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, epoch=1, resume=object())
+
+
+def test_a_stored_file_opens_and_a_damaged_one_is_reported(draws, tmp_path):
+    (tmp_path / DIRECTORY).mkdir()
+    file = tmp_path / DIRECTORY / "function0-rank0.json"
+    shutil.copy(Path(__file__).parents[2] / "stored" / "initial-random-1.json", file)
+    assert draws(process(2), 1) == draws(process(1))
+    file.write_text("{")
+    draws(process(2, (warnings := []).append), 1)
+    assert "seed the generators inside the function" in warnings[0]
