@@ -32,7 +32,8 @@ class StepBatches:
         while self._epochs is None or loader.epoch < self._epochs:
             epoch, starts = loader.epoch, not loader.running
             if self._running is None:
-                loader.set_sampler_epoch()
+                for each in loader._parts()[1:]:
+                    getattr(each, "set_epoch", int)(epoch)
                 self._running = iter(loader)
             batches = list(islice(self._running, count))
             if len(batches) < count:
@@ -48,7 +49,7 @@ class StepBatches:
         return []
 
     def ends_epoch(self) -> bool:
-        return self._running is None or not self.loader.has_next()
+        return self._running is None or self.loader.position >= len(self.loader)
 
     def close(self) -> None:
         """Drop the running epoch's iterator, which ends its workers."""

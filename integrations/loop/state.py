@@ -10,7 +10,6 @@ from typing import Any
 from ... import Checkpointer
 from ..common.updates import StateParts
 from ..pytorch.random_state import RandomSnapshot
-from ..pytorch.resizing import GlobalBatch
 from ..pytorch.state import exact_state
 from .carryover import Carryover
 
@@ -37,7 +36,6 @@ class _Record:
     """The loop's entry. Until the loop starts, it returns what the restore has loaded."""
 
     progress: LoopProgress
-    batch: GlobalBatch
     carryover: Carryover
     loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
 
@@ -45,7 +43,7 @@ class _Record:
         if self.loaded is not None:
             return self.loaded
         progress = FORMAT, dict(vars(self.progress))
-        return {"progress": progress, "batch": self.batch.state_dict(), **self.carryover.record()}
+        return {"progress": progress, **self.carryover.record()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.loaded = dict(state)
@@ -54,16 +52,13 @@ class _Record:
             if version != FORMAT:
                 raise ValueError(f"the loop's progress has format {version}, not {FORMAT}: upgrade perdure")
             vars(self.progress).update(progress)
-            self.batch.load_state_dict(state["batch"])
 
 
 class LoopState:
     """A loop's `StepSource` and `UpdateSource`."""
 
-    def __init__(
-        self, entries: Mapping[str, Any], progress: LoopProgress, batch: GlobalBatch, carryover: Carryover
-    ) -> None:
-        self._record = _Record(progress, batch, carryover)
+    def __init__(self, entries: Mapping[str, Any], progress: LoopProgress, carryover: Carryover) -> None:
+        self._record = _Record(progress, carryover)
         self._state = {**exact_state(**entries), ENTRY: self._record}
 
     def restore(self, checkpointer: Checkpointer) -> int:

@@ -193,7 +193,7 @@ def temporary_optimizer(round):
 )
 def test_every_checkpoint_resumes_exactly(train, steps):
     calm = Run(train)
-    assert (list(calm.saved), calm.last, calm.checks) == (list(steps), [steps[-1]], 1)
+    assert (list(calm.saved), calm.last, calm.checks) == (list(steps), [steps[-1]], 0)
     assert sorted([*steps, *calm.postponed]) == list(range(1, steps[-1] + 1))
     for step in steps:
         assert Run(train, calm.saved, step).result == calm.result, step
