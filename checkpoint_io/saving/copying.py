@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -32,6 +32,7 @@ _memcpy = ctypes.CDLL(None).memcpy
 _memcpy.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
 _memcpy.restype = ctypes.c_void_p
 
+T = TypeVar("T")
 Copy = Callable[[], object]
 
 
@@ -92,7 +93,7 @@ def _in_two_threads(copies: list[Copy], nbytes: int) -> Generator[None]:
 
     def copy() -> None:
         with as_plain_data():
-            while (each := _next(left)) is not None:
+            while (each := next_of(left)) is not None:
                 each()
 
     def help_out() -> None:
@@ -130,7 +131,7 @@ def _start_if_possible(thread: threading.Thread) -> None:
             raise
 
 
-def _next(left: deque[Copy]) -> Copy | None:
+def next_of(left: deque[T]) -> T | None:
     try:
         return left.popleft()
     except IndexError:

@@ -6,10 +6,10 @@ restore. The copy is an ordinary checkpoint of the current round.
 """
 
 import os
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from time import monotonic
 
@@ -23,36 +23,32 @@ from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from ..writer.shard_file import Copy, DamagedCopy, ShardUnwritable, WrittenShard, write_shard
+from ..writer.transfer import Transfer, WriteTimeout
 
 FIX = "call save(step, state, last=True) after the training loop"
 
 
 def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: Callable[[SaveReport], None]) -> None:
-    """Copy this rank's shard of the resumed checkpoint unless that is durable, and report it within `save_timeout`."""
+    """Copy this rank's shard of the resumed checkpoint unless that is durable, and report the outcome."""
     resume, local, durable = context.resume, settings.local, settings.save
     if resume is None or resume.durable or local is None or durable is None:
         return
     save, began = SaveId(resume.step, context.epoch, context.round), monotonic()
     own = SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, context.rank, "", context.world_size, alone=True, last=True)
-    report: SaveReport | None = replace(own, why=f"it was not copied within {settings.save_timeout:g} s (save_timeout)")
+    limit_s = settings.save_timeout
+    transfer = Transfer(began, context.world_size, limit_s, limit_s if settings.save_is_total else inf)
 
-    def copy() -> None:
-        nonlocal report
+    def copy() -> SaveReport | None:
         if _holds(Path(durable, committed_name(save.step)), resume.save):
-            report = None
-            return
-        try:
-            shard = _copy_shard(resume, own, Path(local), Path(durable))
-        except (OSError, BadFormat, DamagedCopy, ShardUnwritable) as error:
-            report = replace(own, why=f"its local shard could not be copied: {error}")
-        else:
-            seconds = monotonic() - began
-            report = replace(own, event=SaveEvent.WRITTEN, nbytes=shard.nbytes, digest=shard.digest, seconds=seconds)
+            return None
+        return transfer.written(own, _copy_shard(resume, own, Path(local), Path(durable), transfer))
 
-    # A thread, because a file system may be frozen.
-    thread = threading.Thread(target=copy, name="perdure-promote", daemon=True)
-    thread.start()
-    thread.join(settings.save_timeout)
+    try:
+        report = transfer.run(copy, transfer.reporting(own, send))
+    except WriteTimeout:
+        report = replace(own, why=f"it was not copied within {limit_s:g} s (save_timeout)")
+    except (OSError, BadFormat, DamagedCopy, ShardUnwritable) as error:
+        report = replace(own, why=f"its local shard could not be copied: {error}")
     if report:
         send(report)
 
@@ -70,7 +66,7 @@ def _holds(directory: Path, resumed: SaveId) -> bool:
         return False
 
 
-def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path) -> WrittenShard:
+def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path, transfer: Transfer) -> WrittenShard:
     if resume.world_size != own.world_size:
         raise ShardUnwritable(f"{resume.world_size} ranks have saved it; use as many, or {FIX}")
     source, rank, buffer = local / local_name(resume.save), own.rank, bytearray(CHUNK)
@@ -87,7 +83,9 @@ def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path) -> 
             stack.enter_context(closing(Copy(str(source / data_name(rank, number)), file, sizes[number], buffer)))
             for number, file in enumerate(old.files)
         ]
-        return write_shard(str(durable / saving_name(own.save)), rank, files, partial(_encoded, new), lambda: None)
+        transfer.begin_tier(sum(sizes))
+        folder = str(durable / saving_name(own.save))
+        return write_shard(folder, rank, files, partial(_encoded, new), transfer.check, transfer.advance)
 
 
 def _encoded(sidecar: Sidecar, files: tuple[DataFile, ...]) -> bytes:

@@ -1,8 +1,8 @@
 """The rank's side of saving: one copy in the training thread, then a message to the writer process.
 
 Rules:
-1. `save` waits for the disk only if `async_save` is off or `on_busy` is `wait`, and then with a timeout. A disk error
-   never raises: the failure is reported, and training continues.
+1. `save` waits for the disk only if `async_save` is off or `on_busy` is `wait`, and then only while it advances. A
+   disk error never raises: the failure is reported, and training continues.
 2. The training thread never waits for another rank. A background thread compares checksums with them (`replicas`).
 3. Checkpoints belong to a round, and `begin` drops those that an earlier round left unfinished. The buffers and the
    writer process are kept across rounds.
@@ -14,11 +14,12 @@ Rules:
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
+from math import inf
 from operator import index
 from time import monotonic
-from typing import Any, SupportsIndex
+from typing import Any, SupportsIndex, TypeVar
 
 import msgspec
 
@@ -34,6 +35,7 @@ from ..state.statefuls import fresh_optimizers_kept
 from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
+from ..writer.transfer import Transfer
 from .buffers import Buffers, Unavailable
 from .cadence import Cadence
 from .due_steps import DueSteps
@@ -43,6 +45,7 @@ from .replicas import ReplicaFinder
 from .rescue import RescueWriter
 from .writer_client import Outcome, Writer
 
+T = TypeVar("T")
 OnReport = Callable[[SaveReport], None]
 Note = Callable[[str, str], None]
 """Receives the level and the text of a log line."""
@@ -64,6 +67,7 @@ class _SaveRequest:
     folders: the directory of each tier, in write order.
     home: see `WriteSave`.
     last: see `Saver.save`.
+    periodic: see `SaveReport`.
     """
 
     save: SaveId
@@ -72,6 +76,7 @@ class _SaveRequest:
     folders: dict[Tier, str]
     home: str | None
     last: bool
+    periodic: bool
 
 
 class Saver:
@@ -172,11 +177,15 @@ class Saver:
         number = _number(step)
         self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
-        only_local = only_local and not (last or context.is_last(number))  # the next job may not have this node
+        is_last = last or context.is_last(number)
+        only_local = only_local and not (is_last or context.spills(number))  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
-        asked = _SaveRequest(SaveId(number, context.epoch, context.round), context, began, folders, home, last)
+        is_regular = settings.save_interval is None or bool(self._due(number))
+        periodic = is_regular and into is None and settings.on_busy == "skip" and not is_last
+        save = SaveId(number, context.epoch, context.round)
+        asked = _SaveRequest(save, context, began, folders, home, last, periodic)
         with context.section():
             saving = self._save(asked, state)
         if self._due_steps is not None:
@@ -204,9 +213,9 @@ class Saver:
                 self._report_not_saved(asked, GIVEN_UP)
                 return None
             sources = prepared.layout.sources(flat)
-            with context.pause(limit_s):  # even without a wait: hang timeouts count from the end of the pause
-                waits = self._settings.on_busy == "wait" or asked.last or context.is_last(step)
-                image = prepared.staging.acquire(limit_s if waits else 0.0)
+            waits, queued_at = self._make_way(asked), monotonic()
+            image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
+            queued_s = monotonic() - queued_at
         except (Unavailable, StagingError) as error:
             self._skip(asked, str(error))
             return None
@@ -229,11 +238,32 @@ class Saver:
                 prepared.staging.release(image.index)
                 raise
             saving = self._track(asked)
-            self._writer.write(order)
+            self._writer.write(msgspec.structs.replace(order, queued_s=queued_s))
         self._warn_about_buffers(image, prepared.staging.shortage)
         if not prepared.layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
+
+    def _make_way(self, asked: _SaveRequest) -> bool:
+        """Let a last checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
+        if not (asked.last or asked.context.is_last(asked.save.step)):
+            return self._settings.on_busy == "wait"
+        with asked.context.atomic():
+            self._writer.supersede()
+        return True
+
+    def _await_writer(self, wait: Callable[[float], T], stall_s: float, total_s: float = inf) -> T:
+        """Call `wait` with a timeout until its result is true, or the writer has not advanced for `stall_s` seconds.
+
+        The writer itself enforces a `save_timeout` that is a total, for each of its shards.
+        """
+        began, context = monotonic(), self._current_context()
+        while True:
+            left_s = max(min(max(began, self._writer.moved_at) + stall_s, began + total_s) - monotonic(), 0.0)
+            # Pause even without a wait: hang timeouts count from the end of the pause.
+            with context.pause(max(left_s, self._settings.save_timeout)):
+                if (result := wait(left_s)) or not left_s:
+                    return result
 
     def _must_repeat(self, asked: _SaveRequest) -> bool:
         """Wait for the outcome of a step's first checkpoint, and return whether `last=True` requires a second one."""
@@ -241,8 +271,10 @@ class Saver:
             return False
         self._repeated, context, limit_s = asked.save, asked.context, self._settings.save_timeout
         first = self._savings.get(asked.save)
-        with context.pause(3 * limit_s):
-            if (first is not None and not first[0].wait(2 * limit_s)) or not context.must_repeat(asked.save, limit_s):
+        if first is not None:
+            self._await_writer(first[0].wait, 2 * limit_s)
+        with context.pause(limit_s):
+            if (first is not None and not first[0].done) or not context.must_repeat(asked.save, limit_s):
                 return False
         if self._replicas is not None:
             self._replicas.repeated = asked.save
@@ -262,11 +294,8 @@ class Saver:
         context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
         if asked.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
             self._writer.drop((asked.save,))
-        if not self._settings.async_save:
-            with context.pause(limit_s):
-                saving.wait(limit_s)
-            if not saving.done:
-                self._log("error", f"step {step} is not durable after {limit_s:g} s")
+        if not self._settings.async_save and not self._await_writer(saving.wait, limit_s):
+            self._log("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
 
     def _warn_about_buffers(self, image: StagingBuffer, shortage: str) -> None:
@@ -342,6 +371,8 @@ class Saver:
             node=self._settings.node,
             function=asked.context.function,
             last=asked.last,
+            periodic=asked.periodic,
+            is_total=self._settings.save_is_total,
             max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
         )
 
@@ -386,17 +417,24 @@ class Saver:
         """Write the shards of `ranks` after a fault, and wait for them. For perdure's own use; see `RescueWriter`."""
         began, failed = monotonic(), self._current_context()
         self._end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
-        context = RoundContext(failed.rank, failed.world_size, failed.epoch, failed.round, function=failed.function)
-        save, until = SaveId(order.step, context.epoch, context.round), began + order.limit_s
-        writer = RescueWriter(save, context, self._settings, self._buffers, writers, began, until, self._send_report)
+        save = SaveId(order.step, failed.epoch, failed.round)
+        transfer = Transfer(began, failed.world_size, order.limit_s, order.total_s)
+        writer = RescueWriter(save, failed, self._settings, writers, transfer, self._send_report)
         begun = self._savings[save][0] if save in self._savings else None
-        with closing(writer):
-            for rank in ranks:
-                covered = begun.tiers if begun is not None and rank == context.rank else ()
-                if tiers := [tier for tier in order.tiers if tier not in covered]:
-                    writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
-        if begun is not None and not begun.wait_for(order.tiers[0], until - monotonic()):
-            raise TimeoutError(f"its own checkpoint was not written within {order.limit_s:g} s")
+        for rank in ranks:
+            covered = begun.tiers if begun is not None and rank == failed.rank else ()
+            if tiers := [tier for tier in order.tiers if tier not in covered]:
+                writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
+        left_s = began + order.total_s - monotonic()
+        if begun is not None and not self._await_writer(partial(begun.wait_for, order.tiers[0]), order.limit_s, left_s):
+            raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
+
+    def report_pending(self) -> None:
+        """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
+        for saving, context in self._savings.values():
+            for tier in Tier:
+                if context is self.context and not saving.wait_for(tier, 0.0):
+                    self._send_report(self._report(saving, SaveEvent.PROGRESS, tier, context))
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
@@ -405,22 +443,30 @@ class Saver:
     def finish(self, timeout_s: float | None = None) -> list[str]:
         """Wait until this round's checkpoints are durable. Log and return one message for each that is not.
 
-        timeout_s: the total timeout; None means `save_timeout`.
+        timeout_s: the total timeout; None waits until nothing has been written for `save_timeout`.
         """
+        began, is_total = monotonic(), timeout_s is not None
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
-        deadline = monotonic() + timeout_s
-        late: list[str] = []
         ours = [saving for saving, context in self._savings.values() if context is self.context]
         if timeout_s > LOG_WAIT_AFTER_S and not all(saving.wait(LOG_WAIT_AFTER_S) for saving in ours):
             steps = ", ".join(str(saving.step) for saving in ours if not saving.done)
             text = (
-                f"the training function has returned; waiting up to {timeout_s:g} s (save_timeout) for its "
-                f"checkpoints: step {steps}"
+                f"the training function has returned; waiting up to {timeout_s:g} s (save_timeout) "
+                f"{'' if is_total or self._settings.save_is_total else 'without progress '}"
+                f"for its checkpoints: step {steps}"
             )
             self._log("warning", text)
-        for saving in ours:
-            if not saving.wait(max(deadline - monotonic(), 0.0)):
-                late.append(f"step {saving.step} was not durable {timeout_s:g} s after the end (save_timeout)")
+
+        def wait_for_all(limit_s: float) -> bool:
+            until = monotonic() + limit_s
+            return all(saving.wait(until - monotonic()) for saving in ours)
+
+        if is_total:
+            wait_for_all(began + timeout_s - monotonic())
+        elif not wait_for_all(0.0):
+            self._await_writer(wait_for_all, timeout_s)
+        unfinished = [saving.step for saving in ours if not saving.done]
+        late = [f"step {step} was not durable {timeout_s:g} s after the end (save_timeout)" for step in unfinished]
         for text in late:
             self._log("error", text)
         if self._replicas is not None and self._current_context().rank == 0:
@@ -470,6 +516,7 @@ class Saver:
                 nbytes=outcome.nbytes,
                 digest=outcome.digest,
                 seconds=outcome.seconds,
+                write_s=outcome.write_s,
             )
         else:
             what = SaveEvent.FAILED if isinstance(outcome, Failed) else SaveEvent.BAD

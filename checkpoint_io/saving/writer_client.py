@@ -2,7 +2,7 @@
 
 Rules:
 - No call waits for a disk. A process that misses a checkpoint's deadline is killed, and replaced for the next
-  checkpoint. Training continues.
+  checkpoint. Training continues. The process moves the deadlines as it makes progress.
 - The process exits when the trainer's end of the socket closes. It is an ordinary child, so killing the rank's process
   tree also kills it.
 - A staging buffer (`image`) is released only when the process reports that, or has exited. A killed process that is
@@ -45,11 +45,13 @@ from ..writer.messages import (
     AssignWriters,
     BadWriterPacket,
     Damaged,
+    Deadlines,
     DropSave,
     Failed,
     FromWriter,
     Hashed,
     ImageReleased,
+    Supersede,
     UseImage,
     UseLayout,
     WriterReady,
@@ -123,6 +125,7 @@ class Child:
         lost: Why the process gets no more work, which is also the reason for its pending checkpoints to fail. Empty
             while it is healthy.
         ends: The monotonic time by which the process must exit, once it has been asked to.
+        moved_at: The monotonic time at which the process last made progress.
     """
 
     def __init__(self, agent: int) -> None:
@@ -143,11 +146,18 @@ class Child:
         self.ready = False
         self.lost = ""
         self.ends = inf
+        self.moved_at = 0.0
 
     def handle_reply(self, reply: FromWriter) -> Outcome | LogLine | None:
         """Update the pending checkpoints from a writer process's reply, and return what to report, if anything."""
         if isinstance(reply, WriterReady):
             self.ready = True
+            return None
+        if isinstance(reply, Deadlines):
+            self.moved_at = max(self.moved_at, reply.moved_at)
+            for save, due in reply.due:
+                if save in self.flights and not self.flights[save].abandoned:
+                    self.flights[save].due = due + GRACE_S
             return None
         if isinstance(reply, LogLine | Hashed | Damaged):
             return reply
@@ -172,15 +182,15 @@ class Child:
                 flight.abandoned = True
                 flight.left = ()
                 flight.due = min(flight.due, limit)
-        self._try_send(Abandon(epoch, round))
+        self.try_send(Abandon(epoch, round))
 
     def forward(self, order: DropSave | AssignWriters) -> None:
         """Send a request about a checkpoint if this process has that checkpoint, and has a tier left to cancel."""
         flight = self.flights.get(order.save)
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
-            self._try_send(order)
+            self.try_send(order)
 
-    def _try_send(self, order: Abandon | DropSave | AssignWriters) -> None:
+    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -333,6 +343,17 @@ class Writer:
                 self._outbox.append(ImageReleased(order.save, order.image))
                 self._wake_thread()
 
+    @property
+    def moved_at(self) -> float:
+        """The monotonic time at which a write last made progress. Takes no lock, so the caller may be interrupted."""
+        return max((child.moved_at for child in self._children[:]), default=0.0)
+
+    def supersede(self) -> None:
+        """Let a last checkpoint, which is not staged yet, replace the periodic ones that wait behind a slow write."""
+        with self._open():
+            for child in self._children:
+                child.try_send(Supersede())
+
     def is_writing(self, save: SaveId) -> bool:
         """Whether a writer process may still work on `save`, for example because it is stuck in the kernel."""
         with self._open():
@@ -413,7 +434,7 @@ class Writer:
                 self._mark_lost(child, "the writer process died")
                 if not again:
                     raise
-        tiers, due = order.tiers, order.began + order.deadline_s + GRACE_S
+        tiers, due = order.tiers, monotonic() + order.deadline_s + GRACE_S
         child.flights[order.save] = SaveInFlight(msgspec.structs.replace(order, values=()), due, tiers, set(tiers))
         if due < self._wakes:
             self._wake_thread()

@@ -13,10 +13,11 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.files import read_at, write_all
 from ...protocol.host.syscalls import memfd_create
 from ...protocol.messages.log_line import LogLine
+from ..format.names import local_name, saving_name
 from ..format.sidecar import Item
 
 PACKET_LIMIT = 32 << 10
@@ -76,13 +77,15 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
 
     layout, image: the ids of a layout and a staging buffer that were sent earlier.
     began: the time at which `save` was called.
-    deadline_s: the timeout for all tiers, counted from `began`.
+    deadline_s: the time allowed without progress.
+    is_total: `deadline_s` also limits the time from `began` for all tiers, apart from waits behind other shards.
+    queued_s: how long the rank has waited for the staging buffer, which is such a wait.
     local_dir, durable_dir: the directory of each tier; at least one is given.
     home: the directory with the key for sealing.
     seal: whether any value needs the reader's trust.
     node: the name of this node.
     function: see `Sidecar`.
-    last: see `SaveReport`.
+    last, periodic: see `SaveReport`.
     max_tries: how often the durable write is tried; 0 means until the deadline.
     """
 
@@ -102,6 +105,20 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     function: int = 0
     max_tries: int = 0
     last: bool = False
+    periodic: bool = False
+    is_total: bool = True
+    queued_s: float = 0.0
+
+    def folder(self, tier: Tier) -> str:
+        """Return the checkpoint's directory on `tier`."""
+        if tier is Tier.LOCAL:
+            return os.path.join(self.local_dir or "", local_name(self.save))
+        return os.path.join(self.durable_dir or "", saving_name(self.save))
+
+    def report(self, event: SaveEvent, tier: Tier) -> SaveReport:
+        """Return a report about this shard, without sizes and times."""
+        place = (self.save, event, tier, self.rank, self.node if tier is Tier.LOCAL else "", self.world_size)
+        return SaveReport(*place, alone=len(self.tiers) == 1, last=self.last, periodic=self.periodic)
 
     @property
     def tiers(self) -> tuple[Tier, ...]:
@@ -121,6 +138,10 @@ class DropSave(msgspec.Struct, frozen=True, tag="drop"):
     """Cancels a checkpoint unless it is done: its unfinished files are removed, and its staging buffer is released."""
 
     save: SaveId
+
+
+class Supersede(msgspec.Struct, frozen=True, tag="supersede"):
+    """Announces a last checkpoint, which may need the staging buffer of a periodic one that is still queued."""
 
 
 class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
@@ -153,6 +174,7 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
     digest: the digest of its sidecar.
     seconds: the time since `WriteSave.began`.
     reported: whether the writer has already reported this to the agent.
+    write_s: see `SaveReport`.
     """
 
     save: SaveId
@@ -161,6 +183,14 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
     digest: bytes
     seconds: float
     reported: bool = False
+    write_s: float = 0.0
+
+
+class Deadlines(msgspec.Struct, frozen=True, tag="deadlines"):
+    """The current deadline of each pending shard, and the time at which any of them last advanced."""
+
+    due: tuple[tuple[SaveId, float], ...]
+    moved_at: float
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
@@ -198,8 +228,8 @@ class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
     wait_s: float
 
 
-ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | AssignWriters | LargeMessage
-FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed
+ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | Supersede | AssignWriters | LargeMessage
+FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed | Deadlines
 
 LAYOUTS = 4
 """The number of layouts that each side remembers."""

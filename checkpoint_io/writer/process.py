@@ -7,6 +7,10 @@ Rules:
 - Plain tensors are hashed before they are written, so that replicas are written once (`saving/replicas.py`).
 - A staging buffer is released as soon as the local shard is written. The durable shard is copied from the local one,
   and each chunk is verified on the way.
+- Behind a slow write, the newest waiting checkpoint replaces the older periodic ones. Ranks may differ in what is still
+  waiting, so the controller then cancels a replaced checkpoint on all of them. The slowest disk thus sets the pace.
+- The queues are bounded: beyond MAX_QUEUED, a shard keeps its staging buffer, so that the rank skips or waits.
+- A third thread reports progress to the agent, and the deadlines that follow from it to the rank (`transfer.py`).
 - A cancelled checkpoint leaves the queue at once, or stops after the current chunk. Every tier still gets a result.
 - An error affects only its tier. A transient error on the durable tier is retried until the deadline, or until a newer
   checkpoint is waiting.
@@ -20,27 +24,28 @@ Rules:
 
 import mmap
 import os
+import select
 import signal
 import socket
 import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from time import monotonic
 
 import msgspec
 
-from ...protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from ...protocol.checkpoints import GIVEN_UP, REPLACED, SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..format.folder_key import NoKey, make_key
-from ..format.names import data_name, local_name, saving_name
 from ..format.sidecar import CHUNK
 from .messages import (
     LAYOUTS,
@@ -48,11 +53,13 @@ from .messages import (
     Abandon,
     AssignWriters,
     Damaged,
+    Deadlines,
     DropSave,
     Failed,
     FromWriter,
     Hashed,
     ImageReleased,
+    Supersede,
     ToWriter,
     UseImage,
     UseLayout,
@@ -63,17 +70,15 @@ from .messages import (
     receive_order,
     send,
 )
-from .shard_contents import ShardContents
 from .shard_file import (
-    ByteMemory,
-    ByteSource,
-    Copy,
     DamagedCopy,
     ShardUnwritable,
     WrittenShard,
     name_of,
     write_shard,
 )
+from .task import Dropped, SaveTask
+from .transfer import WriteTimeout
 
 IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP_LIMIT_S = 5.0
@@ -85,63 +90,12 @@ GATHER_S = 5.0
 """How long a rank waits for the checksums of slower ranks, in addition to the time that its own hashing took."""
 GATHER_SHARE = 0.1
 """The wait is also limited to this fraction of `save_timeout`."""
-
-
-class Dropped(Exception):
-    """The checkpoint was cancelled."""
-
-
-class WriteTimeout(Exception):
-    """The deadline for writing a shard has passed."""
-
-
-class SaveTask:
-    """One shard to write. Only one thread works on it at a time; the main thread sets `dropped`."""
-
-    def __init__(self, order: WriteSave, layout: UseLayout, image: memoryview) -> None:
-        self.order = order
-        self.due = order.began + order.deadline_s
-        self.dropped = False
-        self.unanswered = list(order.tiers)
-        """The tiers whose result has not been sent to the rank."""
-        self.copy: Copy | None = None
-        """The local file from which the durable tier is written once the staging buffer is released."""
-        self.key: bytes | None = None
-        self.writers: tuple[int, ...] | None = None
-        """The rank's answer to `Hashed`. Set by the main thread."""
-        self.contents = ShardContents(order, layout)
-        self._image: memoryview | None = image
-
-    def folder(self, tier: Tier) -> str:
-        if tier is Tier.LOCAL:
-            return os.path.join(self.order.local_dir or "", local_name(self.order.save))
-        return os.path.join(self.order.durable_dir or "", saving_name(self.order.save))
-
-    def sources(self, tier: Tier) -> list[ByteSource]:
-        tensors = self.copy if self.copy is not None else ByteMemory(*self.contents.parts(self.image, tier))
-        return [tensors, ByteMemory(self.contents.values)] if self.contents.values else [tensors]
-
-    @property
-    def image(self) -> memoryview:
-        if self._image is None:
-            raise RuntimeError(f"the staging buffer of {self.order.save} was read after its release")
-        return self._image
-
-    def copy_from(self, local: WrittenShard, buffer: bytearray) -> None:
-        """Open the local shard's file, and use it as the source for the durable tier."""
-        path = os.path.join(self.folder(Tier.LOCAL), data_name(self.order.rank, 0))
-        self.copy = Copy(path, local.files[0], self.contents.share_bytes, buffer)
-
-    def forget_image(self) -> bool:
-        """Drop the reference to the staging buffer. Return False if it was already dropped."""
-        held, self._image = self._image is not None, None
-        return held
-
-    def check(self) -> None:
-        if self.dropped:
-            raise Dropped
-        if monotonic() >= self.due:
-            raise WriteTimeout
+TICK_S = 0.25
+SLOW_S = 1.0
+"""Checkpoints are replaced only behind a write that has taken this long. A cancellation reaches all ranks much sooner,
+so they cannot keep replacing each other's choices."""
+MAX_QUEUED = 4
+"""The shards that may wait for the durable tier without a staging buffer. Each keeps a local file open."""
 
 
 class ShardWriter:
@@ -157,6 +111,8 @@ class ShardWriter:
         """Guards the fields below. Notified of new tasks, cancelled tasks and shutdown."""
         self._queues: dict[Tier, deque[SaveTask]] = {Tier.LOCAL: deque(), Tier.DURABLE: deque()}
         self._tasks: list[SaveTask] = []
+        self._active: dict[Tier, SaveTask] = {}
+        """The task that each tier's thread is working on."""
         self._ended = False
         self._logged_key_errors: set[str] = set()
         self._buffer = bytearray()
@@ -164,6 +120,7 @@ class ShardWriter:
             threading.Thread(target=self._serve, args=(tier,), name=f"perdure-{tier.value}", daemon=True)
             for tier in self._queues
         ]
+        self._threads.append(threading.Thread(target=self._monitor, name="perdure-progress", daemon=True))
 
     def run(self) -> None:
         for thread in self._threads:
@@ -203,6 +160,8 @@ class ShardWriter:
                 self._drop(lambda save: (save.epoch, save.round) != wanted)
             elif isinstance(order, DropSave):
                 self._drop(lambda save: save == order.save)
+            elif isinstance(order, Supersede):
+                self._supersede(self._tasks)
             elif isinstance(order, AssignWriters):
                 self._assign(order)
         finally:
@@ -223,8 +182,28 @@ class ShardWriter:
         with self._changed:
             self._tasks.append(task)
             # Durable-only tasks pass through the local queue too, so that they reach the durable tier in order.
-            self._queues[Tier.LOCAL].append(task)
-            self._changed.notify_all()
+            self._enqueue(task, Tier.LOCAL)
+
+    def _enqueue(self, task: SaveTask, tier: Tier) -> None:
+        task.transfer.enqueue()
+        self._queues[tier].append(task)
+        self._changed.notify_all()
+
+    def _supersede(self, tasks: Iterable[SaveTask]) -> None:
+        with self._changed:
+            for task in tasks:
+                task.is_superseded = task.order.periodic
+        self._replace_superseded()
+
+    def _replace_superseded(self) -> None:
+        with self._changed:
+            queue, active = self._queues[Tier.DURABLE], self._active.get(Tier.DURABLE)
+            is_slow = active is not None and active.transfer.write_s >= SLOW_S
+            replaced = [task for task in queue if is_slow and task.is_superseded]
+            for task in replaced:
+                queue.remove(task)
+        for task in replaced:
+            self._finish(task, REPLACED)
 
     def _assign(self, order: AssignWriters) -> None:
         with self._changed:
@@ -254,36 +233,52 @@ class ShardWriter:
     def _warn(self, text: str) -> None:
         self._reply(LogLine.of(CheckpointsEvent(clip(text, WHY_LIMIT), level="warning")))
 
-    def _report_to_agent(self, order: WriteSave, written: Written) -> bool:
-        """Report a written shard to the agent. Return False if the rank must report it instead."""
+    def _report_to_agent(self, report: SaveReport) -> bool:
+        """Send a report to the agent without blocking. Return False if it was not sent."""
         if self._agent is None:
             return False
-        tier, node = written.tier, order.node if written.tier is Tier.LOCAL else ""
-        report = SaveReport(
-            *(order.save, SaveEvent.WRITTEN, tier, order.rank, node, order.world_size),
-            nbytes=written.nbytes,
-            digest=written.digest,
-            seconds=written.seconds,
-            alone=len(order.tiers) == 1,
-            last=order.last,
-        )
         try:
             self._agent.send(msgspec.msgpack.encode(SaveReports((report,))), socket.MSG_DONTWAIT)
         except OSError:
             return False
         return True
 
-    # ---- the two threads ------------------------------------------------------------------------------------
+    # ---- the progress thread --------------------------------------------------------------------------------
+
+    def _monitor(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._tasks or self._ended)
+                if self._changed.wait_for(lambda: self._ended, TICK_S):
+                    return
+                self._report_progress()
+                due = tuple((task.order.save, task.transfer.due) for task in self._tasks)
+                moved_at = max((task.transfer.moved_at for task in self._active.values()), default=0.0)
+            if due and _has_room(self._end):
+                self._reply(Deadlines(due, moved_at))
+            self._replace_superseded()
+
+    def _report_progress(self) -> None:
+        for tier, active in self._active.items():
+            for task in (active, *self._queues[tier]):
+                if task.unanswered and not task.dropped and self._agent is not None and _has_room(self._agent):
+                    shard = task.order.report(SaveEvent.PROGRESS, task.unanswered[0])
+                    if report := task.transfer.progress(shard, active.transfer.moved_at):
+                        self._report_to_agent(report)
+
+    # ---- the threads of the tiers ---------------------------------------------------------------------------
 
     def _serve(self, tier: Tier) -> None:
         queue = self._queues[tier]
         work = self._do_local if tier is Tier.LOCAL else self._do_durable
         while True:
             with self._changed:
+                self._active.pop(tier, None)
                 self._changed.wait_for(lambda: queue or self._ended)
                 if not queue:
                     return
-                task = queue.popleft()
+                task = self._active[tier] = queue.popleft()
+                task.transfer.dequeue()
             try:
                 work(task)
             except Exception:
@@ -296,7 +291,7 @@ class ShardWriter:
         example because it is frozen, everything is written, which is always safe.
         """
         began = monotonic()
-        checksums, sizes = task.contents.hash(task.image, lambda: task.dropped)
+        checksums, sizes = task.hash()
         if not checksums or task.dropped:
             return
         wait_s = min(GATHER_S + monotonic() - began, GATHER_SHARE * task.order.deadline_s)
@@ -314,27 +309,34 @@ class ShardWriter:
                 self._fail(task, Tier.LOCAL, str(error))
         with self._changed:
             goes_on = not task.dropped and task.order.durable_dir is not None
+            older = list(self._queues[Tier.DURABLE])
             if goes_on:
-                self._queues[Tier.DURABLE].append(task)
-                self._changed.notify_all()
-        if not goes_on:
+                self._enqueue(task, Tier.DURABLE)
+        if goes_on:
+            self._supersede(older)
+        else:
             self._finish(task)
 
     def _free_image(self, task: SaveTask, shard: WrittenShard) -> None:
+        if len(self._queues[Tier.DURABLE]) >= MAX_QUEUED:
+            return
         if not self._buffer:
             self._buffer = bytearray(CHUNK)
         try:
             task.copy_from(shard, self._buffer)
         except OSError as error:
-            self._warn(f"{task.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead")
+            self._warn(
+                f"{task.order.folder(Tier.LOCAL)}: {name_of(error)}; the durable copy is made from memory instead"
+            )
         else:
             self._release(task)
 
     def _do_durable(self, task: SaveTask) -> None:
-        pause, tries = FIRST_PAUSE_S, 1
+        pause, tries, due = FIRST_PAUSE_S, 1, inf
         while (error := self._write(task, Tier.DURABLE)) is not None:
+            due = min(due, task.transfer.due)  # the progress of a try that fails does not allow further tries
             retries = error.code in TRANSIENT and tries != task.order.max_tries
-            reason = self._wait_to_retry(task, pause) if retries else "not retried"
+            reason = self._wait_to_retry(task, pause, due) if retries else "not retried"
             if reason:
                 self._fail(task, Tier.DURABLE, f"{error} ({tries} tries; {reason})" if tries > 1 else str(error))
                 break
@@ -343,10 +345,10 @@ class ShardWriter:
             pause, tries = min(pause * 2, LONGEST_PAUSE_S), tries + 1
         self._finish(task)
 
-    def _wait_to_retry(self, task: SaveTask, pause: float) -> str:
+    def _wait_to_retry(self, task: SaveTask, pause: float, due: float) -> str:
         """Wait to retry a failed shard write and return an empty string, or return the reason for giving up."""
         until = monotonic() + pause
-        if until >= task.due:
+        if until >= due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
         queue = self._queues[Tier.DURABLE]
         with self._changed:
@@ -360,12 +362,14 @@ class ShardWriter:
         try:
             sources = task.sources(tier)
             sidecar = partial(task.contents.sidecar, tier, task.key)
-            shard = write_shard(task.folder(tier), order.rank, sources, sidecar, task.check)
+            task.transfer.begin_tier(sum(source.size for source in sources))
+            shard = write_shard(
+                task.order.folder(tier), order.rank, sources, sidecar, task.check, task.transfer.advance
+            )
         except ShardUnwritable as error:
             return error
-        except WriteTimeout:
-            late = f"not written within {order.deadline_s:g} s of the save; the disk is too slow for it"
-            return ShardUnwritable(f"{task.folder(tier)}: {late}")
+        except WriteTimeout as late:
+            return ShardUnwritable(f"{task.order.folder(tier)}: {late}")
         except DamagedCopy as error:
             self._reply(Damaged(order.save, Tier.LOCAL, clip(str(error), WHY_LIMIT)))
             return ShardUnwritable(f"its copy on the local tier is damaged: {error}")
@@ -375,9 +379,11 @@ class ShardWriter:
             self._free_image(task, shard)
         else:
             self._release(task)  # first, so that a trainer that has waited for this shard finds its buffer free
-        task.unanswered.remove(tier)
-        written = Written(order.save, tier, shard.nbytes, shard.digest, monotonic() - order.began)
-        self._reply(msgspec.structs.replace(written, reported=self._report_to_agent(order, written)))
+        with self._changed:  # so that no progress report follows the result
+            task.unanswered.remove(tier)
+        report = task.transfer.written(order.report(SaveEvent.WRITTEN, tier), shard)
+        reported = self._report_to_agent(report)
+        self._reply(Written(order.save, tier, shard.nbytes, shard.digest, report.seconds, reported, report.write_s))
         return None
 
     def _find_key(self, task: SaveTask) -> None:
@@ -409,8 +415,16 @@ class ShardWriter:
             self._reply(ImageReleased(task.order.save, task.order.image))
 
     def _fail(self, task: SaveTask, tier: Tier, why: str) -> None:
-        task.unanswered.remove(tier)
+        with self._changed:
+            task.unanswered.remove(tier)
         self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT)))
+
+
+def _has_room(end: socket.socket) -> bool:
+    """Whether most of a socket's buffer is free. Progress reports must not fill it while the receiver is frozen."""
+    poller = select.poll()
+    poller.register(end, select.POLLOUT)
+    return bool(poller.poll(0))
 
 
 def main(descriptor: int, agent: int) -> None:

@@ -5,7 +5,7 @@ durable tier gets the image without those. The local tier gets the same, or with
 followed by everything else. The durable file is therefore always a prefix of the local one, and can be copied from it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 from xxhash import xxh3_128
@@ -20,6 +20,14 @@ ALIGNMENT = 64
 
 Span = tuple[int, int]
 """Start and end of a part of the image."""
+
+
+def checksum_of(item: Item, data: Iterable[bytes | memoryview]) -> bytes:
+    """Return the checksum of a tensor's name, shape and bytes; see `Item.digest`."""
+    checksum = xxh3_128(repr((item.fqn, item.dtype, item.shape, item.offsets, item.sizes)).encode())
+    for part in data:
+        checksum.update(part)
+    return checksum.digest()
 
 
 class ShardContents:
@@ -41,24 +49,11 @@ class ShardContents:
         self._writers = dict.fromkeys(layout.held, -1) | dict(zip(layout.held, layout.writers, strict=False))
         self._checks: dict[str, bytes] = {}
 
-    def hash(
-        self, image: memoryview, stop: Callable[[], bool], known: Mapping[str, bytes] | None = None
-    ) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
-        """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once.
-
-        known: checksums that need not be computed again, by name.
-        """
+    def hash(self, checksum: Callable[[Item], bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once."""
         items = self._share
         for number in self._layout.hashed:
-            if stop():
-                return (), ()
-            item = items[number]
-            if known and item.fqn in known:
-                items[number] = replace(item, digest=known[item.fqn])
-                continue
-            checksum = xxh3_128(repr((item.fqn, item.dtype, item.shape, item.offsets, item.sizes)).encode())
-            checksum.update(image[item.data_at : item.data_at + item.nbytes])
-            items[number] = replace(item, digest=checksum.digest())
+            items[number] = replace(items[number], digest=checksum(items[number]))
         shareable = [items[number] for number in self._layout.shareable]
         return tuple(item.digest for item in shareable), tuple(item.length for item in shareable)
 
@@ -77,10 +72,9 @@ class ShardContents:
         self._share, self._share_spans, self.share_bytes = _packed(share, 0)
         self._extra, self._extra_spans, _ = _packed(extra, self.share_bytes)
 
-    def parts(self, image: memoryview, tier: Tier) -> list[memoryview]:
+    def spans(self, tier: Tier) -> list[Span]:
         """Return the parts of the staging buffer that make up the shard's tensor file on `tier`."""
-        spans = self._share_spans + (self._extra_spans if tier is Tier.LOCAL else [])
-        return [image[start:end] for start, end in spans]
+        return self._share_spans + (self._extra_spans if tier is Tier.LOCAL else [])
 
     def sidecar(self, tier: Tier, key: bytes | None, files: tuple[DataFile, ...]) -> bytes:
         """Return the shard's encoded sidecar. key: authenticates its pickled values, if they need that."""

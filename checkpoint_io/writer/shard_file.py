@@ -9,22 +9,29 @@ Rules:
 - Writeback of each chunk starts at once (sync_file_range), which measured 1.4 times as fast as a single final fsync.
   This is skipped if the disk's work would take the trainer's core.
 - Data is written while it is still in the CPU cache from hashing, which leaves memory bandwidth to the trainer.
+  Network file systems get whole chunks instead: Lustre, for example, bypasses the page cache only from 2 MiB on.
+- A large file is synced at intervals. Otherwise the last sync could take minutes without any sign of progress.
 """
 
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from pathlib import Path
+from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ...protocol.host.files import FULL, reserve, start_writing, sync_directory
+from ...protocol.host.mounts import mount_of
 from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
 
 PIECE = 256 << 10
 """Bytes hashed and written at a time. This fits in the L2 cache of any server core."""
+NETWORK_KINDS = ("lustre", "nfs", "gpfs", "beegfs", "ceph", "wekafs", "panfs", "cifs", "smb", "fuse", "virtiofs", "9p")
+"""How the types of network file systems begin."""
+SYNC_BYTES = 64 * CHUNK
 CORES_TO_OVERLAP = 3
 """The cores needed for early writeback: for the trainer, the writer and the disk driver. With two, it cost the training
 loop 83 to 110 ms per 256 MiB instead of 62, and made the checkpoint durable less than 10 % sooner."""
@@ -100,8 +107,14 @@ class Copy:
             done += count
 
 
-ByteSource = ByteMemory | Copy
-"""A file's bytes. `chunks` yields CHUNK bytes at a time, in views that are valid until the next chunk is requested."""
+class ByteSource(Protocol):
+    """A file's bytes."""
+
+    size: int
+
+    def chunks(self) -> Iterator[Sequence[memoryview]]:
+        """Yield CHUNK bytes at a time, in views that are valid until the next chunk is requested."""
+        ...
 
 
 class WrittenShard(NamedTuple):
@@ -121,12 +134,14 @@ def write_shard(
     sources: Sequence[ByteSource],
     sidecar: Callable[[tuple[DataFile, ...]], bytes],
     check: Callable[[], None],
+    advance: Callable[[int], None] = lambda nbytes: None,
 ) -> WrittenShard:
     """Write one data file per source into `folder`, and then the sidecar that `sidecar` builds for those files.
 
-    `check` is called between chunks, and may raise to end the attempt. Raises ShardUnwritable, DamagedCopy.
+    `check` is called between chunks, and may raise to end the attempt. `advance` receives the size of each write.
+    Raises ShardUnwritable, DamagedCopy.
     """
-    attempt = _Attempt(folder, check)
+    attempt = _Attempt(folder, check, advance)
     try:
         return attempt.write(rank, sources, sidecar)
     except OSError as error:
@@ -138,13 +153,16 @@ def write_shard(
 
 
 class _Attempt:
-    def __init__(self, folder: str, check: Callable[[], None]) -> None:
+    def __init__(self, folder: str, check: Callable[[], None], advance: Callable[[int], None]) -> None:
         self.at = folder
         """The path that is being worked on."""
         self.free: int | None = None
         """The free bytes on the file system at the start, for error messages."""
         self._folder = folder
         self._check = check
+        self._advance = advance
+        self._kind = ""
+        """The type of the file system."""
         self._files: list[str] = []
         """The files to remove on failure."""
         self._made_folder = False
@@ -154,6 +172,7 @@ class _Attempt:
     ) -> WrittenShard:
         self._check()
         self._make_folder()
+        self._kind = mount.kind if (mount := mount_of(Path(self._folder).resolve())) else ""
         names = [data_name(rank, number) for number in range(len(sources))]
         self._clear([*names, data_name(rank, len(names)), sidecar_name(rank)])
         self._check_space(sum(source.size for source in sources))
@@ -251,26 +270,31 @@ class _Attempt:
         at, overlaps = 0, len(os.sched_getaffinity(0)) >= CORES_TO_OVERLAP
         for chunk in source.chunks():
             self._check()
-            digests.append(_write_hashed(file, chunk, at))
+            digests.append(self._write_hashed(file, chunk, at))
             nbytes = sum(map(len, chunk))
             if overlaps:
                 start_writing(file, at, nbytes)
             at += nbytes
+            if at % SYNC_BYTES == 0:
+                os.fdatasync(file)
         return tuple(digests)
 
-
-def _write_hashed(file: int, chunk: Sequence[memoryview], at: int) -> int:
-    """Write a chunk at offset `at` and return its digest."""
-    digest = xxh3_64()
-    for view in chunk:
-        for begin in range(0, len(view), PIECE):
-            piece = view[begin : begin + PIECE]
+    def _write_hashed(self, file: int, chunk: Sequence[memoryview], at: int) -> int:
+        """Write a chunk at offset `at` and return its digest."""
+        if self._kind.startswith(NETWORK_KINDS):
+            pieces = chunk if len(chunk) == 1 else [memoryview(b"".join(chunk))]
+        else:
+            pieces = [view[begin : begin + PIECE] for view in chunk for begin in range(0, len(view), PIECE)]
+        digest = xxh3_64()
+        for piece in pieces:
             digest.update(piece)
             done = 0
             while done < len(piece):
-                done += os.pwrite(file, piece[done:], at + begin + done)
-        at += len(view)
-    return digest.intdigest()
+                count = os.pwrite(file, piece[done:], at + done)
+                self._advance(count)
+                done += count
+            at += done
+        return digest.intdigest()
 
 
 def name_of(error: OSError) -> str:

@@ -44,7 +44,8 @@ def test_the_writer_reports_a_shard_directly_to_the_agent(tmp_path: Path) -> Non
     agent.settimeout(DEADLINE_S)
     with agent, rank, training(agent=rank.fileno()) as trainer:
         trainer.write(7, tmp_path / "l", tmp_path / "d", node="n1")
-        heard = [decode_from_rank(agent.recv(RANK_MESSAGE_LIMIT)) for _ in range(2)]
+        messages = iter(lambda: decode_from_rank(agent.recv(RANK_MESSAGE_LIMIT)), None)
+        heard = [next(each for each in messages if each.reports[0].event is not SaveEvent.PROGRESS) for _ in range(2)]
         written = [each for each in trainer.finish(7) if isinstance(each, Written)]
         assert heard == [
             SaveReports(
@@ -52,6 +53,7 @@ def test_the_writer_reports_a_shard_directly_to_the_agent(tmp_path: Path) -> Non
                     SaveReport(
                         *(SaveId(7, 9, 4), SaveEvent.WRITTEN, each.tier, 2, "n1" if each.tier is Tier.LOCAL else "", 3),
                         *(each.nbytes, each.digest, each.seconds),
+                        write_s=each.write_s,
                     ),
                 )
             )

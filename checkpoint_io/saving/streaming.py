@@ -1,0 +1,117 @@
+"""Writes a shard straight from the trainer's tensors, while the training thread waits.
+
+The files are the same as those from a staging buffer, but only one chunk is in memory at a time. This serves rescues,
+and states for which no staging buffer fits. If the wait ends early, the tensors may change. The shard is then never
+completed, because `Transfer.check` fails from that moment on.
+"""
+
+import os
+import threading
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
+from ..format.folder_key import make_key
+from ..format.sidecar import CHUNK
+from ..state.flatten import Flat
+from ..state.layout import PAGE, Layout
+from ..state.round_context import Around
+from ..writer.messages import WriteSave
+from ..writer.shard_contents import ShardContents, Span
+from ..writer.shard_file import ByteMemory, ByteSource, WrittenShard, write_shard
+from ..writer.transfer import Transfer
+from .buffers import describe_layout
+from .tensor_reader import TensorReader
+
+T = TypeVar("T")
+
+
+class _TensorFile:
+    """The bytes that some spans of a filled staging buffer would have. Each span consists of whole items."""
+
+    def __init__(self, layout: Layout, reader: TensorReader, spans: Sequence[Span]) -> None:
+        self._layout, self._reader, self._spans = layout, reader, spans
+        self.size = sum(end - start for start, end in spans)
+
+    def _parts(self) -> Iterator[bytes | memoryview]:
+        items, frames = self._layout.items, self._layout.frames
+        starts = [item.at for item in items]
+        for start, end in self._spans:
+            for number in range(bisect_left(starts, start), bisect_left(starts, end)):
+                item = items[number]
+                yield frames[2 * number][1]
+                yield from self._reader.pieces(item.fqn) if item.nbytes else ()
+                yield frames[2 * number + 1][1] + bytes(-item.length % PAGE)
+
+    def chunks(self) -> Iterator[Sequence[memoryview]]:
+        chunk, used = memoryview(bytearray(min(CHUNK, self.size))), 0
+        for part in self._parts():
+            rest = memoryview(part)
+            while count := min(len(rest), CHUNK - used):
+                chunk[used : used + count] = rest[:count]
+                rest, used = rest[count:], (used + count) % CHUNK
+                if not used:
+                    yield [chunk]
+        if used:
+            yield [chunk[:used]]
+
+
+class StreamedShard:
+    """One shard. Call `hash`, optionally `contents.assign`, `write` for each tier, and `close`.
+
+    pause: wraps each short wait for the writing thread.
+    """
+
+    def __init__(
+        self,
+        order: WriteSave,
+        layout: Layout,
+        flat: Flat,
+        transfer: Transfer,
+        on_progress: Callable[[SaveReport], None],
+        *,
+        atomic: bool,
+    ) -> None:
+        self.contents = ShardContents(order, describe_layout(layout, 0, atomic=atomic))
+        self.pause: Around = nullcontext
+        self._order, self._layout, self._transfer, self._on_progress = order, layout, transfer, on_progress
+        self._reader = TensorReader(flat.tensors | flat.local)
+
+    def close(self) -> None:
+        self._reader.close()
+
+    def hash(self, tier: Tier, known: Mapping[str, bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        """See `ShardContents.hash`. tier: the one that is written first. known: checksums that exist, by name."""
+        hashed = (self._layout.items[number] for number in self._layout.hashed)
+        items = [item for item in hashed if item.fqn not in known]
+        found = {**known, **self._run(partial(self._reader.checksums, items, self._transfer.advance), tier)}
+        return self.contents.hash(lambda item: found[item.fqn])
+
+    def write(self, tier: Tier) -> SaveReport:
+        """Write the shard to `tier`, and return the report of that. Raises ShardUnwritable, WriteTimeout."""
+        files = self._run(partial(self._write, tier), tier)
+        return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
+
+    def _run(self, work: Callable[[], T], tier: Tier) -> T:
+        wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._on_progress)
+
+        def wait_paused(thread: threading.Thread) -> None:
+            with self.pause():
+                wait(thread)
+
+        return self._transfer.run(work, wait_paused)
+
+    def _write(self, tier: Tier) -> WrittenShard:
+        order, contents, transfer, key = self._order, self.contents, self._transfer, None
+        if order.seal and order.home is not None:
+            os.makedirs(order.home, exist_ok=True)
+            key = make_key(Path(order.home))
+        sources: list[ByteSource] = [_TensorFile(self._layout, self._reader, contents.spans(tier))]
+        sources += [ByteMemory(contents.values)] if contents.values else []
+        transfer.begin_tier(sum(source.size for source in sources))
+        folder, sidecar = os.path.abspath(order.folder(tier)), partial(contents.sidecar, tier, key)
+        return write_shard(folder, order.rank, sources, sidecar, transfer.check, transfer.advance)
