@@ -57,5 +57,7 @@ class RoundContext:
     compare: Callable[[int, Mapping[str, Any] | None], None] = lambda step, state: None
     spills: Callable[[int], bool] = lambda step: False
     """Whether a step's local checkpoint also goes to the durable tier, because the local tier is full."""
+    node_ranks: int = 1
+    """The number of this round's ranks on this node, which share its memory."""
     is_tentative: Callable[[], bool] = lambda: False
     must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False

@@ -256,6 +256,7 @@ class Checkpoints:
                 round=round.index,
                 function=enter.function if enter is not None else 0,
                 resume=round.resume,
+                node_ranks=enter.local_world_size if enter is not None else 1,
                 store=None if enter is None else lambda: _store_of(enter, self._note),
                 section=lambda: _section_of(round),
                 atomic=round.atomic,
