@@ -15,7 +15,8 @@ from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.checkpoint_io.writer import process, shard_file, transfer
 from perdure.protocol.checkpoints import REPLACED, SaveEvent, Tier
 from perdure.protocol.host.mounts import Mount
-from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, decode_from_rank
+from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT
+from perdure.protocol.messages.codec import decode_from_rank
 
 DEADLINE_S = 120.0
 STATE = {"w": torch.ones(10_000)}
