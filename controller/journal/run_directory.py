@@ -231,7 +231,7 @@ def _check_ownership(path: Path) -> None:
 
 def _check_writable(path: Path) -> None:
     # Try a real write, because permission bits do not apply to root and do not reveal a read-only file system.
-    why = check_writable(path)
+    why = check_writable(path, commits=False)
     if why:
         raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
 

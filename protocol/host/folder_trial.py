@@ -1,12 +1,13 @@
 """Checks that a directory is writable by writing to it, because permission bits and free space are unreliable."""
 
+import errno
 import os
 import secrets
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import TRASH, remove_file, sync_directory, write_all
+from .files import TRASH, delete_tree, remove_file, sync_directory, write_all
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -20,13 +21,16 @@ _running: set[threading.Thread] = set()
 """Threads that `within` is currently waiting for."""
 
 
-def check_writable(folder: Path) -> str:
+def check_writable(folder: Path, *, commits: bool = True) -> str:
     """Create `folder` and test the operations that a checkpoint needs: write, sync, read back, rename and delete.
 
     Return an error message, or an empty string on success. Blocks if the file system hangs; use `within` for a timeout.
+    With `commits`, also rename a directory that holds a file, as a commit does. Some bucket mounts rename only files.
     """
     for _ in range(MAX_ATTEMPTS):
         result = _try_once(folder)
+        if result == "" and commits:
+            result = _try_commit(folder)
         if result is not None:
             return result
     return f"cannot keep a file in {folder}: another process keeps deleting it"
@@ -57,6 +61,26 @@ def _try_once(folder: Path) -> str | None:
         if written and isinstance(error, FileNotFoundError):
             return None
         return f"cannot {operation}: {error.strerror or error}"
+    return ""
+
+
+def _try_commit(folder: Path) -> str | None:
+    """Rename a directory with a file in it. Return an error message, or None if a cleanup has deleted it."""
+    first, second = (folder / f"{TRIAL}{secrets.token_hex(8)}" for _ in range(2))
+    try:
+        first.mkdir()
+        (first / "shard").touch()
+        os.rename(first, second)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE):
+            return None
+        return (
+            f"cannot create and rename a directory in {folder}, which commits a checkpoint: {error.strerror or error} "
+            "(a mounted bucket needs a hierarchical namespace)"
+        )
+    finally:
+        delete_tree(first)
+        delete_tree(second)
     return ""
 
 

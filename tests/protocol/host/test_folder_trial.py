@@ -1,5 +1,6 @@
 """The check that a directory is writable, and its timeout."""
 
+import errno
 import os
 import threading
 from pathlib import Path
@@ -48,3 +49,15 @@ def test_a_check_that_hangs_is_abandoned() -> None:
     assert within(0.01, lambda: "" if release.wait(60) else "never", "late") == "late"
     release.set()
     assert within(60.0, lambda: "result", "late") == "result"
+
+
+def test_a_mount_that_renames_only_files_takes_no_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rename(old: Path, new: Path) -> None:
+        if old.is_dir() and os.listdir(old):
+            raise OSError(errno.EMFILE, "Too many open files")
+        os.replace(old, new)
+
+    monkeypatch.setattr(os, "rename", rename)
+    assert "rename a directory" in check_writable(tmp_path)
+    assert check_writable(tmp_path, commits=False) == ""
+    assert list(tmp_path.iterdir()) == []
