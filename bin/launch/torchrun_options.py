@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
+from ...protocol.host.gpus import count_gpus, torch_has_rocm
 from ...protocol.host.interfaces import interface_addresses
 from ...protocol.run_files.keys import given_source
 from ...protocol.settings import LEAVE_SHARE
@@ -56,14 +57,9 @@ def ranks(text: str) -> int:
 
 
 def visible_gpus(environ: Mapping[str, str], devices: Sequence[str]) -> int:
-    """Return the number of GPUs that ranks can see. `devices` lists the names in /dev."""
-    there = sum(bool(re.fullmatch(r"nvidia\d+", name)) for name in devices)
-    chosen = environ.get("CUDA_VISIBLE_DEVICES")
-    if chosen is None:
-        return there
-    names = [name.strip() for name in chosen.split(",")]
-    wrong = next((i for i, name in enumerate(names) if name in ("", "-1", "NoDevFiles")), len(names))
-    return min(there, wrong)  # CUDA ignores entries from the first invalid one on
+    """Return the number of GPUs that the installed torch can use. `devices` lists the names in /dev."""
+    # Many CPUs include an AMD GPU, which only a ROCm build of torch uses.
+    return count_gpus(environ, [name for name in devices if name != "kfd" or torch_has_rocm()])
 
 
 def node_range(text: str) -> tuple[int, int]:
