@@ -19,7 +19,11 @@ from .step_script import step_section
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "slurm" / "job.sbatch"
 
 CPUS_OF_A_RANK = 4
-"""CPUs per rank, for the trainer and its data loader, as in the example."""
+"""CPUs per rank, for the trainer, NCCL's proxy thread, the checkpoint writer and one data loader worker.
+
+This is a minimum, because Slurm rejects a request above a node's size, and the script may be generated without access
+to the cluster. `slurm_site.py` reports if the partition has far more CPUs for each GPU.
+"""
 
 
 class JobRequest(msgspec.Struct, frozen=True):

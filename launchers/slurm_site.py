@@ -106,6 +106,7 @@ def site_warnings(site: Site, script: str, notice_s: float) -> Iterator[str]:
     ):
         yield "this cluster has GPUs, but the script requests none: add --sbatch gpus-per-node=N"
     yield from _check_memory(site, script)
+    yield from _check_cpus(site, script)
     if (ports := site.config.get("SrunPortRange", "0-0")) not in ("0-0", ""):
         text = f"SrunPortRange={ports}: other ports may be blocked between nodes, but perdure uses arbitrary free ports"
         yield f"{text}; check with `srun perdure doctor` in an allocation"
@@ -119,6 +120,22 @@ def _check_memory(site: Site, script: str) -> Iterator[str]:
     if default := next((f"{name}={value}" for name, value in values if value.isdigit() and int(value)), ""):
         text = f"the script asks for no memory, so {default} (MB) limits the ranks and their staged checkpoints"
         yield f"{text}: add --sbatch mem=0 for all memory of each node"
+
+
+def _check_cpus(site: Site, script: str) -> Iterator[str]:
+    """Warn if a node's tasks get less than half of the CPUs that the partition has for as many GPUs."""
+
+    def requested(option: str) -> int:
+        found = re.search(rf"^#SBATCH --(?:{option})(?:[\w.-]+:)?(\d+)(?!\S)", script, re.MULTILINE)
+        return int(found[1]) if found else 0
+
+    total = {name: int(count) for name, count in re.findall(r"([^,=]+)=(\d+)", site.partition.get("TRES", ""))}
+    tasks, cpus = requested("ntasks-per-node=") or 1, requested("cpus-per-task=")
+    gpus = requested("gpus-per-node=|gres=gpu:") or tasks * requested("gpus-per-task=")
+    share = total.get("cpu", 0) * gpus // (total["gres/gpu"] * tasks) if total.get("gres/gpu") else 0
+    if 0 < 2 * cpus < share:
+        text = f"each task gets {cpus} CPUs for its ranks, data loaders and checkpoint writers"
+        yield f"{text}, but the partition has {share} for its GPUs: add --sbatch cpus-per-task={share}"
 
 
 def _check_exit_codes(config: Mapping[str, str]) -> Iterator[str]:

@@ -77,3 +77,11 @@ def test_preemption_by_qos_has_the_grace_time_of_the_qos(tmp_path, monkeypatch) 
     (named,), (unnamed,) = (site_warnings(read_site(each), each, 60) for each in ("#SBATCH --qos=low\n", ""))
     assert "in QOS low is killed after 40 s" in named
     assert "--sbatch qos=NAME" in unnamed
+
+
+@pytest.mark.parametrize("gpus", ["gpus-per-node=4", "gres=gpu:h100:4", "gpus-per-task=4"])
+def test_a_small_share_of_the_cpus_is_reported(gpus: str) -> None:
+    partition = {"TRES": "cpu=1792,mem=32000G,node=16,billing=1792,gres/gpu=128"}
+    script = f"#SBATCH --{gpus}\n#SBATCH --cpus-per-task="
+    assert "--sbatch cpus-per-task=56" in said({}, partition, f"{script}16\n")
+    assert said({}, partition, f"{script}32\n") == said({}, {"TRES": "cpu=1792"}, f"{script}16\n") == ""
