@@ -65,15 +65,14 @@ def blamed(job):
 
 @pytest.mark.parametrize("fault", ["exception", "sigkill", "hang"])
 def test_survivors_keep_their_processes_wherever_they_wait(launch, machine, fault):
-    places = [("collective", 1), ("eager init", 2), ("item", 0), ("lazy init", 1), ("save", 2), ("atomic", 0)]
+    places = [("collective", 1), ("item", 0), ("save", 2), ("atomic", 0)]
     job = run_plans(launch, machine, [(fault, place, culprit) for place, culprit in places])
     culprits = [culprit for _, culprit in places]
     assert blamed(job) == culprits
     assert replaced(job) == [[culprit] if fault == "sigkill" else [] for culprit in culprits]
     if fault == "hang":
         named = re.findall(r"never entered (\w+)", " ".join(line["text"] for line in job.log("hang")))
-        # A lazy connect precedes the first recorded collective.
-        assert named == ["all_reduce_barrier", "init_process_group", *["all_reduce"] * 3]
+        assert named == ["all_reduce_barrier", *["all_reduce"] * 3]
 
 
 def test_errors_of_cuda_and_nccl_are_the_ranks_own(launch, machine):
@@ -95,11 +94,20 @@ def test_a_hang_is_explained_without_the_flight_recorder(launch, machine):
     assert (blamed(job), replaced(job)) == ([1], [[]])
 
 
-def test_ranks_whose_connect_cannot_be_aborted_are_replaced(launch, machine):
-    machine.connect_holds_lock()
-    job = run_plans(launch, machine, [("exception", "eager init", 1)], nproc=2, recovery_timeout=5)
+@pytest.mark.parametrize(
+    ("fault", "place", "env"),
+    [
+        ("exception", "eager init", {"TORCH_NCCL_USE_COMM_NONBLOCKING": "1"}),
+        ("hang", "eager init", {}),
+        ("sigkill", "lazy init", {}),
+    ],
+)
+def test_ranks_whose_connect_cannot_be_aborted_are_replaced(launch, machine, fault, place, env):
+    job = run_plans(launch, machine, [(fault, place, 1)], nproc=2, env=env, recovery_timeout=5)
     assert blamed(job) == [1]
     assert 0 in replaced(job)[0]
+    if fault == "hang":
+        assert "never entered init_process_group" in job.log("hang")[0]["text"]
 
 
 def test_the_trainer_is_interrupted_before_the_abort_returns(launch, machine):

@@ -1,12 +1,15 @@
 """A simulated NCCL communicator. Ranks exchange tensors through files in the machine's directory.
 
 Rules (NCCL 2.30: src/init.cc and docs/userguide/source/usage/communicators.rst):
-1. Connecting waits for all ranks. Only a non-blocking communicator can be aborted meanwhile.
-2. A collective is a kernel that waits for its peers and does not notice their death. It ends only by an abort of its
+1. Connecting waits for all ranks.
+2. A collective is a kernel that waits for its peers and does not notice their death. It ends by an abort of its
    own rank's communicator. Its outputs then hold garbage, and the kernels behind it run.
 3. A network failure is an asynchronous error, which the host has to ask for. The kernel keeps waiting.
 4. An abort waits until every CUDA graph that uses the communicator is destroyed (`commDestroySync`).
 5. Two ranks of one communicator on the same GPU are an error. The simulator compares GPUs by node name and index.
+6. An aborted kernel stops waiting but still signals its peers, which may then finish with garbage and without an error
+   (src/device/prims_simple.h). See `Machine.abort_releases_peers`.
+7. An abort may wait for the node's other ranks (src/proxy.cc, `ncclProxyService`). See `Machine.abort_waits_for_peers`.
 """
 
 import os
@@ -35,6 +38,7 @@ class Communicator:
         self.directory = machine.directory / name
         self.directory.mkdir(exist_ok=True)
         self.aborted = False
+        self._local_pids = []
         self.graphs = weakref.WeakSet()
         self._sent, self._received = Counter(), Counter()
 
@@ -46,10 +50,9 @@ class Communicator:
         machine.record("connect", gpu=self.context.gpu)
         here = (os.environ.get("PERDURE_NODE"), self.context.gpu)
         with Deaf():
-            places = self.exchange(dict.fromkeys(range(self.size), here), range(self.size))
-        if places is None:
-            raise dist.DistBackendError(f"NCCL communicator was aborted on rank {self.rank}.")
-        if len(set(places)) < self.size:
+            ranks = self.exchange(dict.fromkeys(range(self.size), (here, os.getpid())), range(self.size))
+        self._local_pids = [pid for (node, _), pid in ranks if node == here[0]]
+        if len({place for place, _ in ranks}) < self.size:
             raise failure("ncclInvalidUsage", "This usually reflects invalid usage.\nDuplicate GPU detected")
 
     def abort(self):
@@ -58,10 +61,24 @@ class Communicator:
             poll(lambda: not machine.has(f"abort-hangs-{self.context.gpu}"))
             self.aborted = True
             poll(lambda: not self.graphs)
+            (self.directory / f"aborted-{os.getpid()}").touch()
+            poll(lambda: not machine.has("abort-waits-for-peers") or all(map(self._has_left, self._local_pids)))
+
+    def _has_left(self, pid):
+        return (self.directory / f"aborted-{pid}").exists() or not os.path.exists(f"/proc/{pid}/exe")
 
     def exchange(self, outgoing, sources, channel="all"):
         """Send values by rank, and return those of `sources`; None after an abort."""
-        if self.aborted:
+        self._sent[channel] += 1
+        skipped = self.directory / f"skipped-{self._sent[channel]}"
+        spreads = channel == "all" and machine.has("abort-releases-peers")
+        received = self._transfer(outgoing, sources, channel, lambda: self.aborted or (spreads and skipped.exists()))
+        if received is None and spreads:
+            skipped.touch()
+        return received
+
+    def _transfer(self, outgoing, sources, channel, is_aborted):
+        if is_aborted():
             return None
         for peer, value in outgoing.items():
             self._sent[channel, peer] += 1
@@ -71,8 +88,8 @@ class Communicator:
             os.rename(f"{path}.part", path)
         self._received.update((channel, peer) for peer in sources)
         paths = [f"{self.directory}/{channel}-{peer}-{self.rank}-{self._received[channel, peer]}" for peer in sources]
-        poll(lambda: self.aborted or (all(os.access(path, os.F_OK) for path in paths) and not self.broken))
-        return None if self.aborted else [*map(_take, paths)]
+        poll(lambda: is_aborted() or (all(os.access(path, os.F_OK) for path in paths) and not self.broken))
+        return None if is_aborted() else [*map(_take, paths)]
 
     def run(self, outgoing, sources, outputs, combine, channel):
         """The kernel of one operation.

@@ -86,13 +86,13 @@ class Machine:
         """ncclCommAbort on this GPU has no effect and does not return."""
         self._set(f"abort-hangs-{gpu}", on)
 
-    def connect_holds_lock(self, on: bool = True) -> None:
-        """An abort waits for a communicator that is connecting, even for a non-blocking one.
+    def abort_releases_peers(self, on: bool = True) -> None:
+        """A collective that one rank aborts ends with garbage on the others. With NCCL that depends on the ring."""
+        self._set("abort-releases-peers", on)
 
-        NCCL's manual allows that abort. But in torch/csrc/distributed/c10d/NCCLUtils.cpp, `NCCLComm::waitReady` holds
-        the mutex that `NCCLComm::abort` needs.
-        """
-        self._set("connect-holds-lock", on)
+    def abort_waits_for_peers(self, on: bool = True) -> None:
+        """An abort waits until the node's other ranks have aborted or died, as NCCL does without cuMem host memory."""
+        self._set("abort-waits-for-peers", on)
 
     def pinning_fails(self, on: bool = True) -> None:
         """cudaHostRegister returns cudaErrorMemoryAllocation."""

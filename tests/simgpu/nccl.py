@@ -2,15 +2,17 @@
 
 Rules (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp and .hpp):
 1. The communicator connects in the first operation, or with `device_id=` before torch registers the group. The host
-   waits for that. Rank 0 hands out its name through the store (`broadcastUniqueNCCLID`). `abort` reaches
-   a communicator that is connecting only if that is non-blocking (`abortComms`); see also `Machine.connect_holds_lock`.
+   waits for that. Rank 0 hands out its name through the store (`broadcastUniqueNCCLID`). `abort` misses
+   a blocking communicator that is connecting (`abortComms`), and waits for a non-blocking one, because
+   `NCCLComm::waitReady` holds the mutex that it needs (NCCLUtils.cpp).
 2. A synchronous collective runs on the current stream and returns no Work. An asynchronous one runs on the group's
    stream, and `Work.wait` only makes the current stream wait (`collective`).
 3. After an asynchronous error or a timeout the watchdog sets the error that `get_error` returns, and sleeps for four
    times TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC with the lock that new operations need. Then, by
    TORCH_NCCL_ASYNC_ERROR_HANDLING, it aborts the communicator (1, 2) and throws (1, 3), which ends the process unless
    TORCH_NCCL_RETHROW_CUDA_ERRORS is 0 (`Watchdog::runLoop`, `Watchdog::run`).
-4. `shutdown` waits for queued operations and for the watchdog.
+4. `shutdown` waits for queued operations and for the watchdog. With TORCH_NCCL_DUMP_ON_TIMEOUT=1, an error makes the
+   monitor thread sleep for TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC. torch joins it in the destructor, the simulator here.
 5. Operations are recorded in the Flight Recorder for CUDA, which `_dump_nccl_trace_json` returns (`initWork`).
 """
 
@@ -148,6 +150,7 @@ class ProcessGroupNCCL(dist.ProcessGroup):
         self._name = self._description = ""
         self._communicator = self._connecting = self._stream = None
         self._collectives = self._pairs = 0
+        self._dumps = os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") == "1"
         self._error, self._pending = ErrorType.SUCCESS, deque()
         self._lock, self._ended = threading.Lock(), threading.Event()
         self._watchdog = threading.Thread(target=self._watch, name="pt_nccl_watchdg", daemon=True)
@@ -217,9 +220,9 @@ class ProcessGroupNCCL(dist.ProcessGroup):
 
     def abort(self):
         self._ended.set()
-        runtime.poll(lambda: self._communicator or not self._connecting or not machine.has("connect-holds-lock"))
-        if communicator := self._communicator or self._connecting:
-            communicator.abort()
+        runtime.poll(lambda: self._communicator or not self._connecting)
+        if self._communicator:
+            self._communicator.abort()
 
     def shutdown(self):
         with Deaf():
@@ -227,6 +230,8 @@ class ProcessGroupNCCL(dist.ProcessGroup):
             runtime.poll(lambda: self._communicator is None or not self._communicator.graphs)
             self._ended.set()
             self._watchdog.join()
+            if self._dumps and self._error != ErrorType.SUCCESS:
+                time.sleep(int(os.environ.get("TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC", 480)))
         self._host.shutdown()
         self._stream = None
 

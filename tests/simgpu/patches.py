@@ -90,7 +90,7 @@ def _memory(read):
 
 def _patch_cuda():
     shared = {
-        "is_available": lambda: bool(machine.visible()),
+        "is_available": runtime.is_available,
         "device_count": lambda: len(machine.visible()),
         "current_stream": current_stream,
         "set_stream": runtime.set_stream,
@@ -104,6 +104,7 @@ def _patch_cuda():
         torch.cuda,
         **shared,
         init=runtime.initialize,
+        _is_in_bad_fork=runtime.is_in_bad_fork,
         is_initialized=lambda: state.pid == os.getpid(),
         is_bf16_supported=lambda including_emulation=True: True,
         set_device=_set_device,

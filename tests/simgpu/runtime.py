@@ -8,7 +8,7 @@ Rules:
 3. An event is complete when its stream has reached it, and belongs to the device on which it was first recorded
    (c10/cuda/CUDAEvent.h).
 4. The first use of a device makes a context on it. A forked child of a process that has used CUDA cannot use it
-   (torch/cuda/__init__.py, `_lazy_init`).
+   (torch/cuda/__init__.py, `_lazy_init`). `is_available` counts as a use, unless PYTORCH_NVML_BASED_CUDA_CHECK is 1.
 5. After a device-side assert every call fails until the process ends (torch/_torch_docs.py, `_assert_async`).
 6. Freed memory stays reserved until `empty_cache` (torch/cuda/memory.py). Running out of it is not sticky.
 7. During a capture, work is recorded and not run. In the default mode, "global", unsafe calls of other threads fail and
@@ -32,7 +32,7 @@ from .machine import Machine
 
 machine = Machine.current()
 local = threading.local()
-state = SimpleNamespace(pid=0, error="", capture=None, seed=67280421310721)
+state = SimpleNamespace(pid=0, driver_pid=0, error="", capture=None, seed=67280421310721)
 contexts = {}
 pinned = {}
 """Bytes of each registered range of host memory, by address."""
@@ -59,8 +59,18 @@ def poll(condition):
         time.sleep(min(0.0005 + (time.monotonic() - began) / 20, 0.02))
 
 
+def is_available():
+    if os.environ.get("PYTORCH_NVML_BASED_CUDA_CHECK") != "1":
+        state.driver_pid = state.driver_pid or os.getpid()
+    return bool(machine.visible())
+
+
+def is_in_bad_fork():
+    return not {state.pid, state.driver_pid} <= {0, os.getpid()}
+
+
 def initialize():
-    if state.pid not in (0, os.getpid()):
+    if is_in_bad_fork():
         raise RuntimeError("Cannot re-initialize CUDA in forked subprocess.")
     if not state.pid and not machine.visible():
         raise RuntimeError("No CUDA GPUs are available")

@@ -24,9 +24,6 @@ MIN_TORCH = (2, 8)
 MIN_NCCL = (2, 26, 2)
 """The oldest NCCL with which NVIDIA's own in-process restart is supported."""
 
-NONBLOCKING_HANGS = (2, 26)
-"""The NCCL release whose non-blocking communicators hang at random (pytorch/pytorch#153960)."""
-
 NCCL_MONITOR_TIMEOUT = 480.0
 """torch's default of TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC."""
 
@@ -93,9 +90,6 @@ def nccl_defaults(environ: Mapping[str, str], stack: Stack, settings: Settings) 
     }
     if settings.restart_mode != "process":
         wanted[NVLS] = "0"
-        if numbers(stack.nccl or "")[:2] != NONBLOCKING_HANGS:
-            # NCCL can abort a communicator that is still connecting only if it is non-blocking.
-            wanted["TORCH_NCCL_USE_COMM_NONBLOCKING"] = "1"
     if NCCL_MONITOR_TIMEOUT <= settings.hard_timeout < OFF:
         wanted[MONITOR_TIMEOUT] = str(int(settings.hard_timeout * 2))
     return {name: value for name, value in wanted.items() if name not in environ}

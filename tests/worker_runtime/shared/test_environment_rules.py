@@ -37,7 +37,6 @@ def test_an_empty_environment_gets_defaults_that_its_process_groups_accept(stack
     assert defaults == GOOD | {
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
         "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
-        "TORCH_NCCL_USE_COMM_NONBLOCKING": "1",
     }
     for backend in ("nccl", "nccl2"):
         assert check_process_group(backend, 600, defaults, Settings()) == []
@@ -48,10 +47,6 @@ def test_values_that_only_slow_down_a_recovery_are_kept_and_accepted() -> None:
     environ = {"TORCH_NCCL_USE_COMM_NONBLOCKING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
     assert check_environment(environ, GPU, Settings()) == []
     assert not nccl_defaults(environ, GPU, Settings()).keys() & environ.keys()
-
-
-def test_communicators_stay_blocking_with_the_nccl_that_hangs_otherwise() -> None:
-    assert "TORCH_NCCL_USE_COMM_NONBLOCKING" not in nccl_defaults({}, Stack(True, "2.13.0", "2.26.5"), Settings())
 
 
 def test_a_job_that_restarts_processes_may_use_nvls() -> None:
