@@ -16,6 +16,7 @@ from ...protocol.messages.agent_rank import (
     Imported,
     Importing,
     Located,
+    Raised,
     Ready,
     Returned,
     Signalled,
@@ -57,6 +58,8 @@ from .rank_environment import RankEnvironment
 
 GIVE_WAY_S = 0.05
 """The delay before a new hot spare is started while a round is running."""
+CRASH_CODES = (1, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGBUS)
+"""The exit codes of an uncaught exception and of a crash in native code."""
 
 
 class RankSupervisor:
@@ -323,13 +326,18 @@ class RankSupervisor:
                 if isinstance(message, Ready | Returned):
                     self._report_section_times(process, returned=isinstance(message, Returned))
                 step = self._read_progress(process)
+                if process.forked and isinstance(message, Raised) and not message.fault.peer_error:
+                    self.forks.on_fork_failed(process.slot, process.generation)
                 context.do(machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
 
     def _read_progress(self, process: RankProcess) -> int:
         """Record whether the rank has yet to read its round's checkpoint, and return its last pinged step."""
         is_before = bool(process.beats.words[W_BEFORE_RESTORE])
         self._machine.note_before_restore(process.slot, process.generation, is_before)
-        return process.beats.read().step
+        step = process.beats.read().step
+        if step >= 0:
+            self.forks.on_step(process.slot, process.generation)
+        return step
 
     def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings | FrameworkCheckpoint) -> None:
         """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
@@ -361,6 +369,8 @@ class RankSupervisor:
         log.close()
         record = ExitRecord(code, oom=code == -signal.SIGKILL and process.oom.claim(), stderr=stderr)
         step = self._read_progress(process)
+        if process.forked and code in CRASH_CODES:
+            self.forks.on_fork_failed(process.slot, process.generation)
         self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
         trio.lowlevel.notify_closing(process.sock)
         await finish(process, self._machine.job.settings.termination_grace_time)

@@ -12,6 +12,8 @@ A forked rank must behave like a freshly started interpreter, although it never 
 - Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
   rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
   import cannot be undone, so the server exits, and a `Backup` from before that import continues without the library.
+- Even `torch.cuda.is_available()` leaves all later forks without CUDA, and only a fork can detect that. With a GPU
+  build of torch, a trial fork therefore follows every import, including those of torch's own modules.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
   interpreter would import the user's file.
 
@@ -66,6 +68,7 @@ THREAD_NAME_S = 0.2
 BACKUP_S = 0.25
 """The CPU time of imports after which a new backup is worth its fork."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
+INITIALISES_CUDA = "initialises CUDA when it is imported"
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
 
 
@@ -227,9 +230,7 @@ class Imports:
             step = steps[done]
             for name, value in step["environ"].items():
                 _set(name, value)
-            if step["base"]:
-                self._import(step["module"])
-            elif why := self._import_checked(step["module"]):
+            if why := self._import_base(step["module"]) if step["base"] else self._import_checked(step["module"]):
                 self._reject(step["module"], why)
             done += 1
         self._discard_backup()
@@ -266,6 +267,11 @@ class Imports:
             if os.environ.get(name) != before.get(name):
                 self.made[name] = os.environ.get(name)
 
+    def _import_base(self, module: str) -> str:
+        """Import a base module, which may start threads. Return why it cannot be preloaded, or an empty string."""
+        self._import(module)
+        return INITIALISES_CUDA if _forks_lose_gpu() else ""
+
     def _import_checked(self, module: str) -> str:
         """Import `module`, and return why it cannot be preloaded, or an empty string."""
         if module in sys.modules:
@@ -277,16 +283,40 @@ class Imports:
             with suppress(ValueError):
                 sys.path.remove(path)
         more = [what for what in _unsafe_resources() if what not in held]
-        torch = sys.modules.get("torch")
         if module in self.missing:
             return f"could not be imported ({self.missing[module]})"
-        if torch is not None and torch.cuda.is_initialized():
-            return "initialises CUDA when it is imported"
+        if _forks_lose_gpu():
+            return INITIALISES_CUDA
         if more:
             return f"keeps {more[0]} open after it is imported"
         if _threads().keys() - threads.keys() and (names := _unsafe_threads()):
             return f"starts a thread ({names[0]}) when it is imported"
         return ""
+
+
+def _forks_lose_gpu() -> bool:
+    """Return whether torch would refuse to use its accelerator in a fork of this process."""
+    torch: Any = sys.modules.get("torch")
+    # This names the accelerator that torch was built for, without calling its driver.
+    device = torch.accelerator.current_accelerator() if hasattr(torch, "accelerator") else None
+    if device is None:
+        return False
+    is_in_bad_fork = getattr(getattr(torch, device.type, None), "_is_in_bad_fork", None)
+    if is_in_bad_fork is None:
+        return torch.cuda.is_initialized()
+    read, write = os.pipe()  # not the exit code, which is lost if a library ignores SIGCHLD
+    pid = _fork()
+    if pid == 0:
+        try:
+            os.write(write, b"n" if is_in_bad_fork() else b"y")
+        finally:
+            os._exit(0)
+    os.close(write)
+    answer = os.read(read, 1)
+    os.close(read)
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)
+    return answer != b"y"
 
 
 def _set(name: str, value: str | None) -> None:

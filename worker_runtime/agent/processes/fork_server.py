@@ -56,6 +56,10 @@ class _PreloadFailed(Exception):
     """The fork server failed while it was importing modules other than torch, numpy or perdure."""
 
 
+class _TorchRejected(Exception):
+    """Importing torch itself leaves forks without a GPU, so the fork server is of no use."""
+
+
 class ForkServer:
     """A handle for a fork server. Run `serve` as a task, and call `fork` if `can_fork` and `wait_ready` are true."""
 
@@ -116,6 +120,9 @@ class ForkServer:
             for _ in range(RESTARTS + 1):
                 try:
                     await self._serve_once()
+                except _TorchRejected as error:
+                    self._log(f"fork server: {error}; ranks start without the fork server")
+                    return
                 except _PreloadFailed as error:
                     self.preload = self.preload.without_rest()
                     self._log(f"fork server: {error}; only torch and numpy are preloaded")
@@ -176,8 +183,10 @@ class ForkServer:
         such as a patch. The package's other modules may depend on that too without raising, so they are all left out.
         """
         module: str = reply["failed"]
+        if module == "torch":
+            raise _TorchRejected(f"torch {reply['why']}")
         dropped = module.partition(".")[0] if reply["raised"] else module
-        self.preload = self.preload.without(dropped)
+        self.preload = self.preload.without(dropped).without(module, even_base=True)
         self._log(f"fork server: {module} {reply['why']}; {dropped} is not preloaded")
         self._rejections += 1
         if self._rejections >= REJECTIONS:

@@ -39,6 +39,22 @@ class Forks:
         self._settled = 0
         """How many times the unmodified scripts appeared to have finished importing."""
         self._warned: set[tuple[Slot, str]] = set()
+        self._trained: dict[Slot, int] = {}
+        """For each slot, the generation of the last process that has reported a step."""
+        self._distrusted: set[Slot] = set()
+
+    def on_step(self, slot: Slot, generation: int) -> None:
+        """Record that a process has reported a step."""
+        self._trained[slot] = generation
+
+    def on_fork_failed(self, slot: Slot, generation: int) -> None:
+        """Record a forked process's own failure.
+
+        If it came before the first step, which an earlier process has passed, a library may be unsafe to fork in a way
+        that the server cannot detect. The slot is then started by exec.
+        """
+        if self._trained.get(slot, generation) < generation:
+            self._distrusted.add(slot)
 
     def on_imports_reported(self, slot: Slot, imported: Imported) -> None:
         """Record the imports that the first process of `slot` reported at the restart barrier."""
@@ -117,6 +133,8 @@ class Forks:
         # script.
         imported = self._reported.get(slot) or next((each for _, each in self._importing.values()), None)
         why = disagreement(server.preload, imported)
+        if slot in self._distrusted:
+            why = "a forked process has failed before its first step"
         if why and (slot, why) not in self._warned:
             self._warned.add((slot, why))
             self._log(f"{slot} starts without the fork server, which is slower: {why}")

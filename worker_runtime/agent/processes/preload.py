@@ -53,7 +53,7 @@ class PreloadStep(msgspec.Struct, frozen=True):
     environ: Environment = {}
     """Environment variables to set before the import. None deletes a variable."""
     base: bool = True
-    """Whether the module is in the base set, without which the server is useless."""
+    """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -70,11 +70,11 @@ class Preload(msgspec.Struct, frozen=True):
         """The preloaded modules outside the base set of torch, numpy and perdure."""
         return tuple(step.module for step in self.steps if not step.base)
 
-    def without(self, module: str) -> "Preload":
+    def without(self, module: str, *, even_base: bool = False) -> "Preload":
         """Return a copy of this preload list that imports neither `module` nor its submodules."""
 
         def is_dropped(step: PreloadStep) -> bool:
-            return not step.base and f"{step.module}.".startswith(f"{module}.")
+            return (even_base or not step.base) and f"{step.module}.".startswith(f"{module}.")
 
         steps = [msgspec.structs.replace(step, module="") if is_dropped(step) else step for step in self.steps]
         return msgspec.structs.replace(self, steps=tuple(_filtered(steps, with_rest=True)))
@@ -96,8 +96,8 @@ def preload_of(reported: Imported, wanted: str | None) -> Preload:
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
     steps: list[PreloadStep] = []
     for module, environ in _environments(reported):
-        base = module.partition(".")[0] in BASE
-        is_kept = base or wanted == AUTO or module in named
+        base = module in BASE or module in WITH_TORCH
+        is_kept = module.partition(".")[0] in BASE or wanted == AUTO or module in named
         steps.append(PreloadStep(module if is_kept else "", environ, base))
     last = _decoded(reported.changes)
     known = {step.module for step in steps}

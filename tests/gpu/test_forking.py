@@ -1,0 +1,45 @@
+"""A replacement process can use its GPU, whatever the script imports."""
+
+import pytest
+
+pytestmark = pytest.mark.fault
+
+TRAINER = """
+@perdure.resilient
+def train(round):
+    torch.cuda.set_device(0)
+    check()
+    round.ping(1)
+    if round.index == 0:
+        os.kill(os.getpid(), 9)
+train()
+"""
+
+
+@pytest.mark.parametrize("base", [True, False])
+def test_an_import_that_only_asks_for_a_gpu_is_rejected(run_script, tmp_path, base):
+    (tmp_path / "asks.py").write_text("import torch; torch.cuda.is_available()")
+    run_script(
+        f"""
+        import sys
+        from perdure.worker_runtime.agent.processes.fork_child import Imports
+        sys.path.append(os.getcwd())
+        imports = Imports(None, [])
+        imports._reject = lambda module, why: pytest.fail(module + " " + why)
+        with pytest.raises(pytest.fail.Exception, match="asks initialises CUDA"):
+            imports.run([dict(module=name, environ=dict(), base={base}) for name in ("colorsys", "asks")])
+        imports._discard_backup()
+        assert not torch.cuda.is_initialized()
+        """
+    )
+
+
+def test_a_slot_whose_fork_fails_before_its_first_step_is_started_by_exec(launch, machine):
+    source = """
+import torch, traceback
+def check():
+    assert not any("fork_child" in each.filename and each.name == "main" for each in traceback.extract_stack())
+"""
+    job = launch(source + TRAINER, nproc=1, env=machine.environment())
+    assert job.wait_end() == 0, job.output()
+    assert "a forked process has failed before its first step" in job.output()
