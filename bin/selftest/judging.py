@@ -156,8 +156,10 @@ def _measurements(
     case: SelftestCase, own: Sequence[Sequence[RankObservation]], rounds: Sequence[Sequence[RankObservation]]
 ) -> dict[str, float]:
     if case.scenario == "checkpoint":
-        speeds = [each.numbers["save_gb_per_s"] for ranks in own for each in ranks if "save_gb_per_s" in each.numbers]
-        return {"save_gb_per_s": round(min(speeds), 2)} if speeds else {}
+        numbers = [each.numbers for ranks in own for each in ranks]
+        worst = {"save_gb_per_s": min, "stall_s": max, "write_s": max, "restore_s": max}
+        found = {name: [each[name] for each in numbers if name in each] for name in worst}
+        return {name: round(worst[name](values), 2) for name, values in found.items() if values}
     if case.scenario != "leaks":
         return {}
     histories = list(zip(*rounds[WARM_UP_ROUNDS:], strict=False))

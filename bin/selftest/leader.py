@@ -26,11 +26,14 @@ DEPARTURE_S = 3.0
 class Leader:
     """Runs the self-test's cases from node 0. `nodes` and `ranks` describe the machines for the report."""
 
-    def __init__(self, directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float) -> None:
+    def __init__(
+        self, directory: SharedDirectory, place: NodePlace, waiter: Waiter, timeout_s: float, state_bytes: int
+    ) -> None:
         self._directory = directory
         self._place = place
         self._waiter = waiter
         self._timeout_s = timeout_s
+        self._state_bytes = state_bytes
         self._joined: dict[int, SelftestNode] = {}
         self.ranks: list[dict[str, str]] = []
 
@@ -61,11 +64,12 @@ class Leader:
         while pending:
             number += 1
             chosen, run_dir = next_job(pending), self._directory.path / f"job-{number}"
-            job = SelftestJob(str(run_dir), self.nodes[0].backend, tuple(each.name for each in chosen), self._timeout_s)
+            names = tuple(each.name for each in chosen)
+            job = SelftestJob(str(run_dir), self.nodes[0].backend, names, self._timeout_s, self._state_bytes)
             show(f"starting job {number}")
             self._directory.publish(LeaderOrder(job, world_size))
             with NodeJob(job, self._place, world_size) as running:
-                for result in self._watch(chosen, running, run_dir):
+                for result in self._watch(chosen, running, job):
                     del pending[0]
                     yield msgspec.structs.replace(result, logs=str(run_dir) if result.status == "fail" else "")
 
@@ -79,7 +83,8 @@ class Leader:
         if departed := self._directory.departed():
             raise SelftestAborted(f"the self-test has ended on {self._joined[min(departed)].name}")
 
-    def _watch(self, cases: Sequence[SelftestCase], running: NodeJob, run_dir: Path) -> Iterator[CaseResult]:
+    def _watch(self, cases: Sequence[SelftestCase], running: NodeJob, job: SelftestJob) -> Iterator[CaseResult]:
+        run_dir = Path(job.run_dir)
         records = JsonLines(run_dir / RECORDS_NAME, RoundRecord)
         events = JsonLines(run_dir / LOG_NAME, LoggedEvent)
 
@@ -99,8 +104,7 @@ class Leader:
         first_round = 0
         for case in cases:
             began = time.monotonic()
-            # A case with many rounds gets more time.
-            limit_s = self._timeout_s * max(1, case.rounds / 5)
+            limit_s = job.limit_s(case)
             result = self._waiter.until(partial(poll, case, first_round), limit_s)
             if result is None:
                 last = events.read()[-1].text if events.read() else "nothing"

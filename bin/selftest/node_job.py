@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from ...worker_runtime.agent.processes import tree
-from ...worker_runtime.selftest.cases import MARK, SelftestJob
+from ...worker_runtime.selftest.cases import BY_NAME, MARK, SelftestJob
 from ..configuration import PREFIX
 
 WORKLOAD = "perdure.worker_runtime.selftest.workload"
@@ -106,7 +106,7 @@ def _options(job: SelftestJob, place: NodePlace, world_size: int) -> Iterator[st
         "heartbeat-interval": 0.5,
         "controller-timeout": limit_s,
         "takeover-timeout": "off",
-        "rank-section-timeouts": f"case={max(START_S, limit_s)},hang={HANG_S}",
+        "rank-section-timeouts": f"case={max(START_S, job.limit_s(BY_NAME['checkpoint'])):.0f},hang={HANG_S}",
         "section-warmup-timeout": 0,
         "replica-check-interval": "off",
         "preempt-time": 0,

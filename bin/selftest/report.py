@@ -5,7 +5,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ...worker_runtime.selftest.cases import BY_NAME
+from ...worker_runtime.selftest.cases import BY_NAME, DEFAULT_STATE_BYTES
+from .advice import TimeoutAdvice
 from .judging import CaseResult
 from .shared_directory import SelftestNode
 
@@ -30,6 +31,8 @@ class SelftestReport(msgspec.Struct, frozen=True):
     nodes: list[SelftestNode]
     ranks: list[dict[str, str]]
     cases: list[CaseResult]
+    state_bytes: int = DEFAULT_STATE_BYTES
+    timeouts: list[TimeoutAdvice] = []
 
 
 def row(result: CaseResult) -> str:

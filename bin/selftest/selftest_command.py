@@ -2,7 +2,9 @@
 
 import argparse
 import os
+import re
 import secrets
+import shutil
 import sys
 import time
 from collections.abc import Sequence
@@ -13,12 +15,13 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import write_atomic
-from ...protocol.host.text import counted
-from ...worker_runtime.selftest.cases import SelftestCase
+from ...protocol.host.text import counted, size
+from ...worker_runtime.selftest.cases import DEFAULT_STATE_BYTES, SelftestCase
 from ...worker_runtime.shared.environment_rules import observe
 from ..doctor.machine_checks import facts
 from ..launch.launcher import find_place, in_slurm_step
 from ..launch.torchrun_options import ranks, visible_gpus
+from .advice import advise
 from .follower import follow
 from .judging import CaseResult
 from .leader import Leader
@@ -30,6 +33,17 @@ from .waiting import SelftestAborted, SelftestInterrupted, Waiter
 
 MIN_TIMEOUT_S, MAX_TIMEOUT_S = 10.0, 1200.0
 """The job's own timeouts are fractions of `--timeout`. They must stay above a heartbeat and below NCCL's timeouts."""
+STORED_CHECKPOINTS = 3
+"""The job keeps two checkpoints while it writes the third."""
+
+
+def byte_count(text: str) -> int:
+    """Parse a size such as `30GB`, `1.5G` or `512MiB`."""
+    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([MGT])(I?)B?", text.strip().upper())
+    nbytes = int(float(found[1]) * (1024 if found[3] else 1000) ** (2 + "MGT".index(found[2]))) if found else 0
+    if nbytes < 1e6:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a size of at least 1MB with a unit, such as 30GB or 512MiB")
+    return nbytes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -48,6 +62,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--cases", default="*", metavar="NAMES", help="Run the test cases that match patterns such as 'kill-*,leaks'.")
     add("--list", action="store_true", help="Print the names of the selected test cases and exit.")
     add("--timeout", type=float, default=120.0, metavar="SECONDS", help="Timeout per test case. (default: 120)")
+    add(
+        "--state-size",
+        type=byte_count,
+        metavar="SIZE",
+        help="Save and restore SIZE per rank, such as 30GB, and print the timeouts that such checkpoints need.",
+    )
     add(
         "--report",
         type=Path,
@@ -79,7 +99,8 @@ def main(args: argparse.Namespace) -> int:
         print(f"perdure selftest: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
     if place.index == 0:
-        return _lead(args, cases, directory, Leader(directory, place, waiter, args.timeout), backend)
+        leader = Leader(directory, place, waiter, args.timeout, args.state_size or DEFAULT_STATE_BYTES)
+        return _lead(args, cases, directory, leader, backend)
     try:
         return follow(directory, place, waiter, args.timeout)
     except (SelftestInterrupted, SelftestAborted) as error:
@@ -99,7 +120,7 @@ def _place_and_backend(args: argparse.Namespace) -> tuple[NodePlace, str]:
     nproc = args.nproc
     if nproc is None:
         nproc = max(gpus // found.tasks_on_node, 1) if backend == "nccl" else 3 if nodes == 1 else 2
-    # Under WSL and with ROCm there are GPUs that cannot be counted from here.
+    # Under WSL there are GPUs that cannot be counted from here.
     if backend == "nccl" and nproc > gpus and (gpus or not observe(os.environ).cuda):
         text = f"{found.node} has {counted(gpus, 'GPU')} for {counted(nproc, 'rank')}, and NCCL needs one for each"
         raise ValueError(f"{text}: lower --nproc, request more GPUs, or pass --backend gloo")
@@ -120,6 +141,20 @@ def _check(args: argparse.Namespace, place: NodePlace, backend: str, cases: Sequ
         raise ValueError(f"--cases {args.cases}: none of them can run here ({reasons[0]}); select others")
     if place.index == 0 and (args.report.is_dir() or not os.access(args.report.parent, os.W_OK)):
         raise ValueError(f"--report {args.report} cannot be written: name a file in a writable directory")
+    if args.state_size:
+        _check_state_size(args, place, cases)
+
+
+def _check_state_size(args: argparse.Namespace, place: NodePlace, cases: Sequence[SelftestCase]) -> None:
+    """Raise ValueError if `--state-size` would have no effect, or would fill the file system."""
+    given = f"--state-size {size(args.state_size)}"
+    if all(case.scenario != "checkpoint" for case in cases):
+        raise ValueError(f"{given} applies to the case checkpoint: add it to --cases")
+    parent = next(each for each in _directory(args, place).parents if os.path.exists(each))
+    needed, space = STORED_CHECKPOINTS * args.state_size * place.nproc * place.nodes, shutil.disk_usage(parent)
+    if space.total and needed > space.free:
+        text = f"{given} per rank needs {size(needed)}, but {parent} has {size(space.free)} free"
+        raise ValueError(f"{text}: lower it, or pass another --run-dir")
 
 
 def _directory(args: argparse.Namespace, place: NodePlace) -> Path:
@@ -150,6 +185,9 @@ def _lead(
         report = _run_cases(args, cases, leader, backend)
         code, keep_logs = int(ExitCode.COMPLETED if report.passed else ExitCode.FAILED), not report.passed
         print("", HEADER, *map(row, report.cases), "", summary(report.cases, report.duration_s), sep="\n")
+        if report.timeouts:
+            hint = "" if args.state_size else " (pass --state-size for those of checkpoints)"
+            print(f"timeouts that follow from these measurements{hint}:", *report.timeouts, sep="\n  ")
         if report.error:
             print(f"FAILED: {report.error}")
         write_atomic(args.report, msgspec.json.format(msgspec.json.encode(report)) + b"\n")
@@ -197,4 +235,6 @@ def _run_cases(args: argparse.Namespace, cases: Sequence[SelftestCase], leader: 
         nodes=leader.nodes,
         ranks=leader.ranks,
         cases=rows,
+        state_bytes=args.state_size or DEFAULT_STATE_BYTES,
+        timeouts=list(advise(rows, is_sized=args.state_size is not None)),
     )

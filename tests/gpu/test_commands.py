@@ -48,6 +48,9 @@ def test_doctor_reports_nccl_and_too_few_gpus(perdure, tmp_path):
         (["--nproc=5"], "has 4 GPUs for 5 ranks"),
         (["--cases=sticky-error", "--backend=gloo"], "needs GPUs and NCCL"),
         (["--cases=node-loss"], "needs two nodes"),
+        (["--state-size=30"], "with a unit"),
+        (["--state-size=1GiB", "--cases=leaks"], "1.1 GB applies to the case checkpoint"),
+        (["--state-size=90000TB"], "another --run-dir"),
     ],
 )
 def test_selftest_refuses_what_the_machine_cannot_run(perdure, words, message):

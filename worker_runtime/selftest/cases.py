@@ -13,6 +13,10 @@ import msgspec
 InjectedKind = Literal["exception", "kill", "hang", "sticky", "oom", "node-loss"]
 
 LEAK_ROUNDS = 20
+DEFAULT_STATE_BYTES = 32 << 20
+"""Small enough for any machine. It checks that checkpoints are correct, and is too small to predict their speed."""
+SLOWEST_BYTES_PER_S = 10e6
+"""A rank that writes or reads its state more slowly fails the `checkpoint` case."""
 MARK = "_PERDURE_SELFTEST"
 """An environment variable that identifies all processes of one job on one node."""
 
@@ -88,6 +92,17 @@ class SelftestJob(msgspec.Struct, frozen=True):
     cases: tuple[str, ...]
     timeout_s: float
     """The time limit of one case."""
+    state_bytes: int = DEFAULT_STATE_BYTES
+    """The size of each rank's state in the `checkpoint` case."""
+
+    @property
+    def transfer_s(self) -> float:
+        """The additional time for one write or read of the state."""
+        return self.state_bytes / SLOWEST_BYTES_PER_S
+
+    def limit_s(self, case: SelftestCase) -> float:
+        """Return the time limit of `case`. The `checkpoint` case writes the state three times and reads it once."""
+        return self.timeout_s * max(1, case.rounds / 5) + (4 * self.transfer_s if case.scenario == "checkpoint" else 0)
 
 
 def schedule(names: Sequence[str]) -> list[tuple[SelftestCase, bool]]:

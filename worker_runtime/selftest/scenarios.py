@@ -7,6 +7,7 @@ import ctypes
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -18,13 +19,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from ..agent.processes.tree import read_entry
+from .saved_state import SavedState
 from .trial import POLL_S, STEPS_PER_ROUND, Trial, dist
 
 Blocking = Callable[[], object]
 
 WIDTH = 64
-SMALL_STATE, LARGE_STATE = 1 << 16, 1 << 23
-"""Elements, of four bytes each, that every rank saves."""
+SMALL_STATE_BYTES = 1 << 18
 FAST_STEP_S, SLOW_STEP_S = 0.02, 0.1
 PF_FORKNOEXEC = 0x40
 """The flag of a process that was forked and has not called exec (linux/sched.h)."""
@@ -49,13 +50,13 @@ def _backward(trial: Trial) -> Blocking:
 
 
 def _save(trial: Trial) -> Blocking:
-    weights = _weights(trial, trial.next_step(), SMALL_STATE)
-    _save_and_commit(trial, weights)
+    state = _state(trial)
+    _save_and_commit(trial, state)
 
     def save_next_step() -> None:
         if trial.on_gpu:  # the host runs ahead into the save, which waits for this collective
-            dist.all_reduce(weights)
-        trial.round.checkpointer.save(trial.next_step(), _state(trial, weights))
+            dist.all_reduce(next(iter(state.tensors.values())))
+        trial.round.checkpointer.save(trial.next_step(), state.tensors)
         trial.sum(1.0)
 
     return save_next_step
@@ -97,7 +98,7 @@ def _environment(trial: Trial) -> Blocking:
 
 def _devices(trial: Trial) -> Blocking:
     """Check that this process uses no other GPU. A failed health check after the fault also fails the test case."""
-    _save_and_commit(trial, _weights(trial, trial.next_step(), SMALL_STATE))  # background threads use CUDA too
+    _save_and_commit(trial, _state(trial))  # background threads use CUDA too
     has_context = cast(Any, torch._C)._cuda_hasPrimaryContext  # pyright: ignore[reportPrivateUsage]
     others = [index for index in range(torch.cuda.device_count()) if index != trial.device.index and has_context(index)]
     trial.expect(not others, f"the process of {trial.device} also has a CUDA context on GPUs {others}")
@@ -105,16 +106,15 @@ def _devices(trial: Trial) -> Blocking:
 
 
 def _checkpoint(trial: Trial) -> Blocking:
-    weights = _weights(trial, trial.next_step(), LARGE_STATE)
-    _save_and_commit(trial, weights)  # the first save allocates the staging buffer
-    weights.copy_(_weights(trial, trial.next_step(), LARGE_STATE))
-    trial.sum(0.0)
-    trial.found.numbers["save_gb_per_s"] = weights.nbytes / _save_and_commit(trial, weights) / 1e9
-    # The save must wait for work that is still queued, and must not see the next step.
-    wanted = _weights(trial, trial.next_step(), LARGE_STATE)
-    trial.keep_busy(SLOW_STEP_S)
-    weights.copy_(wanted)
-    _save_and_commit(trial, weights, then=weights.zero_)
+    state = _state(trial, trial.job.state_bytes)
+    first_stall_s, first_write_s = _save_and_commit(trial, state)  # this allocates the staging buffer
+    stall_s, write_s = _save_and_commit(trial, state)
+    trial.found.numbers |= {
+        "save_gb_per_s": trial.job.state_bytes / stall_s / 1e9,
+        "stall_s": max(first_stall_s, stall_s),
+        "write_s": max(first_write_s, write_s),
+    }
+    _save_and_commit(trial, state, races=True)
     if trial.on_gpu:
         trial.expect(_staging_is_pinned(), "the staging buffer is not pinned, so saves are slow: see `ulimit -l`")
     return _item(trial)
@@ -182,16 +182,26 @@ def _leaks(trial: Trial) -> Blocking:
 # ---- after the recovery -------------------------------------------------------------------------------------------
 
 
-def _verify_restore(saves: int, size: int, trial: Trial) -> None:
+def _verify_restore(saves: int, trial: Trial, nbytes: int = SMALL_STATE_BYTES) -> None:
     """Check that the job resumes from the last complete save of the previous round, which made `saves` of them."""
     wanted = (trial.round.index - 1) * STEPS_PER_ROUND + saves
-    weights = torch.zeros(size, dtype=torch.int32, device=trial.device)
+    state = _state(trial, nbytes)
     resume = trial.round.resume
     if resume is None or resume.step != wanted:
         trial.expect(False, f"the job resumes from step {resume and resume.step} instead of step {wanted}")
         return
-    trial.round.checkpointer.restore(_state(trial, weights))
-    trial.expect(torch.equal(weights, _weights(trial, wanted, size)), "the restored tensor differs from the saved one")
+    trial.found.numbers["restore_s"] = _seconds(partial(trial.round.checkpointer.restore, state.tensors))
+    trial.expect(state.holds(wanted), "the restored tensor differs from the saved one")
+
+
+def _verify_checkpoint(trial: Trial) -> None:
+    """Restore without this node's page cache, as a requeued job does."""
+    for directory, _, names in os.walk(Path(trial.job.run_dir, "checkpoints")) if trial.round.local_rank == 0 else ():
+        for name in names:
+            with suppress(OSError), open(Path(directory, name), "rb") as file:  # an old checkpoint may be deleted
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    trial.sum(0.0)
+    _verify_restore(3, trial, trial.job.state_bytes)
 
 
 def _verify_forked(trial: Trial) -> None:
@@ -220,24 +230,29 @@ def _train_step(trial: Trial, model: nn.Module) -> float:
     return loss.item()
 
 
-def _weights(trial: Trial, step: int, size: int) -> Tensor:
-    """Return values that differ for every element, rank and step."""
-    return torch.arange(size, dtype=torch.int32, device=trial.device) + (step + 1000 * trial.round.rank)
+def _state(trial: Trial, nbytes: int = SMALL_STATE_BYTES) -> SavedState:
+    return SavedState(nbytes, trial.round.rank, trial.device)
 
 
-def _state(trial: Trial, weights: Tensor) -> dict[str, Any]:
-    return {f"rank{trial.round.rank}": weights}
+def _save_and_commit(trial: Trial, state: SavedState, *, races: bool = False) -> tuple[float, float]:
+    """Save the next step. Return the seconds for which `save` blocked, and those from its call to the commit.
 
-
-def _save_and_commit(trial: Trial, weights: Tensor, then: Blocking = lambda: None) -> float:
-    """Save the current step, call `then`, and wait for the commit. Return the seconds for which `save` blocked."""
-    step = trial.step
-    blocked_s = _seconds(partial(trial.round.checkpointer.save, step, _state(trial, weights)))
-    then()
-    pause = partial(time.sleep, POLL_S)
-    committed = trial.repeat_until_logged(pause, lambda e: e.event == "checkpoint" and e.step == step)
+    With `races`, the save must wait for work that is still queued, and must not see the step that follows at once.
+    """
+    step = trial.next_step()
+    if races:
+        trial.keep_busy(SLOW_STEP_S)
+    state.fill(step)
+    if not races:
+        trial.sum(0.0)
+    began = time.monotonic()
+    blocked_s = _seconds(partial(trial.round.checkpointer.save, step, state.tensors))
+    if races:
+        state.fill(step + 1)
+    pause, extra_s = partial(time.sleep, POLL_S), trial.job.transfer_s
+    committed = trial.repeat_until_logged(pause, lambda e: e.event == "checkpoint" and e.step == step, extra_s)
     trial.expect(committed, f"the checkpoint of step {step} was not committed")
-    return blocked_s
+    return blocked_s, time.monotonic() - began
 
 
 def _staging_is_pinned() -> bool:
@@ -268,7 +283,7 @@ BEFORE_GROUP = frozenset({"lazy-init", "eager-init"})
 """Scenarios that need a round without a process group. Their first round only verifies the previous case."""
 
 VERIFICATIONS: dict[str, Callable[[Trial], None]] = {
-    "save": partial(_verify_restore, 1, SMALL_STATE),
-    "checkpoint": partial(_verify_restore, 3, LARGE_STATE),
+    "save": partial(_verify_restore, 1),
+    "checkpoint": _verify_checkpoint,
     "forked": _verify_forked,
 }

@@ -77,12 +77,14 @@ class Trial:
         if not holds:
             self.found.problems.append(problem)
 
-    def repeat_until_logged(self, work: Callable[[], object], wanted: Callable[[LoggedEvent], bool]) -> bool:
+    def repeat_until_logged(
+        self, work: Callable[[], object], wanted: Callable[[LoggedEvent], bool], extra_s: float = 0.0
+    ) -> bool:
         """Repeat `work` on all ranks until the controller logs a `wanted` event. Return False if that takes too long.
 
         Rank 0 reads the log, because rank 0 runs on the controller's node.
         """
-        deadline = time.monotonic() + self.job.timeout_s / 3
+        deadline = time.monotonic() + self.job.timeout_s / 3 + extra_s
         while True:
             work()
             found = self.round.rank == 0 and any(map(wanted, self._log.read()))

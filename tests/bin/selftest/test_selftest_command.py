@@ -64,9 +64,11 @@ def test_it_passes_on_gloo_and_ignores_the_users_settings(start, work, tmp_path)
     (work / "perdure.toml").write_text("respawn = false\n")
     env = {"PERDURE_SAVE": str(tmp_path / "precious"), "PERDURE_NUM_IN_JOB_RESTARTS": "0"}
     cases = "environment,checkpoint,rerun,straggler-fsdp2,kill-rank0-save,hang-item,leaks,sticky-error,kill-eager-init"
-    code, output, report = finish(start("--nproc=2", f"--cases={cases}", env=env), work)
+    code, output, report = finish(start("--nproc=2", "--state-size=70MB", f"--cases={cases}", env=env), work)
     assert code == 0, output
     assert "8 passed, 0 failed, 1 skipped" in output
+    assert (report["state_bytes"], len(report["timeouts"])) == (70_000_000, 4)
+    assert "preempt_time: at least" in output
     assert "2/8 checkpoint: pass" in output
     assert (report["format_version"], report["passed"], report["backend"]) == (1, True, "gloo")
     assert {"perdure", "Python", "torch", "Linux"} <= report["versions"].keys()
