@@ -2,8 +2,8 @@
 
 In-process recovery is an optimisation, and it can fail in two ways:
 
-- *Visibly*: the abort or the teardown fails or blocks on a rank. After FAILURES_LIMIT such recoveries in a row the job
-  falls back to restarting its processes for good.
+- *Visibly*: the abort or the teardown fails or blocks on FAILED_SHARE of the ranks. After FAILURES_LIMIT such
+  recoveries in a row the job falls back to restarting its processes for good.
 - *Afterwards*: a process that has trained before fails again before its first step, perhaps because of something that
   the last round left behind. After FAILURES_LIMIT such rounds the processes are replaced once, because a bad checkpoint
   or a file server looks the same. If that is needed a second time, the job falls back for good. A
@@ -16,6 +16,9 @@ from ....protocol.settings import Settings
 from .blame import HANGS, Finding
 
 FAILURES_LIMIT = 2
+"""One failure may be due to the moment of the fault, such as while NCCL connects. A repetition suggests the setup."""
+FAILED_SHARE = 0.25
+"""A setup that cannot abort fails on most ranks. A few late ranks, as any large job has, are just replaced."""
 
 
 class RecoveryHistory:
@@ -27,7 +30,7 @@ class RecoveryHistory:
         """The last round after which processes were replaced on purpose."""
         self._renew_after: int | None = None
         self._failed: dict[int, str] = {}
-        """Ranks of the current round that could not recover, and why. Two suffice: at most one is the root cause."""
+        """Ranks of the current round that could not recover, and why."""
         self._failures = 0
         self._was_needed = False
         """Whether new processes were needed once, after reused ones had failed before their first step."""
@@ -48,10 +51,10 @@ class RecoveryHistory:
 
     def note(self, fault: Fault, rank: int) -> None:
         """Record a fault of the current round if it is a failed in-process recovery."""
-        if fault.error == RECOVERY_FAILED and len(self._failed) < 2:
+        if fault.error == RECOVERY_FAILED:
             self._failed[rank] = fault.message
 
-    def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool) -> str:
+    def close(self, round: int, cause: Finding, settings: Settings, *, has_steps: bool, world_size: int) -> str:
         """Count whether in-process recovery failed, after all ranks have left `round`.
 
         Args:
@@ -59,6 +62,7 @@ class RecoveryHistory:
             cause: The round's root cause.
             settings: The job's settings.
             has_steps: Whether the training function has ever reported a step.
+            world_size: The number of ranks in the round.
 
         Returns:
             A log message if the job changes how it restarts, else an empty string.
@@ -66,6 +70,8 @@ class RecoveryHistory:
         failed, self._failed, fault = self._failed, {}, cause.fault
         if fault.kind in HANGS or "CUDA error" in fault.message:
             failed.pop(cause.rank, None)  # no abort could have saved that process
+        if len(failed) < FAILED_SHARE * world_size:
+            failed.clear()
         is_early = fault.step < 0 and has_steps and fault.kind in HANGS | {FaultKind.EXCEPTION}
         self._new_ones_fail = is_early and (self._new_ones_fail or self._renew_after == round - 1)
         self._was_needed = self._was_needed and not self._new_ones_fail

@@ -16,7 +16,10 @@ from .actions import Action
 from .slot import LocalSlot
 
 BEFORE_RESTART_S = 2.0
-"""The timeout of a recovery step if the process is going to be replaced anyway."""
+"""The timeout of a recovery step if the process is going to be replaced anyway, and has no rescue to write.
+
+A longer wait could gain only an orderly exit.
+"""
 
 
 def step_limit_s(settings: Settings, directive: Directive) -> float:

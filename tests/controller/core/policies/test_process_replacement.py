@@ -44,3 +44,25 @@ def test_process_mode_also_holds_for_a_planned_round_and_keeps_idle_spares():
     assert ask(core, Action.DRAIN, "host1") == ""
     leave(core, 8)
     assert doomed(core) == ["n0/0"]
+
+
+def test_one_late_rank_of_many_does_not_lead_to_the_fallback():
+    core = CoreHarness((8,), msgspec.structs.replace(RANK, respawn=True, num_in_job_restarts=None)).form()
+    for step in (100, 200, 300):
+        core.report("n0/0", step=step)
+        core.fault("n0/0")
+        core.fault("n0/1", FaultKind.BARRIER_LATE, error=RECOVERY_FAILED, in_collective=True)
+        core.gone("n0/1", killed_by="blocked")
+        core.gate(*(f"n0/{index}" for index in range(8) if index != 1))
+        assert doomed(core) == []
+        core.respawn("n0/1")
+        core.enter(*core.seats)
+    assert core.index == 3
+
+
+def test_the_abort_before_a_rescue_gets_its_full_timeout_in_process_mode():
+    for can_rescue in (False, True):
+        core = running(settings=msgspec.structs.replace(SAVING, restart_mode="process"))
+        core.report("n0/0", can_rescue=can_rescue)
+        core.fault("n0/0")
+        assert core.order("n0").restarts_processes is not can_rescue
