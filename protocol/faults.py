@@ -22,6 +22,8 @@ RECOVERY_FAILED = "RecoveryFailed"
 """`Fault.error` of a rank whose abort or teardown has failed or blocked."""
 DEVICE_FAULT = "DeviceFault"
 """`Fault.error` of a health check that has found the rank's GPU broken."""
+LINK_FLAP = "LinkFlap"
+"""`Fault.error` of a health check that has found nothing wrong but a network link that went down."""
 
 
 class FaultKind(str, Enum):

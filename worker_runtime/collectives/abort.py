@@ -13,6 +13,7 @@ from .backends import BackendAborts, backends
 from .deadlines import StepDeadlines
 from .gloo import GlooConnections
 from .gloo_waits import LostWaits
+from .peer_aborts import delay_abort
 
 MEANWHILE_S = 0.1
 """The interval at which `bounded` calls `meanwhile`."""
@@ -95,6 +96,7 @@ class RoundAbort:
             if self._done:
                 return
             began = monotonic()
+            delay_abort()
             for step in self._steps:
                 self._attempt(step)
             with self._deadlines.step("the abort of its communicators"):

@@ -39,6 +39,7 @@ class GpuMonitor:
         self._sysfs = sysfs
         self._handles: dict[str, Any] = {}
         self._baselines: dict[str, LinkBaseline] = {}
+        self._sampled: dict[Path, int] = {}
         self._unusable: dict[str, str] = {}
         self._names: list[str] = []
         """In NVML's order: the UUID of each GPU, or its index if NVML cannot reach it."""
@@ -81,8 +82,16 @@ class GpuMonitor:
                 problem = FATAL_ERRORS[error.value]
         return f"GPU {gpu.removeprefix('GPU-')} {problem}" if problem else ""
 
+    def forget_old_flaps(self) -> None:
+        """Move the NICs' baselines to the values that the previous call has read."""
+        for gpu, baseline in list(self._baselines.items()):
+            known = {path: self._sampled.get(path, value) for path, value in baseline.link_downs.items()}
+            self._baselines[gpu] = baseline._replace(link_downs=known)
+        paths = {path for baseline in self._baselines.values() for path in baseline.link_downs}
+        self._sampled = {path: value for path in paths if (value := _read_counter(path)) is not None}
+
     def nic_problem(self, gpu: str) -> str:
-        """Return which link of the NICs nearest to `gpu` went down since the process started, or an empty string."""
+        """Return which link of the NICs nearest to `gpu` went down since the baseline, or an empty string."""
         for counter, before in self._baselines.get(gpu, LinkBaseline()).link_downs.items():
             if (now := _read_counter(counter)) is not None and now > before:
                 port, nic = counter.parents[1].name, counter.parents[3].name

@@ -1,16 +1,19 @@
 """The health checks of a rank: before its first rank assignment, and after every round.
 
 A failure raises `ProcessUnusable`, and the process is replaced. `DeviceFault` means that a new process would not help
-either, so the controller leaves the slot empty.
+either, so the controller leaves the slot empty. `LinkFlap` counts against the node but leaves the training state valid,
+so it is checked last, where it cannot hide another failure.
 """
 
 import os
 import sys
+import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from ...protocol.faults import DEVICE_FAULT
+from ...protocol.faults import DEVICE_FAULT, LINK_FLAP
 from ...protocol.settings import KNOBS
 from .abort import Hook, bounded, name_of
 from .deadlines import StepDeadlines
@@ -19,12 +22,20 @@ from .teardown import ProcessUnusable
 
 CHECK_LIMIT_S = 60.0
 """How long one health check may take, or the initialisation of NVML."""
+FLAP_AGE_S = 60.0
+"""A link flap is harmless if training still advances this much later. InfiniBand's retries end in about half of it."""
 
 
 class DeviceFault(ProcessUnusable):
     """The rank's GPU is broken."""
 
     error = DEVICE_FAULT
+
+
+class LinkFlap(ProcessUnusable):
+    """The link of the NIC nearest to the rank's GPU went down shortly before the fault."""
+
+    error = LINK_FLAP
 
 
 class HealthChecks:
@@ -34,6 +45,20 @@ class HealthChecks:
         self._users = users
         self._monitor: GpuMonitor | None = None
         self._opened = False
+        self._gpu = ""
+        """The GPU that `run_devices` has checked with NVML."""
+        self._step, self._sample_due = -1, 0.0
+        self._sampler: threading.Thread | None = None
+
+    def note_progress(self, step: int, now: float) -> None:
+        """Forget link flaps that the training has outlasted. A thread reads the counters, because that may block."""
+        has_advanced, self._step = step > self._step, step
+        is_busy = self._sampler is not None and self._sampler.is_alive()
+        if self._monitor is not None and has_advanced and now >= self._sample_due and not is_busy:
+            self._sample_due = now + FLAP_AGE_S
+            self._sampler = threading.Thread(target=self._monitor.forget_old_flaps, name="perdure-nics", daemon=True)
+            with suppress(RuntimeError):  # out of threads
+                self._sampler.start()
 
     def run_first(self, local_rank: int, warn: Callable[[str], None]) -> None:
         """Record the state of the GPUs' links, and check the GPU that a process with `local_rank` is expected to use.
@@ -74,12 +99,16 @@ class HealthChecks:
         monitor = self._open(warn) if nvml else None
         with deadlines.step("the health check of its GPU"):
             if monitor is not None:
-                gpu = _uuid(cuda, devices[0]) or monitor.expected_gpu(devices[0], os.environ)
+                gpu = self._gpu = _uuid(cuda, devices[0]) or monitor.expected_gpu(devices[0], os.environ)
                 if problem := _call("gpu", lambda: monitor.gpu_problem(gpu)):
                     raise DeviceFault(str(problem))
-                if problem := _call("nic", lambda: monitor.nic_problem(gpu)):
-                    raise ProcessUnusable(str(problem))
             _call("cuda", lambda: [cuda.synchronize(device) for device in devices])
+
+    def run_links(self) -> None:
+        """Check the NIC of the GPU that `run_devices` has checked. Raises LinkFlap."""
+        monitor = self._monitor
+        if monitor is not None and self._gpu and (problem := _call("nic", lambda: monitor.nic_problem(self._gpu))):
+            raise LinkFlap(str(problem))
 
     def _open(self, warn: Callable[[str], None]) -> GpuMonitor | None:
         """Initialise NVML at the first call. If that fails, warn and go on without it."""

@@ -68,6 +68,7 @@ from typing import Protocol, TypeVar
 from ...checkpoint_io.collective_errors import check_collectives
 from ..collectives.backends import backends
 from ..collectives.devices import await_queued_work
+from ..collectives.peer_aborts import FinishedCollectives
 from .agreed_stop import AgreedStop
 from .failure import frame_in_collective, user_place
 from .safe_points import HoldReason, codes_of_handlers, finishes, hold, imported
@@ -189,6 +190,7 @@ class FunctionCall:
         """The monotonic time at which the interrupt was first deferred, or 0 if it is not deferred."""
         self._wake = wake
         self._step = step
+        self._collectives = FinishedCollectives()
         self._lock = threading.Lock()
         self._stack: list[FrameLocation] = []
         self._raised_at = 0.0
@@ -270,7 +272,8 @@ class FunctionCall:
     def await_device(self) -> None:
         """Wait for the work that is queued on a GPU. Raise an exception if a collective's result may be incomplete."""
         uses_gpu = await_queued_work()
-        if (uses_gpu and self.aborts_backends) or self.abort.has_ended_waits:
+        is_doubtful = uses_gpu and (self.aborts_backends or not self._collectives.confirm(self.wanted_at))
+        if is_doubtful or self.abort.has_ended_waits:
             raise RoundInterrupted(self.wanted)  # even in an `except` or `finally` block, which might save that result
         if uses_gpu:
             check_collectives()

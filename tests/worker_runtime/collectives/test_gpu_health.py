@@ -67,7 +67,7 @@ def test_only_a_flap_of_the_nearest_nic_since_the_start_counts(tmp_path, counter
 
 def test_a_flap_costs_the_process_and_not_the_slot(tmp_path, counters, monkeypatch):
     """This torch has no UUIDs, so the GPU is found by its index."""
-    cuda = SimpleNamespace(device_count=lambda: 2)
+    cuda = SimpleNamespace(device_count=lambda: 2, synchronize=lambda device: None)
     monkeypatch.setattr(health, "sys", SimpleNamespace(modules={"torch.cuda": cuda}))
     monkeypatch.setattr(health, "GpuMonitor", lambda module: GpuMonitor(nvml(), tmp_path))
     monkeypatch.setattr(health, "import_module", lambda name: None)
@@ -75,9 +75,14 @@ def test_a_flap_costs_the_process_and_not_the_slot(tmp_path, counters, monkeypat
     checks = health.HealthChecks(())
     checks.run_first(0, pytest.fail)
     counters[0].write_text("5\n")
-    with pytest.raises(ProcessUnusable, match="mlx5_0") as caught:
-        checks.run_devices([0], StepDeadlines(lambda message: None, 10), pytest.fail, nvml=True)
-    assert not isinstance(caught.value, health.DeviceFault)
+    checks.run_devices([0], StepDeadlines(lambda message: None, 10), pytest.fail, nvml=True)
+    for step, now in ((1, 0.0), (2, 30.0), (2, 90.0), (3, 91.0)):  # only the last one outlasts the flap
+        with pytest.raises(ProcessUnusable, match="mlx5_0") as caught:
+            checks.run_links()
+        assert caught.type is health.LinkFlap
+        checks.note_progress(step, now)
+        checks._sampler.join()
+    checks.run_links()
 
 
 @pytest.mark.parametrize("functions", [{}, {"nvmlDeviceGetFieldValues": unsupported}])

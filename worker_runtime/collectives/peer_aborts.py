@@ -1,0 +1,54 @@
+"""Protects a rank from the effects of *another* rank's NCCL abort.
+
+An aborted kernel stops waiting for data but still signals its peers. Their collective can then finish with garbage, and
+nothing on those ranks records an error. Two rules keep such a result out of checkpoints:
+
+1. A rank aborts no earlier than ABORT_DELAY_S after it has reported a fault or has received the interrupt.
+2. A rank that defers its interrupt, as in an update, distrusts collectives that it has not seen finish within TRUSTED_S
+   of the interrupt.
+
+The difference between the two is the time that the interrupt has to reach all ranks. It normally takes milliseconds.
+"""
+
+import sys
+from time import monotonic, sleep
+from typing import Any
+
+from .backends import C10D, backends
+from .devices import uses_cuda
+
+ABORT_DELAY_S = 0.5
+TRUSTED_S = 0.2
+
+
+def delay_abort() -> None:
+    """Give the interrupt time to reach the other ranks, if this rank's abort could end their collectives."""
+    if uses_cuda() and backends():
+        sleep(ABORT_DELAY_S)
+
+
+class FinishedCollectives:
+    """Tracks which of a round's collectives have finished before any rank could have aborted."""
+
+    def __init__(self) -> None:
+        self._count: int | None = 0
+
+    def confirm(self, interrupted_at: float) -> bool:
+        """Return whether all collectives so far are valid. Call this after a wait for the GPU.
+
+        `interrupted_at` is the monotonic time at which the interrupt arrived, or 0.
+        """
+        count = _launched()
+        if not interrupted_at or monotonic() - interrupted_at < TRUSTED_S or not backends():
+            self._count = count
+            return True
+        return count is not None and count == self._count
+
+
+def _launched() -> int | None:
+    """Return how many collectives this process has launched, or None if a backend does not count them."""
+    world: Any = getattr(sys.modules.get(C10D), "_world", None)
+    try:
+        return sum(group._get_sequence_number_for_group() for group in list(world.pg_names))
+    except (AttributeError, RuntimeError):
+        return None
