@@ -310,7 +310,7 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         folder = getattr(chosen.settings, name)
         if folder is None:
             continue
-        trial = functools.partial(check_writable, Path(folder))
+        trial = functools.partial(check_writable, Path(folder), commits=name != "ft_state_dir")
         why = within(TRIAL_S, trial, f"{folder} has not answered for {TRIAL_S:g} s")
         if why:
             fix = f"make it writable for this user, choose another directory with {name}, or leave it out"

@@ -25,7 +25,8 @@ __all__ = ["resilient"]
 
 Main = TypeVar("Main", bound=Callable[..., Any])
 
-ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
+"""The variables that perdure sets to 0 and torchtitan overwrites."""
 MARKERS = (".metadata", "model.safetensors.index.json")
 """torchtitan takes a directory with one of these files for a complete checkpoint."""
 
@@ -69,14 +70,18 @@ def _attach(training: FrameworkRound) -> None:
     kind = attribute(import_module("torchtitan.train"), "Trainer")
     TORCHTITAN.require()
     training.patches.wrap(kind, "train", train)
-    if os.environ.get(ERROR_HANDLING) == "0":
-        training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training))
+    if kept := tuple(name for name in WATCHDOG_VARIABLES if os.environ.get(name) == "0"):
+        training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training, kept=kept))
 
 
-def _init_process_group(training: FrameworkRound, original: Any, *args: Any, **kwargs: Any) -> Any:
+def _init_process_group(
+    training: FrameworkRound, original: Any, *args: Any, kept: tuple[str, ...] = WATCHDOG_VARIABLES, **kwargs: Any
+) -> Any:
     """Undo torchtitan's setting for the NCCL watchdog, which would end healthy processes after another rank's fault."""
-    os.environ[ERROR_HANDLING] = "0"
-    training.log(f"{ERROR_HANDLING} stays 0, because torchtitan's value would end healthy ranks")
+    for name in kept:
+        if os.environ.get(name) != "0":
+            os.environ[name] = "0"
+            training.log(f"{name} stays 0, because torchtitan's value would end healthy ranks")
     return original(*args, **kwargs)
 
 

@@ -65,6 +65,7 @@ from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget, is_user_code
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
+from .network_errors import NetworkErrorWatch
 from .process_hooks import registered_resets, set_current_round
 from .rescuing import RescueServices, Rescuing
 from .results import Results
@@ -119,6 +120,7 @@ class RankRuntime:
         self.link.on_step_fault = self.results.faults.add
         self.stop_signal = StopSignal(self.page.words, lambda number: self.link.send(Signalled(number)))
         self._probe = WaitProbe(self.page)
+        self._network = NetworkErrorWatch(self.faults, self.link.send)
         self._stop_orders: StopOrders | None = None
         """The stop handling of the latest round."""
         self.link.on_stop = self._stop
@@ -150,6 +152,8 @@ class RankRuntime:
     def _on_stamp(self) -> None:
         self.stop_signal.watch()
         self._probe.probe()
+        self._network.poll(self.link.interrupter.call, self.page.words[W_STEP])
+        self.hooks.health.note_progress(self.page.words[W_STEP], monotonic())
         if self._stop_orders is not None:
             self._stop_orders.signal_trainer()
         self.results.look(self.page.words[W_STEP])
@@ -407,6 +411,8 @@ class RoundRun:
             if settings.empty_cuda_cache:
                 release_gpu_memory(devices, self._deadlines)
             health.run_users()
+            if fault is None or fault.peer_error:  # a flap must not hide the rank's own fault
+                health.run_links()
             timings["health"] = monotonic() - mark
         except Exception as error:
             fault = around.unfit(error, self.enter.round)

@@ -115,7 +115,7 @@ def _shared(job: JobState) -> Directive:
         group_world_size=len(round.groups),
         master_addr=round.seats[0].agent.address,
         master_port=round.master_port,
-        restarts_processes=job.budget.recovery.restarts_processes(job.settings),
+        restarts_processes=job.budget.recovery.restarts_processes(job.settings) and not round.rescue.is_possible,
         cause=cause,
         rescue=round.rescue.order,
         hold=(ends or bool(job.stop.planned)) and phase is not Phase.END,

@@ -48,7 +48,7 @@ def close_when_all_left(job: JobState) -> bool:
     else:
         has_steps = job.budget.furthest_step >= 0
         if text := job.budget.recovery.close(
-            round.index, round.faults.attribute().cause, job.settings, has_steps=has_steps
+            round.index, round.faults.attribute().cause, job.settings, has_steps=has_steps, world_size=round.size
         ):
             job.log(RestartModeEvent(text, level="warning"))
         job.budget.streak.lasted_s += job.budget.backoff_s(job.settings, round.times.ran_s)

@@ -19,7 +19,7 @@
 import signal
 
 from ....protocol.checkpoints import Tier
-from ....protocol.faults import Fault, FaultKind
+from ....protocol.faults import LINK_FLAP, Fault, FaultKind
 from ....protocol.log_events.checkpoints import QuarantinedEvent, QuarantineLiftedEvent
 from ..state import wording
 from ..state.job_state import JobState
@@ -45,7 +45,7 @@ RESCUES_KEPT = 2
 
 
 def may_come_from_state(cause: Fault) -> bool:
-    if cause.peer_error:
+    if cause.peer_error or cause.error == LINK_FLAP:
         return False
     return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)
 

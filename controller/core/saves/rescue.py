@@ -14,7 +14,7 @@ Rules:
 """
 
 from ....protocol.checkpoints import SaveId, Tier
-from ....protocol.faults import DEVICE_FAULT, Fault, FaultKind
+from ....protocol.faults import DEVICE_FAULT, LINK_FLAP, Fault, FaultKind
 from ....protocol.log_events.checkpoints import NoRescueEvent, RescueEvent
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
@@ -66,7 +66,8 @@ def conclude(job: JobState) -> None:
         return
     record = job.saves.records.get(SaveId(order.step, job.epoch, round.index))
     faults = ((rank, seat.state.fault) for rank, seat in round.seats.items())
-    why = next((_doubt(fault, rank) for rank, fault in faults if fault and fault.kind is FaultKind.HEALTH_CHECK), "")
+    doubts = (_doubt(fault, rank) for rank, fault in faults if fault and fault.kind is FaultKind.HEALTH_CHECK)
+    why = next(filter(None, doubts), "")
     for tier, on in record.on.items() if record is not None and why else ():
         if record is not None and on.in_use and not on.dropped:
             retention.drop(job, record, tier)
@@ -122,7 +123,8 @@ def _doubt(fault: Fault, rank: int) -> str:
         return "a result was rejected"
     if fault.error in _DEVICE_ERRORS or (fault.kind is FaultKind.EXCEPTION and "CUDA error" in fault.message):
         return f"the device of rank {rank} has failed"
-    return f"rank {rank} has failed its health check" if fault.kind is FaultKind.HEALTH_CHECK else ""
+    is_unhealthy = fault.kind is FaultKind.HEALTH_CHECK and fault.error != LINK_FLAP  # a flap corrupts no data
+    return f"rank {rank} has failed its health check" if is_unhealthy else ""
 
 
 # ---- what to save, and where ----------------------------------------------------------------------------------
