@@ -3,15 +3,10 @@
 The block runs from just before the optimizer's step to the step boundary. A rescue therefore saves exactly what a
 periodic checkpoint of that step would hold. A fault inside the block, as in an evaluation, falls back to a checkpoint.
 
-A checkpoint's state is too expensive to build twice in every step. So an adapter returns its cheap `StateParts`, and
+A checkpoint's state is too expensive to build in every step. So an adapter returns its cheap `StateParts`, and
 assembles the state from them only for a save.
-
-A dead rank's own state is known only from before the block, and a replica cannot see what happened to it inside. So it
-is rescued only if nothing suggests a change: the replica's own state has not changed, the block has had no evaluation
-and no save, and the two ranks have not differed in whether their earlier blocks drew random numbers.
 """
 
-import pickle
 from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any, NamedTuple, Protocol
@@ -27,7 +22,7 @@ class StateParts(NamedTuple):
 
     objects: modules, optimizers and other objects with a state dict. In a rescue, use only their `state_dict`.
     own: values that belong to this rank, such as the loader's position.
-    shared: values that replicas may update alike. They are merged entry by entry.
+    shared: values that are usually equal on all ranks.
     """
 
     objects: dict[str, Any]
@@ -69,20 +64,19 @@ class MarkedUpdates:
         self._block = ExitStack()
         self._step: int | None = None
         """The step whose block is open."""
-        self._is_updated = self._had_long_work = self._draws = False
-        self._random_before = b""
+        self._is_updated = False
 
     def begin(self, step: int, source: UpdateSource) -> None:
         """Enter the block of `step`. Does nothing if it is open, because an optimizer may call its closure again."""
         world_size = self._round.world_size
         if self._step is not None or world_size != (dist.get_world_size() if dist.is_initialized() else 1):
             return
-        self._source, self._is_updated, self._had_long_work = source, False, False
+        self._source, self._is_updated = source, False
         self._block.enter_context(self._round.update(step, self))
         self._step = step
 
     def note_long_work(self) -> None:
-        self._had_long_work = True
+        """Long work needs no treatment: the state is recorded after it."""
 
     def end(self, step: int) -> None:
         """Leave the block at the boundary of `step`."""
@@ -99,25 +93,11 @@ class MarkedUpdates:
 
     def __call__(self) -> Mapping[str, Any]:
         assert self._source is not None
-        parts, random = self._source.parts(is_updated=self._is_updated), pickle.dumps(get_random())
-        if not self._is_updated:
-            self._random_before = random
-        elif random != self._random_before and not self._had_long_work:
-            self._draws = True
-        # A tuple is merged as a whole. With the rank in it, a replica's value is never taken for the dead rank's.
-        rank = self._round.rank
-        return {
-            "objects": parts.objects,
-            "shared": RecordedState(parts.shared),
-            "the loader's position or the loss": (rank, parts.own),
-            "the random state": (rank, random),
-            "an evaluation or a save": (rank, self._had_long_work),
-            "the use of random numbers": (self._draws, self._is_updated),
-        }
+        parts = self._source.parts(is_updated=self._is_updated)
+        return {"objects": parts.objects, "values": RecordedState((parts.own, parts.shared, get_random()))}
 
     def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the state that a rescue saves, given a result of calling this object."""
         assert self._source is not None
-        own, random = entries["the loader's position or the loss"][1], entries["the random state"][1]
-        parts = StateParts(entries["objects"], own, entries["shared"].state_dict())
-        return self._source.assemble(parts, pickle.loads(random))
+        own, shared, random = entries["values"].state_dict()
+        return self._source.assemble(StateParts(entries["objects"], own, shared), random)

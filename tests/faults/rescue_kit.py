@@ -119,6 +119,8 @@ class Faults:
                     wait_flag(f"updated-{self.round.index}-{other}")
                 raise RuntimeError("Connection reset by peer")
             else:
+                for other in range(self.round.world_size) if place == "evaluation" else ():  # none is still at the gate
+                    wait_flag(f"updated-{self.round.index}-{other}")
                 victims = [other for there, _, other in self.faults if there == place]
                 with self.round.atomic() if len(victims) > 1 else nullcontext():  # no fault may prevent another
                     set_flag(f"at-{place}-{self.round.index}-{rank}")
@@ -137,10 +139,14 @@ def _with_places(function, before, after=None):
     return call
 
 
-def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: None, inside=lambda seen: None):
-    """plans: for each round its faults, which occur in its third step. change, inside: run after and in each block."""
+def _nothing(*arguments):
+    pass
+
+
+def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothing, inside=_nothing):
+    """plans: each round's faults, which occur in its third step. begin, change, inside: before, after, in each step."""
     Training.inside = staticmethod(inside)
-    state_backups.BackupExchange._exchange = _with_places(state_backups.BackupExchange._exchange, "capsule")
+    state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     state_backups.maximum = _with_places(state_backups.maximum, "gate", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
@@ -158,12 +164,12 @@ def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: 
         faults = Faults(round, plans[round.index] if round.index < len(plans) else (), step + STEPS_OF_A_ROUND)
         while faults.faults or step < (steps or faults.step):
             step += 1
+            begin(training, step)
             _step(round, training, faults, step)
             change(training, step)
             round.ping(step)
             if round.checkpointer.due(step):
                 round.checkpointer.save(step, training.state)
-            faults.at("saved")
         digest, reference = training.digest(), Training(round, kind, where)
         for each in range(1, step + 1):
             reference.forward().backward()
@@ -176,6 +182,8 @@ def run(kind, plans, *, steps=None, device="cpu", change=lambda training, step: 
 
 
 def _step(round, training, faults, step):
+    emit("boundary", round, step=step - 1)
+    faults.at("next")
     faults.is_armed = step == faults.step
     faults.at("start")
     faults.began = time.monotonic()

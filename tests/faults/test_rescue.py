@@ -10,7 +10,7 @@ from .rescue_results import assert_same_bits, lost_steps, reasons
 
 pytestmark = pytest.mark.fault
 
-KILLS = ["forward", "backward", "capsule", "gate", "passed", "update", "updated"]
+KILLS = ["forward", "backward", "gate", "sent", "start"]
 
 
 @pytest.fixture
@@ -32,20 +32,20 @@ def start(launch, tmp_path):
     return start
 
 
-def test_ddp_loses_no_step_wherever_a_rank_fails(start):
+def test_ddp_loses_no_step_wherever_a_rank_fails_between_two_updates(start):
     plans = [[(place, "kill", number % 2)] for number, place in enumerate(KILLS)]
-    plans += [[("forward", "raise", 0)], [("backward", "hang", 1)], [("updated", "raise", 1)], [("passed", "late", 0)]]
+    plans += [[("forward", "raise", 0)], [("backward", "hang", 1)], [("start", "raise", 1)], [("passed", "late", 0)]]
     job = start("ddp", plans)
     assert_same_bits(job)
     assert (lost_steps(job), reasons(job)) == ([0] * len(plans), [])
-    assert [each["from_replicas"] for each in job.log("rescue")] == [[0], [1]] * 3 + [[0]] + [[]] * 4
+    assert [each["from_replicas"] for each in job.log("rescue")] == [[0], [1]] * 2 + [[0]] + [[]] * 4
     kept = [name for name in os.listdir(job.folder.parent / "local" / "n0") if ".perdure-training" not in name]
     assert len(kept) <= 2, "only the newest rescue is kept"
 
 
 def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
     both = [("backward", "kill", 1), ("backward", "kill", 3)]
-    plans = [[("backward", "kill", 1), ("backward", "kill", 2)], [("gate", "kill", 0)], [("update", "kill", 3)], both]
+    plans = [[("backward", "kill", 1), ("backward", "kill", 2)], [("gate", "kill", 0)], [("sent", "kill", 3)], both]
     job = start("hsdp", plans, nproc=4)
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 0, 2]
@@ -70,7 +70,7 @@ def test_a_torn_update_and_a_second_fault_fall_back_to_the_last_checkpoint(start
 
 @pytest.mark.parametrize("local", [True, False])
 def test_a_fault_at_a_periodic_checkpoint_completes_it(start, tmp_path, local):
-    plans = [[("updated", "kill", 1)], [("saved", "kill", 0)], [("saved", "raise", 1)]]
+    plans = [[("sent", "kill", 1)], [("sent", "kill", 0)], [("next", "raise", 1)]]
     job = start(
         "ddp", plans, local=local, save_interval=6 if local else 3, non_persistent_save_interval=local * 3 or None
     )
@@ -102,20 +102,27 @@ def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_
     assert [each["step"] for each in job.log("checkpoint")] == [2]
 
 
-def test_a_moving_average_after_the_block_is_not_rescued(start):
+def test_a_moving_average_after_the_block_is_part_of_the_step(start):
     average = "change=lambda training, step: training.model.module[0].weight.data.mul_(0.9)"
     job = start("ddp", [[("forward", "kill", 1)]], average)
     assert_same_bits(job)
-    assert lost_steps(job) == [2]
-    (reason,) = reasons(job)
-    assert "outside of round.update" in reason
+    assert (lost_steps(job), reasons(job)) == ([0], [])
+
+
+def test_a_rank_that_evaluates_alone_and_dies_is_rescued_only_after_its_evaluation(start):
+    evaluate = '(rescue_kit.Faults.current.at("evaluation"), torch.rand(1))'
+    alone = f"change=lambda training, step: (torch.distributed.get_rank(), step) == (0, 3) and {evaluate}"
+    job = start("ddp", [[("evaluation", "kill", 0)], [("next", "kill", 0)]], alone)
+    assert_same_bits(job)
+    assert [each.more["step"] for each in job.events("resumed", rank=1)] == [0, 0, 3]
+    assert reasons(job) == ["no surviving replica has the state of rank 0"]
 
 
 def test_a_value_that_first_differs_in_the_last_update_is_not_taken_from_the_replica(start):
     local = "inside=lambda seen: seen['batches'] == 2 and seen.update(loss=torch.distributed.get_rank() / 2)"
     job = start("ddp", [[("forward", "kill", 1)]], local)
     assert_same_bits(job)
-    assert lost_steps(job) == [2]
+    assert lost_steps(job) == [0]
 
 
 def test_a_fault_in_an_evaluation_that_draws_random_numbers_is_not_rescued(start):
@@ -126,7 +133,7 @@ def test_a_fault_in_an_evaluation_that_draws_random_numbers_is_not_rescued(start
 
 
 def test_a_trainer_that_notices_nan_after_its_update_goes_back_to_the_last_checkpoint(start):
-    fails = "change=lambda training, step: int(next(training.model.parameters()).sum())"
+    fails = "begin=lambda training, step: int(next(training.model.parameters()).sum()), steps=4"
     job = start("ddp", [[("backward", "nan", None)]], fails)
     assert_same_bits(job)
     (reason,) = reasons(job)
@@ -134,18 +141,23 @@ def test_a_trainer_that_notices_nan_after_its_update_goes_back_to_the_last_check
 
 
 def test_a_job_that_fails_after_every_step_does_not_crawl_to_its_end(start):
-    job = start("ddp", [], "change=lambda training, step: 1 / (step < 3), steps=9", num_in_job_restarts=3)
+    job = start("ddp", [], "begin=lambda training, step: 1 / (step < 4), steps=9", num_in_job_restarts=3)
     assert job.wait_end() == 93
     assert [each["step"] for each in job.log("rescue")] == [3]
     assert [each["step"] for each in job.log("struck")] == [3]
 
 
 @pytest.mark.timeout(3600)
-def test_kills_at_random_moments_lose_no_step(start):
+def test_kills_at_random_moments_lose_steps_only_between_the_gate_and_the_boundary(start):
     """Set RESCUE_FAULTS=1000 for a long run, and RESCUE_KIND=hsdp for four ranks."""
     count, kind = int(os.environ.get("RESCUE_FAULTS", 8)), os.environ.get("RESCUE_KIND", "ddp")
     ranks, victims = 2 if kind == "ddp" else 4, random.Random(0)
-    job = start(kind, [[("start", "random", victims.randrange(ranks))] for _ in range(count)], nproc=ranks)
+    plans = [[("start", "random", victims.randrange(ranks))] for _ in range(count)]
+    job = start(kind, plans, nproc=ranks)
     assert_same_bits(job)
     print(f"{count} faults, {len(job.log('rescue'))} rescues, {sum(lost_steps(job))} steps lost:", reasons(job))
-    assert (lost_steps(job), reasons(job)) == ([0] * count, [])
+    finished = {(each.round, each.rank): each.more["step"] for each in job.events("boundary")}
+    begun = {each.round: each.more["step"] for each in job.events("updated")}
+    for index, lost in enumerate(lost_steps(job)):
+        assert not lost or finished[index, plans[index][0][2]] < begun[index]
+    assert all(why.startswith("no surviving replica has the state of") for why in reasons(job))

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.fault
 
 
 def test_no_step_is_lost_unless_a_device_has_failed(launch, machine, tmp_path):
-    plans = [[(place, "kill", 1)] for place in ("forward", "capsule", "gate", "update")]
+    plans = [[(place, "kill", 1)] for place in ("forward", "backward", "gate", "sent")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]
     job = launch(
         f"""

@@ -9,6 +9,7 @@ last checkpoint.
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from inspect import currentframe
 from queue import Empty, SimpleQueue
 from threading import get_ident, main_thread
 from time import monotonic
@@ -20,6 +21,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..collectives.deadlines import StepDeadlines
+from ..rescue.boundary import enclosing_loops
 from .checkpoints import Checkpoints
 from .interrupt import FunctionCall, RoundInterrupted
 
@@ -30,6 +32,7 @@ POLL_S = 0.05
 """The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
 DOUBTED_UPDATE_S = 60.0
 """How long an update that the controller has ordered after a fault may run."""
+WARNINGS_OF_A_ROUND = 16
 _EARLIER_RESCUES = (
     ". If the run has resumed from a RESCUE of a step at which the trainer did the same, the results differ from a run "
     "without faults"
@@ -56,10 +59,11 @@ class RescueServices:
 class Update:
     """The context manager of `Round.update`. Without `updates` it does nothing."""
 
-    __slots__ = ("_state", "_step", "_updates")
+    __slots__ = ("_ends_step", "_state", "_step", "_updates")
 
-    def __init__(self, updates: "Updates | None", step: int, state: "State") -> None:
-        self._updates, self._step, self._state = updates, step, state
+    def __init__(self, updates: "Updates | None", step: int, state: "State", *, ends_step: bool = False) -> None:
+        """ends_step: the caller leaves the block at the step boundary."""
+        self._updates, self._step, self._state, self._ends_step = updates, step, state, ends_step
 
     def __enter__(self) -> None:
         if get_ident() != main_thread().ident:
@@ -69,7 +73,8 @@ class Update:
 
     def __exit__(self, kind: object, error: object, at: object) -> None:
         if self._updates is not None:
-            self._updates.leave(failed=kind is not None)
+            loops = None if self._ends_step else enclosing_loops(currentframe(), FunctionCall.run.__code__)
+            self._updates.leave(failed=kind is not None, loops=loops)
 
 
 class Rescuing:
@@ -85,6 +90,8 @@ class Rescuing:
     ) -> None:
         """end_round: reports an error of the gate as this rank's fault, and aborts the communicators."""
         self.call, self.rank, self.world_size, self.node = call, enter.rank, enter.world_size, enter.node
+        self.master_addr, self.secret = enter.master_addr, enter.store_secret
+        self._warned: set[str] = set()
         self._enter, self._services, self._deadlines, self._end_round = enter, services, deadlines, end_round
         self._updates: Updates | None = None
         self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
@@ -92,7 +99,7 @@ class Rescuing:
 
     # ---- in the training function ---------------------------------------------------------------------------------
 
-    def update(self, step: int, state: "State") -> Update:
+    def update(self, step: int, state: "State", *, ends_step: bool = False) -> Update:
         services = self._services
         if self._updates is None and services.checkpoints.keeps:
             from ..rescue.assembled import is_assembled  # the trainer has imported torch by now
@@ -103,7 +110,7 @@ class Rescuing:
             self._updates = Updates(self)
             if self.rank == 0:
                 services.send(CanRescue(self._enter.round))
-        return Update(self._updates, step, state)
+        return Update(self._updates, step, state, ends_step=ends_step)
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         if self._updates is not None:
@@ -120,7 +127,9 @@ class Rescuing:
             self.warn(f"faults will lose the steps since the last checkpoint, because the trainer {why}{earlier}")
 
     def warn(self, text: str) -> None:
-        self._services.warn_once(text)
+        if text not in self._warned and len(self._warned) < WARNINGS_OF_A_ROUND:
+            self._warned.add(text)
+            self._services.warn_once(text)
 
     def is_to_update(self, step: int, error: BaseException) -> bool:
         """After the gate of `step` has failed, ask the controller whether to run the update. If so, it is shielded."""
@@ -160,6 +169,8 @@ class Rescuing:
             if not updates.can_save(order.step):
                 raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
             replicas = updates.replicas(on_this_node=self._services.checkpoints.stays_local(order))
+            # A rank that has reached the boundary has usually begun its shard of a periodic checkpoint. It is unknown
+            # which tensors that shard has, so the few missing shards cannot refer to it.
             writers = [] if order.joins else sorted(set(replicas).difference(order.absent))
             self._services.checkpoints.rescue(order, ranks, updates.state_of, writers)
         except Exception as error:
@@ -168,6 +179,8 @@ class Rescuing:
 
     def release(self) -> None:
         """Drop all references to the trainer's state."""
+        if self._updates is not None:
+            self._updates.close()
         self._updates = None
 
     @property

@@ -16,7 +16,7 @@ from .snapshot import Snapshot, Snapshots
 
 JUDGED_SNAPSHOTS = 20
 FREE_S, AFFORDED_SHARE = 0.01, 0.03
-"""The snapshots of a step are too slow if their CPU time is above both this time and this share of the step."""
+"""The snapshot of a step is too slow if its CPU time is above both this time and this share of the step."""
 
 
 def is_assembled(state: object) -> bool:
@@ -32,7 +32,7 @@ def is_too_slow(cost_s: float, step_s: float) -> bool:
 
 
 class AssembledStates:
-    """Takes the snapshots of such functions in one round, two in each step."""
+    """Takes the snapshots of such functions in one round."""
 
     def __init__(self, snapshots: Snapshots, refuse: Callable[[str], None]) -> None:
         self._snapshots, self._refuse = snapshots, refuse
@@ -50,7 +50,7 @@ class AssembledStates:
             return self._snapshots.take({})
         self._count, self._cheapest_s = self._count + 1, min(self._cheapest_s, thread_time() - began)
         if self._count % JUDGED_SNAPSHOTS == 0:
-            cost_s, step_s = 2 * self._cheapest_s, 2 * (monotonic() - self._began) / JUDGED_SNAPSHOTS
+            cost_s, step_s = self._cheapest_s, (monotonic() - self._began) / JUDGED_SNAPSHOTS
             if is_too_slow(cost_s, step_s):
                 self._refuse(f"has a state that takes {cost_s:.3f} s to record in each step of {step_s:.3f} s")
             self._began, self._cheapest_s = monotonic(), inf

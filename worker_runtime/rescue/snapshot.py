@@ -1,11 +1,12 @@
-"""Records a trainer's state at an optimizer update, without copying its large tensors.
+"""Records a trainer's state at a step boundary, without copying its large tensors.
 
 Parameters and optimizer moments change only in an update, so they stay valid until the next one and are kept by
 reference. Everything else may change during the next forward pass, and is pickled: random number generators, the
 loader's position, small buffers, the optimizer's hyperparameters, and other values.
 
-This runs twice in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
-buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
+This runs in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
+buffers or its hyperparameters are pickled, and `rewound` writes them back into the object. An object is
+ordinary if no override and no hook can change its state dict.
 """
 
 import ctypes
@@ -25,6 +26,9 @@ from ...checkpoint_io.saving.copying import is_plain_memory
 from ...checkpoint_io.state.statefuls import is_stateful
 
 _SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
+_MODULE_METHODS = ("state_dict", "get_extra_state", "_save_to_state_dict")
+_MODULE_HOOKS = ("_state_dict_pre_hooks", "_state_dict_hooks")
+_OPTIMIZER_HOOKS = ("_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks")
 
 
 class Saved(NamedTuple):
@@ -54,6 +58,7 @@ class ModuleParts(NamedTuple):
     """
 
     module: nn.Module
+    submodules: list[nn.Module]
     parameters: list[Tensor]
     buffers: dict[str, tuple[Any, str]]
     has_custom_state: bool
@@ -64,28 +69,32 @@ class Snapshot:
     """A trainer's state at one moment.
 
     data: the pickled part, which refers to `objects` and `large` by index.
-    objects: the modules, as `ModuleParts`, and the optimizers.
+    objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
+    modules: all modules.
     large: the other tensors that are kept by reference.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
-    schedules: each learning rate scheduler and gradient scaler with the `repr` of its state, by name.
-    rates: the result of `learning_rates`.
+    schedules: each learning rate scheduler with its `last_epoch`, by name.
     """
 
     data: bytes = b""
     objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
+    modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
     large: list[Tensor] = field(default_factory=list[Tensor])
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
-    schedules: dict[str, tuple[Any, str]] = field(default_factory=dict[str, tuple[Any, str]])
-    rates: list[float] = field(default_factory=list[float])
-
-    def learning_rates(self) -> list[float]:
-        """Return the present learning rates of the optimizers."""
-        groups = (group for each in self.objects if isinstance(each, Optimizer) for group in each.param_groups)
-        return [rate for group in groups if isinstance(rate := cast("Any", group).get("lr"), float)]
+    schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
 
     def changed_schedule(self) -> str:
-        """Return the name of a scheduler or scaler that has changed since this snapshot, or an empty string."""
-        return next((name for name, (each, then) in self.schedules.items() if repr(each.state_dict()) != then), "")
+        """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
+        return next((name for name, (each, then) in self.schedules.items() if each.last_epoch != then), "")
+
+    def has_other_structure(self) -> bool:
+        """Whether an ordinary module has other parameters, buffers or hooks than this snapshot assumes."""
+        for then in self.objects:
+            if isinstance(then, ModuleParts) and _structure(then) != _structure(_parts(then.module)):
+                then.module.state_dict()  # makes FSDP put back the shards that it has replaced for a forward pass
+                if _structure(then) != _structure(_parts(then.module)):
+                    return True
+        return False
 
     def tree(self, data: bytes | None = None) -> Any:
         """Unpickle this snapshot, or the `data` of a replica's snapshot with this rank's large tensors."""
@@ -124,7 +133,6 @@ class Snapshots:
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise TypeError(f"round.update: values in the state must be picklable: {error}") from error
         snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
-        snapshot.rates = snapshot.learning_rates()
         return snapshot
 
     def _view(self, value: Any, name: str, snapshot: Snapshot) -> Any:
@@ -146,38 +154,55 @@ class Snapshots:
 
     def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
         number = len(snapshot.objects)
-        if isinstance(value, nn.Module) and not (parts := self._parts_of(value)).has_custom_state:
+        if isinstance(value, nn.Module):
+            snapshot.modules.append(self._parts_of(value))
+        if isinstance(value, nn.Module) and not (parts := snapshot.modules[-1]).has_custom_state:
             snapshot.objects.append(parts)
             buffers = {key: owner._buffers.get(inner) for key, (owner, inner) in parts.buffers.items()}
             return Live(number, {key: each for key, each in buffers.items() if each is None or is_copied(each)})
-        if isinstance(value, Optimizer) and _inherits(value, Optimizer, "state_dict"):
+        if isinstance(value, Optimizer) and _is_ordinary(value, Optimizer, ("state_dict",), _OPTIMIZER_HOOKS):
             snapshot.objects.append(value)
             groups = enumerate(value.param_groups)
             return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
         saved = Saved(value.state_dict())
-        if isinstance(value, LRScheduler | torch.GradScaler):
-            snapshot.schedules[name] = value, repr(saved.value)
+        if isinstance(value, LRScheduler) and hasattr(value, "last_epoch"):
+            snapshot.schedules[name] = value, value.last_epoch
         else:
             snapshot.wrappers[name] = value
         return saved
 
     def _parts_of(self, module: nn.Module) -> ModuleParts:
         if id(module) not in self._modules:
-            inside: dict[str, Any] = dict(cast("Any", module).named_modules())
-            buffers = {
-                f"{prefix}.{name}".removeprefix("."): (owner, name)
-                for prefix, owner in inside.items()
-                for name in owner._buffers
-                if name not in owner._non_persistent_buffers_set
-            }
-            methods = ("state_dict", "get_extra_state", "_save_to_state_dict")
-            is_usual = all(_inherits(each, nn.Module, method) for each in inside.values() for method in methods)
-            self._modules[id(module)] = ModuleParts(module, list(module.parameters()), buffers, not is_usual)
+            self._modules[id(module)] = _parts(module)
         return self._modules[id(module)]
 
 
-def _inherits(value: object, base: type, method: str) -> bool:
-    return getattr(type(value), method) is getattr(base, method)
+def _parts(module: nn.Module) -> ModuleParts:
+    inside: dict[str, Any] = dict(cast("Any", module).named_modules())
+    buffers = {
+        f"{prefix}.{name}".removeprefix("."): (owner, name)
+        for prefix, owner in inside.items()
+        for name in owner._buffers
+        if name not in owner._non_persistent_buffers_set
+    }
+    is_ordinary = all(_is_ordinary(each, nn.Module, _MODULE_METHODS, _MODULE_HOOKS) for each in inside.values())
+    return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_ordinary)
+
+
+def _structure(parts: ModuleParts) -> object:
+    owners = {name: id(owner) for name, (owner, _) in parts.buffers.items()}
+    return list(map(id, parts.parameters)), owners, parts.has_custom_state
+
+
+def _is_ordinary(value: object, base: type, methods: Sequence[str], hook_tables: Sequence[str]) -> bool:
+    """The hooks of torch.distributed are allowed, because they only rename entries and reshard parameters."""
+    attributes = vars(value)
+    if any(name in attributes or getattr(type(value), name) is not getattr(base, name) for name in methods):
+        return False
+    if not all(name in attributes for name in hook_tables):
+        return False
+    hooks = (getattr(hook, "func", hook) for name in hook_tables for hook in attributes[name].values())
+    return all(str(getattr(hook, "__module__", "")).startswith("torch.distributed.") for hook in hooks)
 
 
 def rewound(tree: Any, snapshot: Snapshot) -> Any:
@@ -186,7 +211,10 @@ def rewound(tree: Any, snapshot: Snapshot) -> Any:
         owner = snapshot.objects[tree.number]
         if isinstance(owner, Optimizer):
             for number, group in tree.value.items():
-                cast("Any", owner).param_groups[number].update(group)
+                live = cast("Any", owner).param_groups[number]
+                for key in live.keys() - group.keys() - {"params"}:
+                    del live[key]
+                live.update(group)
             return owner
         for name, saved in tree.value.items():
             _set_buffer(*owner.buffers[name], saved)

@@ -1,33 +1,26 @@
-"""The communication before each update: ranks send their *capsules* to replicas, and then pass the *gate*.
+"""The communication for rescues: the *gate* before each update, and the *capsules* after each step.
+
+The gate is one small collective of all ranks. No rank changes its parameters until all have finished their backward
+pass, so after a fault in that pass, every survivor still has the tensors of the step before.
 
 A capsule is the pickled part of a rank's snapshot: its random number generators, its loader's position and so on. Up to
 HOLDERS replicas keep it in memory, on other nodes if possible. So it survives the death of the process and of its node.
-
-The gate is one small collective of all ranks. A rank that has passed it knows that all ranks have complete gradients,
-and that all capsules have arrived. After a fault, every survivor has therefore either finished the newest update that
-any rank has begun, or can still run it.
+It is also the only evidence that a dead rank has finished the step.
 """
 
-import struct
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
-from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
+from ...protocol.host.text import size
 from ..results.agreement import gather, maximum
-from ..results.device import collective_device
+from .backup_links import CAPSULE_LIMIT, BackupLinks, Capsule
 
 HOLDERS = 2
-CAPSULE_LIMIT = 4 << 20
-"""The size in bytes above which a capsule is too expensive to send in every step."""
-TAG = 0x70657264
-"""Keeps gloo from matching capsules with the trainer's own messages."""
-
-_HEADER = struct.Struct("<qqQQ")
-"""The step, the capsule's length or -1 if it does not fit, the sender's fingerprint, and the capsule's checksum."""
+_NO_BACKUP = "the death of a rank may lose the steps since the last checkpoint, because"
 
 
 class Replica(NamedTuple):
@@ -41,15 +34,13 @@ class UpdateBarrierResult(NamedTuple):
     """What all ranks learn at the gate.
 
     first, last: the lowest and the highest step of any rank.
-    nbytes: the size of the largest capsule.
-    diverged: a rank's fingerprint differs from that of a replica.
+    outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
     refused: a rank has found that a rescue would not be exact.
     """
 
     first: int
     last: int
-    nbytes: int
-    diverged: bool
+    outdated: bool
     refused: bool
 
 
@@ -73,78 +64,69 @@ class BackupExchange:
     """One rank's replicas in a round, and the capsules that it keeps for them.
 
     replicas: the ranks with the same parameters, optimizer state and gradients, including this one.
-    kept: the capsules of other ranks, by step and rank.
     """
 
-    def __init__(self, rank: int, node: str, device: torch.device, check: Callable[[], None]) -> None:
+    def __init__(
+        self, rank: int, node: str, device: torch.device, check: Callable[[], None], warn: Callable[[str], None]
+    ) -> None:
         """check: raises an exception if the results of a collective are not valid, as after an abort of NCCL."""
-        self._check = check
+        self._check, self._warn = check, warn
         self._own = Replica(rank, xxh3_64_intdigest(node.encode()) >> 1)
         self._device = device
-        self._capacity = 0
-        self._to: list[int] = []
-        self._from: list[int] = []
+        self._links = BackupLinks(rank, "")
+        self._fingerprints: deque[tuple[int, int]] = deque(maxlen=2)
+        """This rank's last steps, each with its fingerprint."""
         self.replicas = [self._own]
-        self.kept: dict[int, dict[int, bytes]] = {}
 
-    def find_replicas(self, identity: int, nbytes: int) -> None:
-        """Find the ranks with the same `identity`. This is a collective call. nbytes: the size of the next capsule."""
-        rows = gather([identity, self._own.node, nbytes], self._device)
+    def find_replicas(self, identity: int, master_addr: str, secret: str) -> None:
+        """Find the ranks with the same `identity`, and connect to some. This is a collective call."""
+        self.forget_replicas()
+        self._links = BackupLinks(self._own.rank, secret)
+        rows = gather([identity, self._own.node, *self._links.listen(master_addr)], self._device)
         self._check()
-        self._use([Replica(rank, node) for rank, (theirs, node, _) in enumerate(rows) if theirs == identity])
-        self._grow(max(size for _, _, size in rows))
+        self.replicas = [Replica(rank, row[1]) for rank, row in enumerate(rows) if row[0] == identity]
+        holders = holders_of(self.replicas)
+        for holder in holders[self._own.rank]:
+            try:
+                self._links.connect(rows[holder][2:])
+            except OSError as error:
+                self._warn(f"{_NO_BACKUP} a rank cannot connect to its replica ({error}): allow TCP between the nodes")
+        maximum([0], self._device)
+        self._check()
+        self._links.accept([rank for rank, ranks in holders.items() if self._own.rank in ranks])
 
     def forget_replicas(self) -> None:
-        self._use([self._own])
+        self.close()
+        self._links, self.replicas = BackupLinks(self._own.rank, ""), [self._own]
 
-    def _use(self, replicas: list[Replica]) -> None:
-        holders = holders_of(replicas)
-        self.replicas, self._to = replicas, holders[self._own.rank]
-        self._from = [rank for rank, ranks in holders.items() if self._own.rank in ranks]
+    def pass_gate(self, step: int, *, outdated: bool, refused: bool) -> UpdateBarrierResult:
+        """Wait for all ranks. This is a collective call."""
+        outdated = outdated or self.has_diverged or self._links.is_broken
+        first, last, *flags = maximum([-step, step, outdated, refused], self._device)
+        self._check()
+        return UpdateBarrierResult(-first, last, *map(bool, flags))
 
-    def _grow(self, nbytes: int) -> bool:
-        """Make room for capsules of `nbytes` if that is allowed. Return whether the messages have grown."""
-        if not self._capacity < nbytes <= CAPSULE_LIMIT:
-            return False
-        self._capacity = nbytes + nbytes // 4
-        return True
+    def send(self, capsule: Capsule) -> None:
+        self._fingerprints.append((capsule.step, capsule.fingerprint))
+        if len(capsule.data) <= CAPSULE_LIMIT:
+            self._links.send(capsule)
+        elif len(self.replicas) > 1:
+            self._warn(f"{_NO_BACKUP} its values and small tensors exceed {size(CAPSULE_LIMIT)}")
 
-    def pass_gate(self, step: int, capsule: bytes, fingerprint: int, *, refused: bool) -> UpdateBarrierResult:
-        """Exchange the capsules of `step`, and wait for all ranks. This is a collective call."""
-        while True:
-            diverged = self._exchange(step, capsule, fingerprint)
-            nbytes = len(capsule) if len(capsule) <= CAPSULE_LIMIT else 0
-            first, last, *rest = maximum([-step, step, nbytes, diverged, refused], self._device)
-            self._check()
-            gate = UpdateBarrierResult(-first, last, rest[0], bool(rest[1]), bool(rest[2]))
-            if not self._grow(gate.nbytes):
-                return gate
+    @property
+    def has_diverged(self) -> bool:
+        return any(self._differs(capsule) for _, capsule in self._received())
 
-    def _exchange(self, step: int, capsule: bytes, fingerprint: int) -> bool:
-        """Send and receive capsules. Return whether a sender's fingerprint differs from this rank's."""
-        if not self._to:
-            return False
-        fits = len(capsule) <= self._capacity
-        message = bytearray(_HEADER.size + self._capacity)
-        _HEADER.pack_into(message, 0, step, len(capsule) if fits else -1, fingerprint, xxh3_64_intdigest(capsule))
-        if fits:
-            message[_HEADER.size : _HEADER.size + len(capsule)] = capsule
-        sent = torch.frombuffer(message, dtype=torch.uint8).to(collective_device(self._device))
-        received = [torch.empty_like(sent) for _ in self._from]
-        distributed: Any = dist
-        pairs = zip(received, self._from, strict=True)
-        operations = [distributed.P2POp(distributed.isend, sent, rank, tag=TAG) for rank in self._to]
-        operations += [distributed.P2POp(distributed.irecv, tensor, rank, tag=TAG) for tensor, rank in pairs]
-        for work in distributed.batch_isend_irecv(operations):
-            work.wait()
-        agree = [self._keep(step, *each, fingerprint) for each in zip(self._from, received, strict=True)]
-        return not all(agree)
+    def kept(self) -> dict[tuple[int, int], bytes]:
+        """Return the data of other ranks' capsules by rank and step, unless their tensors differed from this rank's."""
+        return {(rank, each.step): each.data for rank, each in self._received() if not self._differs(each)}
 
-    def _keep(self, step: int, rank: int, message: Tensor, fingerprint: int) -> bool:
-        """Keep a capsule if it is intact, which it need not be after an abort. Return whether the rank is a replica."""
-        data = message.cpu().numpy().tobytes()
-        their_step, length, their_fingerprint, checksum = _HEADER.unpack_from(data)
-        capsule = data[_HEADER.size : _HEADER.size + length]
-        if (their_step, their_fingerprint, checksum) == (step, fingerprint, xxh3_64_intdigest(capsule)):
-            self.kept.setdefault(step, {})[rank] = capsule
-        return their_fingerprint == fingerprint
+    def close(self) -> None:
+        """Stop sending and receiving. The capsules that have arrived are kept."""
+        self._links.close()
+
+    def _received(self) -> list[tuple[int, Capsule]]:
+        return [(rank, each) for rank, capsules in self._links.received.items() for each in capsules.copy()]
+
+    def _differs(self, capsule: Capsule) -> bool:
+        return any(step == capsule.step and own != capsule.fingerprint for step, own in self._fingerprints)

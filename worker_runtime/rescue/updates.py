@@ -1,56 +1,65 @@
-"""The optimizer updates of one round on one rank: what happens on entering and leaving `Round.update`.
+"""The steps of one round on one rank, from the entry of `Round.update` to the step boundary.
 
-Entering takes a snapshot, and passes the gate (`state_backups.py`). Leaving takes another snapshot, which a rescue
-saves. In between the state is *torn*. The interrupt waits for the block, but only for a limited time, because the block
-may contain a collective that needs an abort to end.
+Entering passes the gate (`state_backups.py`). From then on the state is *torn*, until the step's remaining code has
+run. An integration leaves the block at that boundary, and for a trainer's own loop `boundary.py` finds it. There the
+rank takes the snapshot that a rescue saves, and sends its capsule. The interrupt waits for the boundary, but only for a
+limited time, because the code may contain a collective that needs an abort to end.
 
 A rank whose gate fails is *in doubt*: it has complete gradients, and other ranks may have passed the gate. It asks the
-controller, and runs the update only if the rescue is of this step.
+controller, and finishes the step only if the rescue is of this step.
 
-On a GPU, both entering and leaving wait for the current stream. An aborted NCCL collective looks like a successful one,
-so results count only if they were complete before the abort began.
+On a GPU, the entry and the boundary wait for the current stream. An aborted NCCL collective looks like a successful
+one, so results count only if they were complete before the abort began.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
+from types import FrameType
 from typing import Any, Protocol, cast
 
 import torch.distributed as dist
 
-from ...protocol.host.text import size
 from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
-from .merging import first_difference, merged, require_evidence
-from .snapshot import Snapshot, Snapshots, rewound, small_tree
-from .state_backups import CAPSULE_LIMIT, BackupExchange, UpdateBarrierResult
-from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, referenced
+from .backup_links import Capsule
+from .boundary import BoundarySearch
+from .differences import differences
+from .loops import Loop
+from .snapshot import Snapshot, Snapshots, rewound
+from .state_backups import BackupExchange, UpdateBarrierResult
+from .unsaved import Modes, PendingGradients
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
-AUDIT_EVERY = 100
-"""The number of updates between two audits; see `watching.py`. The first update of a round is an audit."""
-SEARCHES = 3
+SURVEY_EVERY = 100
+"""The number of updates after which the modules are searched again for their parameters, buffers and hooks."""
+EARLY_STEPS = 3
+"""In this many steps of a round, further checks look for habits that would prevent every rescue."""
+MISSES_LOGGED = 10
+"""A warning is logged when this many steps in a row could not have been rescued."""
+SEARCHES = 4
 """How often replicas are searched for in a round. They are searched for again when those found have diverged."""
 FIRST_SHIELD_S, LEAST_SHIELD_S, SHIELD_FACTOR = 10.0, 1.0, 4
-"""How long an interrupt waits for the first update, and for a later one: a multiple of the fastest, plus a second."""
+"""How long an interrupt waits for the first boundary, and for a later one: a multiple of the fastest, plus a second."""
+HOST_BYTES_PER_S = 50e6
+"""The first update gets more time for parameters on the CPU. One core runs a first AdamW step several times as fast."""
 
-_MOVE = "move that code into the block, or to the start of the next step"
-_CHANGED = (
-    "changes {} outside of round.update, for example by a moving average, weight clipping or an embedding's max_norm: "
-    "change it only inside the block"
-)
+_FALLS_BACK = "faults lose the steps since the last checkpoint while the trainer"
+_SAVE_LAST = "make these calls the last statements of the loop, or use round.steps"
+_MODES = "has changed requires_grad or a module's training mode, which a resume might not repeat"
 
 
 class InterruptControl(Protocol):
     """The part of `FunctionCall` that defers and raises the round's interrupt."""
 
     def await_device(self) -> None: ...
-    def shield(self, limit_s: float) -> None: ...
+    def shield(self, limit_s: float, *, even_if_wanted: bool = False) -> None: ...
     def unshield(self) -> None: ...
     def raise_if_wanted(self) -> None: ...
 
@@ -61,6 +70,8 @@ class RoundHooks(Protocol):
     rank: int
     world_size: int
     node: str
+    master_addr: str
+    secret: str
 
     @property
     def call(self) -> InterruptControl: ...
@@ -75,90 +86,121 @@ class RoundHooks(Protocol):
 
 
 @dataclass(slots=True)
-class _Finished:
-    """The last finished update, with the snapshots from before and after it."""
+class _Step:
+    """The step whose update has begun last.
 
-    step: int
+    obstacle: why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
+    recorded: its state at the boundary.
+    is_inferred: the boundary is searched for in the trainer's loop.
+    is_asked: the trainer has called `due` or `save` for it.
+    checkpointed: the small state at such a call before the boundary.
+    saved: the tensors at a call of `save` before the boundary.
+    """
+
+    number: int
     state: State
-    before: Snapshot
-    after: Snapshot
-    watch: TensorWatch
-    earlier: dict[int, bytes]
-    """The capsules from before the previous update, by rank: this rank's own and those that it keeps."""
+    began: float
+    obstacle: str
+    recorded: tuple[Snapshot, TensorWatch] | None = None
+    is_inferred: bool = False
     is_asked: bool = False
-    """Whether the trainer has reached its call of `Checkpointer.due` for this step."""
+    checkpointed: bytes = b""
+    saved: TensorWatch | None = None
 
 
 class Updates:
-    """The updates of one round. `enter`, `leave` and `compare` are for the main thread, in the training function."""
+    """The updates of one round. All methods are for the main thread. Call `close` afterwards."""
 
     def __init__(self, hooks: RoundHooks) -> None:
         self._hooks = hooks
         self._snapshots = Snapshots()
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
+        self._gradients, self._modes = PendingGradients(), Modes()
+        self._surveyed = Snapshot()
+        """Has only the modules."""
         self._exchange: BackupExchange | None = None
-        self._finished: _Finished | None = None
-        self._open: tuple[int, State, Snapshot] | None = None
-        """The update that is running or was torn."""
+        self._step: _Step | None = None
+        self._search: BoundarySearch | None = None
         self._doubted_step = -1
         self._gate_error: BaseException | None = None
-        """The error of a failed gate, which is raised after the update."""
+        """The error of a failed gate, which is raised at the boundary."""
         self._is_off = False
-        self._sets_rates = True
-        """Whether the trainer may set learning rates before each update, as it did before the last one."""
-        self._count = self._asked = self._searches = 0
+        self._count = self._searches = self._misses = 0
         self._large_buffers: list[tuple[str, int]] = []
-        self._began, self._fastest_s = 0.0, inf
+        self._first_shield_s, self._fastest_s = FIRST_SHIELD_S, inf
 
-    # ---- in every step --------------------------------------------------------------------------------------------
+    def close(self) -> None:
+        """Stop observing the trainer and the replicas. A rescue is still possible."""
+        self._stop_search()
+        self._gradients.close()
+        if self._exchange is not None:
+            self._exchange.close()
+
+    # ---- the update -----------------------------------------------------------------------------------------------
 
     def enter(self, step: int, state: State) -> None:
         if self._is_off:
             return
-        if self._count % AUDIT_EVERY == 0:
-            self._snapshots.forget_modules()
-        before = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
+        if self._search is not None:
+            self.abandon("was not seen to return to the top of its loop, as under a debugger or a coverage tool")
         self._hooks.call.await_device()
-        fingerprint = self._check_unchanged(step, before)
-        gate = self._pass_gate(step, before, fingerprint)
+        if self._count % SURVEY_EVERY == 0:
+            self._survey(state)
+        self._check_previous(step)
+        gate = self._pass_gate(step, state)
         if gate is not None and (gate.refused or gate.first != gate.last):
             self._hooks.call.unshield()
-            self._is_off, self._finished = True, None
+            self._is_off, self._step = True, None
+            self.close()
             if gate.first != gate.last:
                 raise StepsDiffer(
                     f"round.update got step {step} here, and steps from {gate.first} to {gate.last} on all ranks: all "
                     "ranks must mark the same steps"
                 )
             return
-        self._open, self._began = (step, state, before), monotonic()
+        self._step = _Step(step, state, monotonic(), f"did not finish the update of step {step}")
+        self._count += 1
+        self._modes.note_update(self._surveyed)
 
-    def _check_unchanged(self, step: int, before: Snapshot) -> int:
-        """Check what must not have changed since the last update. Return the fingerprint for this rank's replicas."""
-        finished = self._finished
-        if finished is None:
-            return 0
-        if tensor := finished.watch.changed(finished.after):
-            self._hooks.refuse(_CHANGED.format(tensor))
-        if step <= finished.step:
+    def _take(self, state: State) -> Snapshot:
+        return self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
+
+    def _survey(self, state: State) -> None:
+        hooks = self._hooks
+        self._snapshots.forget_modules()
+        snapshot = self._take(state)
+        self._surveyed = Snapshot(modules=snapshot.modules)
+        self._gradients.watch(snapshot)
+        if self._exchange is not None:
+            return
+        if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
+            raise RuntimeError(
+                f"round.update needs a default process group of all {hooks.world_size} ranks: call "
+                "torch.distributed.init_process_group() first"
+            )
+        self._large_buffers = hash_large_buffers(snapshot)
+        self._first_shield_s += host_bytes(snapshot) / HOST_BYTES_PER_S
+        device = compute_device(referenced(snapshot))
+        self._exchange = BackupExchange(hooks.rank, hooks.node, device, hooks.call.await_device, hooks.warn)
+
+    def _check_previous(self, step: int) -> None:
+        previous = self._step
+        if previous is None:
+            return
+        if step <= previous.number:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
-            self._hooks.refuse(f"enters round.update for step {step} after step {finished.step}: {fix}")
-        self._check_schedules(finished)
-        self._sets_rates = before.rates != finished.after.rates
-        return finished.watch.fingerprint(before)
+            self._hooks.refuse(f"enters round.update for step {step} after step {previous.number}: {fix}")
+        self._misses = self._misses + 1 if previous.obstacle else 0
+        if self._misses == MISSES_LOGGED:
+            self._hooks.warn(f"{_FALLS_BACK} {previous.obstacle}")
+        if self._count == EARLY_STEPS and not previous.obstacle and (change := _changed_tensor(previous)):
+            self._hooks.warn(f"{_FALLS_BACK} {change}")
 
-    def _check_schedules(self, finished: _Finished) -> None:
-        if name := finished.after.changed_schedule():
-            self._hooks.refuse(f"changes {name!r} outside of round.update: move its step or update into the block")
-
-    def _pass_gate(self, step: int, before: Snapshot, fingerprint: int) -> UpdateBarrierResult | None:
+    def _pass_gate(self, step: int, state: State) -> UpdateBarrierResult | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
-        call = self._hooks.call
-        exchange = self._exchange or self._begin(before)
-        exchange.kept = {at: kept for at, kept in exchange.kept.items() if at == self._finished_step != step}
         try:
-            gate = self._communicate(exchange, step, before, fingerprint)
-            usual_s = LEAST_SHIELD_S + SHIELD_FACTOR * self._fastest_s
-            call.shield(usual_s if self._count else FIRST_SHIELD_S)
+            gate = self._communicate(step, state)
+            self._hooks.call.shield(self._shield_s)
         except BaseException as error:
             self._doubted_step = step
             try:
@@ -170,163 +212,209 @@ class Updates:
             return None
         return gate
 
-    def _begin(self, before: Snapshot) -> BackupExchange:
-        hooks = self._hooks
-        if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
-            raise RuntimeError(
-                f"round.update needs a default process group of all {hooks.world_size} ranks: call "
-                "torch.distributed.init_process_group() first"
-            )
-        self._large_buffers = hash_large_buffers(before)
-        self._exchange = BackupExchange(
-            hooks.rank, hooks.node, compute_device(referenced(before)), hooks.call.await_device
-        )
-        return self._exchange
+    @property
+    def _shield_s(self) -> float:
+        return self._first_shield_s if self._fastest_s == inf else LEAST_SHIELD_S + SHIELD_FACTOR * self._fastest_s
 
-    def _communicate(
-        self, exchange: BackupExchange, step: int, before: Snapshot, fingerprint: int
-    ) -> UpdateBarrierResult:
-        refused = bool(self._hooks.refusal)
-        if self._searches:
-            gate = exchange.pass_gate(step, before.data, fingerprint, refused=refused)
-            if not gate.diverged:
-                return gate
-            exchange.kept.clear()
-            exchange.forget_replicas()
-        self._searches += 1
-        if self._hooks.world_size > 1 and self._searches <= SEARCHES:
-            identity = hash_inputs(before, self._large_buffers)
-            exchange.find_replicas(identity, len(before.data))
-        if len(before.data) > CAPSULE_LIMIT and len(exchange.replicas) > 1:
-            self._hooks.warn(
-                f"round.update: a dead rank will be restored from the last checkpoint, because the values and small "
-                f"tensors in its state exceed {size(CAPSULE_LIMIT)} and are not sent to its replicas in every step"
-            )
-        return exchange.pass_gate(step, before.data, 0, refused=refused)
+    def _communicate(self, step: int, state: State) -> UpdateBarrierResult:
+        hooks, exchange, previous = self._hooks, self._exchange, self._step
+        assert exchange is not None
+        # A rank's own large tensor often starts as zeros, and then changes in too few elements for a sample.
+        may_differ = self._count == 1 and bool(previous and previous.recorded and previous.recorded[0].large)
+        outdated = not self._count or (may_differ and len(exchange.replicas) > 1)
+        gate = exchange.pass_gate(step, outdated=outdated, refused=bool(hooks.refusal))
+        if gate.outdated and hooks.world_size > 1:
+            self._searches += 1
+            if self._searches <= SEARCHES:
+                identity = hash_inputs(self._take(state), self._large_buffers)
+                exchange.find_replicas(identity, hooks.master_addr, hooks.secret)
+            else:
+                exchange.forget_replicas()
+        return gate
 
-    def leave(self, *, failed: bool) -> None:
-        """End the update. failed: the block has raised an exception, so the state stays torn."""
-        if self._open is None:
+    def leave(self, *, failed: bool, loops: list[tuple[FrameType, Loop]] | None = None) -> None:
+        """End the block.
+
+        failed: it has raised an exception, so the state stays torn.
+        loops: the trainer's loops around the block, or None if this is the step boundary.
+        """
+        step = self._step
+        if step is None:
             return
-        call, error, self._gate_error = self._hooks.call, self._gate_error, None
-        try:
-            if not failed:
-                self._finish(*self._open, is_aborted=error is not None)
-        finally:
-            call.unshield()
-        if not failed:
-            if error is not None:
-                raise error
-            call.raise_if_wanted()
+        if failed:
+            self._gate_error = None
+            self._hooks.call.unshield()
+            return
+        self._gradients.note_update()
+        if loops is None or is_assembled(step.state):
+            self.record()
+            self.finish()
+            self._hooks.call.raise_if_wanted()
+            return
+        step.is_inferred = True
+        step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
+        self._search = BoundarySearch(loops, self)
+        self._search.start()
 
-    def _finish(self, step: int, state: State, before: Snapshot, *, is_aborted: bool) -> None:
-        """is_aborted: the abort was complete before the update, so a collective in it would have raised an error."""
-        after = self._assembled.take(state) or self._snapshots.take(entries_of_state(state))
-        watch = TensorWatch(after, self._count if self._count % AUDIT_EVERY else None)
-        if is_aborted:
+    # ---- the boundary; see `StepEnd` ------------------------------------------------------------------------------
+
+    def record(self) -> None:
+        step = self._step
+        assert step is not None
+        if self._gate_error is not None:  # the abort was complete before the update, so a collective would have raised
             await_queued_work()
         else:
             self._hooks.call.await_device()
-        self._count += 1
-        self._fastest_s = min(self._fastest_s, monotonic() - self._began)
-        earlier: dict[int, bytes] = {}
-        if self._finished is not None and self._exchange is not None:
-            earlier = {self._hooks.rank: self._finished.before.data, **self._exchange.kept.get(self._finished.step, {})}
-        self._finished, self._open = _Finished(step, state, before, after, watch, earlier), None
+        self._hooks.call.shield(self._shield_s, even_if_wanted=True)  # an evaluation may have used it up
+        snapshot = self._take(step.state)
+        step.recorded = snapshot, TensorWatch(snapshot)
 
-    def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
-        """Refuse rescues if the trainer's own checkpoint of `step` differs from the state after its update.
+    def small_state(self) -> object:
+        assert self._step is not None
+        snapshot = self._take(self._step.state)
+        return snapshot.data, TensorWatch(snapshot).fingerprint
+
+    def finish(self) -> None:
+        step = self._step
+        assert step is not None
+        assert step.recorded is not None
+        assert self._exchange is not None
+        snapshot, watch = step.recorded
+        self._modes.note_boundary(self._surveyed)
+        obstacle = self._compare_with_checkpoint(step, snapshot, watch) or (_MODES if self._modes.have_changed else "")
+        if self._gradients.exist():
+            obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
+        if not obstacle and not self._hooks.refusal:
+            self._exchange.send(Capsule(step.number, watch.fingerprint, snapshot.data))
+        self._fastest_s = min(self._fastest_s, monotonic() - step.began)
+        self._end_step(obstacle)
+
+    def abandon(self, why: str) -> None:
+        self._end_step(why)
+
+    def _end_step(self, obstacle: str) -> None:
+        assert self._step is not None
+        self._step.obstacle = obstacle
+        self._stop_search()
+        self._hooks.call.unshield()
+        error, self._gate_error = self._gate_error, None
+        if error is not None:
+            raise error
+
+    def _stop_search(self) -> None:
+        if self._search is not None:
+            self._search.stop()
+            self._search = None
+
+    # ---- the trainer's own checkpoints ----------------------------------------------------------------------------
+
+    def compare(self, number: int, saved: Mapping[str, Any] | None) -> None:
+        """Note the trainer's own checkpoint of a step, which should hold the state of the boundary.
 
         saved: the state that is being saved, or None if the trainer only asks whether a checkpoint is due.
         """
-        finished = self._finished
-        if finished is None or self._open is not None or self._hooks.refusal or is_assembled(finished.state):
+        step = self._step
+        if saved is not None:
+            self._modes.note_checkpoint()
+        if step is None or not step.is_inferred or self._hooks.refusal:
             return
-        if step != finished.step:
-            if not finished.is_asked:
-                numbers = f"step {finished.step} to round.update, and then step {step} to due or save"
+        if number != step.number:
+            if not step.is_asked:
+                numbers = f"step {step.number} to round.update, and then step {number} to due or save"
                 self._hooks.refuse(f"passes {numbers}: use the same number")
             return
-        self._asked += saved is None and not finished.is_asked
-        finished.is_asked = True
-        self._refuse_if_changed(finished, entries_of_state(finished.state) if saved is None else saved)
-
-    def _refuse_if_changed(self, finished: _Finished, state: Mapping[str, Any]) -> None:
-        snapshot = self._snapshots.take(state)
-        if snapshot.data == finished.after.data:
+        step.is_asked = True
+        if self._search is None:
             return
-        then, now = finished.after.tree(), snapshot.tree()
-        both = [key for key in now if key in then]
-        if name := first_difference({key: then[key] for key in both}, {key: now[key] for key in both}, large=False):
-            what = "its random number generators" if ".random.generators" in name else repr(name)
-            self._hooks.refuse(
-                f"changes {what} between round.update and its checkpoint of step {finished.step}: {_MOVE}"
-            )
+        self._search.note_checkpoint()
+        if step.saved is None and (saved is not None or self._count <= EARLY_STEPS):
+            snapshot = self._take(step.state)
+            step.checkpointed, step.saved = snapshot.data, None if saved is None else TensorWatch(snapshot)
+
+    def _compare_with_checkpoint(self, step: _Step, snapshot: Snapshot, watch: TensorWatch) -> str:
+        """Report changes between `due` or `save` and the boundary. Return the obstacle to a rescue, if any."""
+        found = differences(step.checkpointed, snapshot.data) if step.checkpointed else []
+        for name, then, now in found:
+            if type(then) is type(now) is int and (then, now) == (step.number, step.number + 1):
+                # A resumed trainer probably adds one to the saved counter, which would be wrong for a rescue.
+                self._hooks.refuse(f"advances {name!r} after its call of due or save: {_SAVE_LAST}")
+        if found:
+            what = "its random number generators" if ".random.generators" in found[0][0] else repr(found[0][0])
+        elif step.saved is not None and step.saved.fingerprint != watch.fingerprint:
+            what = "a parameter or another large tensor"
+        else:
+            return ""
+        change = f"changes {what} after its call of due or save"
+        self._hooks.warn(f"the trainer {change}, and a resume from that checkpoint skips the change: {_SAVE_LAST}")
+        return "" if step.saved is None else change  # the shards of a rescue would be mixed with the saved ones
 
     # ---- after a fault --------------------------------------------------------------------------------------------
-
-    @property
-    def _finished_step(self) -> int:
-        return -1 if self._finished is None else self._finished.step
 
     def offer(self, round: int, *, has_raised: bool) -> RescueOffer:
         """Return what this rank can save. Reads tensors, and so raises an error if the device is broken.
 
         has_raised: the trainer has raised an exception of its own, perhaps because it has noticed a bad step.
         """
-        finished = self._finished
-        if finished is not None and has_raised and has_nan(finished.after):
-            return RescueOffer(round, finished.step, refusal="has NaN in its parameters or its optimizer")
-        is_in_tail = finished is not None and not finished.is_asked and 0 < self._asked == self._count - 1
-        if finished is not None and is_in_tail and self._open is None and self._doubted_step < 0:
-            self._refuse_if_changed(finished, entries_of_state(finished.state))  # a resume would skip that code
-        kept = {} if self._exchange is None else self._exchange.kept
-        capsules = tuple((rank, step) for step, ranks in kept.items() for rank in ranks)
-        return RescueOffer(round, self._finished_step, self._doubted_step, capsules, refusal=self.objection())
+        step, capsules = self._step, ()
+        self._stop_search()
+        if self._exchange is not None:
+            self._exchange.close()
+            capsules = tuple(self._exchange.kept())
+        refusal = self.objection()
+        if not refusal and has_raised and step is not None and step.recorded and has_nan(step.recorded[0]):
+            refusal = "has NaN in its parameters or its optimizer"
+        return RescueOffer(round, -1 if step is None else step.number, self._doubted_step, capsules, refusal=refusal)
 
     def objection(self) -> str:
-        """Return why the state of the last finished update is no longer there, or an empty string."""
-        if self._open is not None:
-            return f"did not finish the update of step {self._open[0]}"
-        finished = self._finished
-        if finished is not None:
-            self._check_schedules(finished)
-        if self._hooks.refusal or finished is None:
+        """Return why the state of the last step's boundary is not there, or an empty string."""
+        step = self._step
+        if self._hooks.refusal or step is None:
             return self._hooks.refusal
-        if not self._sets_rates and finished.after.learning_rates() != finished.after.rates:
-            return "has changed a learning rate since its last update, and a resume might skip that change"
-        if changed := set(hash_large_buffers(finished.after)).symmetric_difference(self._large_buffers):
+        if step.obstacle or step.recorded is None:
+            return step.obstacle
+        snapshot = step.recorded[0]
+        if snapshot.has_other_structure():
+            return "has replaced or added parameters, buffers or state dict hooks of a module"
+        if step.is_inferred and (name := snapshot.changed_schedule()):  # perhaps in the generator of the loop's items
+            return f"has stepped {name!r} between two steps, which a resume might skip"
+        if self._modes.may_change(self._surveyed):
+            return _MODES
+        if changed := set(hash_large_buffers(snapshot)).symmetric_difference(self._large_buffers):
             return f"changes the buffer {min(changed)[0]!r}, which is over 64 KiB and so is not copied in every step"
-        tensor = finished.watch.changed(finished.after)
-        return tensor and _CHANGED.format(tensor)
+        return _changed_tensor(step)
 
     def can_save(self, step: int) -> bool:
-        return self._open is None and self._finished_step == step
+        return self._step is not None and self._step.number == step and not self._step.obstacle
 
     def state_of(self, rank: int) -> Mapping[str, Any]:
-        """Return the state after the last finished update, of this rank or of a replica. Raises CannotMerge.
+        """Return the state at the last boundary, of this rank or of a replica.
 
         This changes the trainer's modules and optimizers, so the result is valid only until the next call.
         """
-        finished, exchange = self._finished, self._exchange
-        assert finished is not None
-        assert exchange is not None
-        tree = finished.after.tree()
-        if rank != self._hooks.rank:
-            before = finished.before
-            tree = merged(before.tree(exchange.kept[finished.step][rank]), before.tree(), tree)
-            if not is_assembled(finished.state):  # an integration knows which of its entries are shared
-                both = (self._hooks.rank, rank) if rank in finished.earlier else ()
-                earlier = [small_tree(finished.earlier[each]) for each in both]
-                trees = small_tree(before.data), small_tree(finished.after.data)
-                require_evidence(*trees, earlier, before.schedules, finished.step)
-        return assembled(finished.state, rewound(tree, finished.after))
+        step = self._step
+        assert step is not None
+        assert step.recorded is not None
+        assert self._exchange is not None
+        snapshot = step.recorded[0]
+        data = snapshot.data if rank == self._hooks.rank else self._exchange.kept().get((rank, step.number))
+        if data is None:
+            raise RuntimeError(f"its tensors differ from those of rank {rank}")
+        return assembled(step.state, rewound(snapshot.tree(data), snapshot))
 
     def replicas(self, *, on_this_node: bool) -> list[int]:
         """Return this rank and its data-parallel replicas."""
         assert self._exchange is not None
+        if self._exchange.has_diverged:
+            return [self._hooks.rank]
         node = next(each.node for each in self._exchange.replicas if each.rank == self._hooks.rank)
         return [each.rank for each in self._exchange.replicas if each.node == node or not on_this_node]
+
+
+def _changed_tensor(step: _Step) -> str:
+    assert step.recorded is not None
+    snapshot, watch = step.recorded
+    examples = "as swapped-in averages, weight clipping or an embedding's max_norm do"
+    return (tensor := watch.changed(snapshot)) and f"changes {tensor} before the next update, {examples}"
 
 
 def entries_of_state(state: State, *, is_first: bool = False) -> Mapping[str, Any]:

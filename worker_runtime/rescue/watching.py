@@ -1,92 +1,100 @@
-"""Detects changes to the tensors that a snapshot keeps by reference, which must change only inside an update.
+"""Detects changes to the tensors that a snapshot keeps by reference, between the step boundary and a fault.
 
 Hashing them in every step would cost as much as a checkpoint. Three cheaper checks are combined:
 
-- The version counters of all tensors. They miss writes through `.data`.
-- A sample of the elements of a few tensors, different ones in each step. In an *audit*, all tensors are sampled.
-- A hash of the large buffers, which must not change at all, at the first update of a round and after a fault.
+- The identity, the address and the version counter of every tensor. They miss writes through `.data`.
+- A sample of every tensor, spread over its rows and columns. It misses such a write to a few other elements.
+- A hash of the large buffers, which must not change at all, at the first update of a round and after a fault. Their
+  version counters are useless, because DDP broadcasts them in each forward pass.
+
+The samples are views, which one `cat` for each device and type collects. So the host waits for a GPU once.
 """
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from functools import lru_cache
+from math import gcd
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from xxhash import xxh3_64_intdigest
 
-from ...checkpoint_io.restore.allocate import address_of, tensors_held_by
+from ...checkpoint_io.restore.allocate import tensors_held_by
 from ..results.reading import read
-from ..results.signature import local_part, signature
+from ..results.signature import signature
 from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
 
-SAMPLED_TENSORS = 2
-"""For each module and optimizer, so that a change of a whole model, such as a moving average, is found at once."""
-SAMPLED_OTHERS = 16
-"""Of the remaining large tensors, which need not change together."""
-SAMPLED_ELEMENTS = 1024
+SAMPLED_ELEMENTS = 64
+"""The approximate size of a tensor's sample. Each element costs a cache miss."""
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+_PLAIN = (Tensor, nn.Parameter)
 
 
 class TensorWatch:
-    """The version counters and a sample of a snapshot's referenced tensors, at the end of an update."""
+    """The evidence about a snapshot's referenced tensors.
 
-    def __init__(self, snapshot: Snapshot, turn: int | None) -> None:
-        """turn: selects the tensors to sample; None samples all."""
-        groups = _groups(snapshot)
-        self._tensors = tensors = [each for group in groups for each in group]
-        self._sampled = tensors
-        if turn is not None:
-            self._sampled = _some_of(groups[0], SAMPLED_OTHERS, turn)
-            self._sampled += [each for group in groups[1:] for each in _some_of(group, SAMPLED_TENSORS, turn)]
-        self._addresses = set(map(address_of, snapshot.large))
-        self._versions = _versions(tensors)
-        self._sample = _sample(self._sampled)
+    fingerprint: a hash of the samples, which is equal on replicas.
+    """
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._tensors = referenced(snapshot)
+        parts = _readable(self._tensors)
+        self._versions = versions(self._tensors)
+        self._addresses = [each.data_ptr() for each in parts]
+        self._optimized = [[id(each) for each in group["params"]] for group in _parameter_groups(snapshot)]
+        self.fingerprint = xxh3_64_intdigest(_sample([*parts, *_readable(_large_buffers(snapshot).values())]))
 
     def changed(self, snapshot: Snapshot) -> str:
         """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
-        if (versions := _versions(self._tensors)) != self._versions:
-            found = zip(self._tensors, self._versions, versions, strict=True)
-            return _describe(next(tensor for tensor, then, now in found if then != now), snapshot)
-        return "" if self._sample == _sample(self._sampled) else "a parameter or another large tensor"
-
-    def fingerprint(self, snapshot: Snapshot) -> int:
-        """Return a number that is equal on replicas at the next update, whose snapshot is `snapshot`."""
-        new = [each for each in snapshot.large if address_of(each) not in self._addresses]
-        return xxh3_64_intdigest(b"%d %d" % (self._sample, _sample([*_gradients(self._sampled), *new])))
+        now = TensorWatch(snapshot)
+        if list(map(id, now._tensors)) != list(map(id, self._tensors)) or now._optimized != self._optimized:
+            return "the tensors of an optimizer"
+        for tensor, old, new in zip(self._tensors, self._versions, now._versions, strict=True):
+            if old != new:
+                return _describe(tensor, snapshot)
+        is_same = (now.fingerprint, now._addresses) == (self.fingerprint, self._addresses)
+        return "" if is_same else "a parameter or another large tensor"
 
 
 def referenced(snapshot: Snapshot) -> list[Tensor]:
     """Return the parameters, the optimizers' tensors, and the other large tensors of a snapshot."""
-    return [each for group in _groups(snapshot) for each in group]
-
-
-def _groups(snapshot: Snapshot) -> list[list[Tensor]]:
-    """Return the other large tensors, followed by those of each module and optimizer."""
-    groups = [snapshot.large]
+    tensors = list(snapshot.large)
     for each in snapshot.objects:
         if isinstance(each, Optimizer):
-            groups.append([value for state in each.state.values() for value in _tensors_in(state)])
+            _collect(each.state.values(), tensors)
         else:
-            groups.append(each.parameters)
-    return groups
+            tensors += each.parameters
+    return tensors
 
 
-def _some_of(tensors: list[Tensor], count: int, turn: int) -> list[Tensor]:
-    stride = max(-(-len(tensors) // count), 1)
-    return tensors[turn % stride :: stride]
+def _collect(values: Iterable[Any], tensors: list[Tensor]) -> None:
+    for each in values:
+        if type(each) is dict:
+            _collect(cast("Any", each).values(), tensors)
+        elif isinstance(each, Tensor):
+            tensors.append(each)
+        elif isinstance(each, list | tuple | dict):
+            _collect(cast("Any", each).values() if isinstance(each, dict) else cast("Any", each), tensors)
 
 
-def _tensors_in(state: object) -> Iterable[Tensor]:
-    values: Iterable[object] = getattr(state, "values", tuple)()
-    return [value for value in values if isinstance(value, Tensor)]
+def _parameter_groups(snapshot: Snapshot) -> list[Any]:
+    return [group for each in snapshot.objects if isinstance(each, Optimizer) for group in each.param_groups]
+
+
+def _large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
+    return {
+        (number, name): buffer
+        for number, parts in enumerate(snapshot.objects)
+        if isinstance(parts, ModuleParts)
+        for name, (owner, key) in parts.buffers.items()
+        if (buffer := owner._buffers.get(key)) is not None and not is_copied(buffer)
+    }
 
 
 def hash_large_buffers(snapshot: Snapshot) -> list[tuple[str, int]]:
     """Return the name and the hash of each buffer that a snapshot does not copy."""
-    parts = (each for each in snapshot.objects if isinstance(each, ModuleParts))
-    buffers = ((name, owner._buffers.get(key)) for each in parts for name, (owner, key) in each.buffers.items())
-    return [(name, _hash([each])) for name, each in buffers if each is not None and not is_copied(each)]
+    return [(name, _hash([each])) for (_, name), each in _large_buffers(snapshot).items()]
 
 
 def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int:
@@ -98,7 +106,16 @@ def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int
 
 def has_nan(snapshot: Snapshot) -> bool:
     parts = (each for each in _readable(referenced(snapshot)) if each.numel() and each.dtype in _FLOATS)
-    return any(read([each.amax().isnan() for each in parts]))
+    return any(read([each.detach().amax().isnan() for each in parts]))
+
+
+def are_zero(tensors: Sequence[Tensor]) -> bool:
+    """Whether the samples of all tensors are zero."""
+    return all(each.layout is torch.strided for each in tensors) and not _sample(_readable(tensors)).strip(b"\0")
+
+
+def host_bytes(snapshot: Snapshot) -> int:
+    return sum(each.nbytes for each in _readable(referenced(snapshot)) if each.is_cpu)
 
 
 def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:
@@ -112,31 +129,60 @@ def _hash(tensors: Sequence[Tensor]) -> int:
     return xxh3_64_intdigest(f"{[(each.dtype, each.shape) for each in parts]} {values}".encode()) >> 1
 
 
-def _sample(tensors: Sequence[Tensor]) -> int:
-    """Hash a piece from the middle of each tensor's memory."""
-    pieces: list[Tensor] = []
-    for each in _readable(tensors):
-        count = each.numel()
-        if count > SAMPLED_ELEMENTS and each.is_contiguous():
-            start = each.storage_offset() + (count - SAMPLED_ELEMENTS) // 2
-            each = each.as_strided((SAMPLED_ELEMENTS,), (1,), start)
-        elif count > SAMPLED_ELEMENTS:
-            each = each.reshape(-1)[:: count // SAMPLED_ELEMENTS]
-        pieces.append(each)
-    return xxh3_64_intdigest(b"".join(read_bytes(pieces)))
+def _sample(parts: Sequence[Tensor]) -> bytes:
+    views: dict[object, list[Tensor]] = {}
+    with torch.no_grad():
+        for each in parts:
+            view = each.as_strided(*_sample_layout(each.shape, each.stride()))
+            views.setdefault((each.device, each.dtype), []).append(view)
+        return b"".join(read_bytes([torch.cat(group) for group in views.values()]))
 
 
-def _readable(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return the local parts that have dense data. FSDP frees the storage of the parameters that it has gathered."""
-    dense = (each for each in tensors if each.layout is torch.strided and not nn.parameter.is_lazy(each))
-    parts = (each if type(each) is Tensor and not each.requires_grad else local_part(each) for each in dense)
-    return [each for each in parts if type(each) is Tensor and not each.is_meta and each.untyped_storage().nbytes()]
+@lru_cache(maxsize=4096)
+def _sample_layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[tuple[int], tuple[int]]:
+    """Return the size and the stride of a tensor's sample. If its memory has gaps, that is of its longest even run."""
+    runs = [(min(shape.numel(), 1), 1)]
+    for stride, length in sorted(zip(strides, shape, strict=True)) if shape.numel() else ():
+        count, unit = runs[-1]
+        if stride and length > 1:
+            runs.append((count * length, unit) if stride == count * unit else (length, stride))
+    count, unit = max(runs)
+    spacing = max(count // SAMPLED_ELEMENTS, 1)
+    while gcd(spacing, count) > 1:  # or all elements might be in one column
+        spacing -= 1
+    return (-(-count // spacing),), (spacing * unit,)
 
 
-def _versions(tensors: Sequence[Tensor]) -> list[int]:
-    with suppress(RuntimeError):  # inference tensors have no version counter
-        return [each._version for each in tensors]  # pyright: ignore[reportPrivateUsage]
-    return []
+def _readable(tensors: Iterable[Any]) -> list[Tensor]:
+    """Return the plain tensors that hold the data, such as a DTensor's shard, or the codes of a quantized tensor."""
+    parts: list[Tensor] = []
+    for each in tensors:
+        if type(each) not in _PLAIN:
+            parts += _readable(_inner_tensors(each))
+        elif each.layout is not torch.strided:
+            parts += _readable([each._values()] if each.is_sparse else [])
+        elif each.untyped_storage().data_ptr():  # FSDP frees the storage of the parameters that it has gathered
+            parts.append(each.int_repr() if each.is_quantized else each)
+    return parts
+
+
+def _inner_tensors(tensor: Any) -> list[Tensor]:
+    if hasattr(tensor, "__tensor_flatten__"):
+        inside = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+    elif nn.parameter.is_lazy(tensor):
+        inside = []
+    elif tensor.__torch_dispatch__ is cast("Any", Tensor).__torch_dispatch__:
+        inside = [tensor.as_subclass(Tensor)]
+    else:
+        inside = [each for each in vars(tensor).values() if type(each) in _PLAIN]
+    return [each for each in inside if isinstance(each, Tensor)]
+
+
+def versions(tensors: Sequence[Any]) -> list[int]:
+    try:
+        return [each._version for each in tensors]
+    except (RuntimeError, ValueError):  # inference tensors and lazy parameters have no version counter
+        return [-1 if nn.parameter.is_lazy(each) or each.is_inference() else each._version for each in tensors]
 
 
 def _describe(tensor: Tensor, snapshot: Snapshot) -> str:

@@ -1,14 +1,12 @@
-"""What a replica may conclude about a dead rank's update, with a framework that is only a counter."""
+"""The update blocks of an integration, with a framework that is only a counter."""
 
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-import pytest
 import torch
 
 from perdure.integrations.common.updates import MarkedUpdates, StateParts
 from perdure.worker_runtime.rescue.assembled import AssembledStates, is_too_slow
-from perdure.worker_runtime.rescue.merging import CannotMerge, merged
 from perdure.worker_runtime.rescue.snapshot import Snapshots
 
 
@@ -21,13 +19,12 @@ class Rank:
 
     @contextmanager
     def update(self, step, state):
-        before = Snapshots().take(state()).tree()
         try:
             yield
         except RuntimeError:
             self.torn.append(step)
             raise
-        self.trees = [before, Snapshots().take(state()).tree()]
+        self.trees = [Snapshots().take(state()).tree()]
 
     def parts(self, *, is_updated):
         return StateParts({}, {"position": self.position}, {"step": self.step})
@@ -44,36 +41,9 @@ class Rank:
         return self
 
 
-def rescued(dead, replica):
-    return replica.updates.assemble(merged(dead.trees[0], *replica.trees))
-
-
-def draw(rank):
-    torch.rand(())
-
-
-def test_a_dead_rank_keeps_its_own_values_and_gets_the_shared_ones():
-    assert rescued(Rank(1).train(), Rank(0).train()) == {"position": 10, "step": 1}
-
-
-@pytest.mark.parametrize(
-    ("action", "name"),
-    [
-        (draw, "the random state"),
-        (lambda rank: rank.updates.note_long_work(), "an evaluation or a save"),
-        (lambda rank: setattr(rank, "position", 0), "the loader's position"),
-    ],
-)
-def test_a_change_on_the_replica_is_not_assumed_for_the_dead_rank(action, name):
-    dead, replica = Rank(1), Rank(0)
-    dead.position = replica.position = 5
-    with pytest.raises(CannotMerge, match=name):
-        rescued(dead.train(), replica.train(action))
-
-
-def test_a_rank_whose_callbacks_have_drawn_alone_is_not_rescued():
-    with pytest.raises(CannotMerge, match="the use of random numbers"):
-        rescued(Rank(0).train(draw).train(draw), Rank(1).train().train())
+def test_a_replica_assembles_what_a_dead_rank_had_at_its_boundary():
+    dead = Rank(1).train(lambda rank: setattr(rank, "position", 11))
+    assert Rank(0).train().updates.assemble(*dead.trees) == {"position": 11, "step": 1}
 
 
 def test_a_block_that_misses_its_boundary_is_torn():

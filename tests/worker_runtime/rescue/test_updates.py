@@ -1,11 +1,23 @@
-"""Trainers that break a rule of `round.update` get no rescue."""
+"""A rescue holds the state of the step boundary, or is refused, also at the first step that does something unusual."""
 
+import inspect
+from contextlib import closing, contextmanager, suppress
 from unittest.mock import Mock
 
 import pytest
 import torch
+from torch import nn
 
+from perdure.worker_runtime.rescue.boundary import enclosing_loops
 from perdure.worker_runtime.rescue.updates import Updates
+
+
+class Fault(Exception):
+    pass
+
+
+def fail(trainer):
+    raise Fault
 
 
 class Trainer:
@@ -14,62 +26,114 @@ class Trainer:
     rank, world_size, node, refusal = 0, 1, "n0", ""
 
     def __init__(self):
-        self.call = Mock()
-        self.model = torch.nn.Linear(2, 2)
+        self.call, self.warn = Mock(), Mock()
+        self.model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(20)), nn.BatchNorm1d(2))
         self.model.register_buffer("queue", torch.zeros(20_000))
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
+        self.layer = self.model[13]
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, momentum=0.9)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.state = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler, "tokens": 0}
-        self.updates = Updates(self)
+        self.updates, self.is_skipped = Updates(self), False
 
     def refuse(self, why):
         self.refusal = self.refusal or why
 
+    @contextmanager
     def update(self, step):
         self.updates.enter(step, self.state)
-        self.optimizer.step()
-        self.updates.leave(failed=False)
+        yield
+        self.updates.leave(failed=False, loops=enclosing_loops(inspect.currentframe(), Trainer.offer.__code__))
 
-    def due(self, step):
-        self.updates.compare(step, None)
+    def backward(self):
+        self.model(torch.randn(4, 2)).sum().backward()
 
     def set_rate(self, rate):
         self.optimizer.param_groups[0]["lr"] = rate
 
-    def offer(self):
+    def loop(self, actions):
+        for step in range(1, 5):
+            self.step = step
+            actions.get(f"start{step}", id)(self)
+            self.optimizer.zero_grad()
+            self.backward()
+            if step == 4:
+                raise Fault
+            with self.update(self.step):
+                self.is_skipped or self.optimizer.step()
+            actions.get(f"after{step}", id)(self)
+            self.updates.compare(self.step, None)
+            actions.get(f"end{step}", id)(self)
+
+    def offer(self, **actions):
+        """Train until a fault after the backward pass of step 4, with actions at places such as `start2`."""
+        with closing(self.updates), suppress(Fault):
+            self.loop(actions)
         return self.updates.offer(0, has_raised=False)
 
 
-MISTAKES = {
-    "for step 4 after step 4": lambda t: (t.update(4), t.update(4)),
-    "step 3 to round.update, and then step 4": lambda t: (t.update(3), t.due(4)),
-    "changes 'scheduler' outside": lambda t: (t.update(4), t.due(4), t.scheduler.step()),
-    "changed a learning rate": lambda t: (t.update(4), t.due(4), t.set_rate(0.1)),
-    "changes the parameter 'bias' outside": lambda t: torch.nn.init.zeros_(t.model.bias),
-    "changes the buffer 'queue'": lambda t: t.model.queue.add_(1),
-    "changes 'tokens' between": lambda t: (t.update(4), t.state.update(tokens=1), t.due(4)),
-}
+REFUSED = [
+    ("start3", lambda t: setattr(t, "step", 2), "for step 2 after step 2"),
+    ("after3", lambda t: setattr(t, "step", 4), "step 3 to round.update, and then step 4"),
+    ("after3", fail, "step"),
+    ("end3", fail, "step"),
+    ("start4", lambda t: t.scheduler.step(), "has stepped 'scheduler'"),
+    ("start4", lambda t: nn.init.zeros_(t.layer.bias), "changes the parameter '13.bias'"),
+    ("start4", lambda t: t.layer.bias.data.add_(1), "changes a parameter"),
+    ("start4", lambda t: setattr(t.layer.bias, "data", torch.ones(2)), "changes a parameter"),
+    ("start4", lambda t: setattr(t.layer, "bias", nn.Parameter(torch.ones(2))), "has replaced or added"),
+    ("start4", lambda t: t.layer.register_buffer("new", torch.ones(2)), "has replaced or added"),
+    ("start4", lambda t: t.optimizer.state.clear(), "the tensors of an optimizer"),
+    ("start4", lambda t: t.optimizer.add_param_group({"params": torch.ones(1)}), "the tensors of an optimizer"),
+    ("start4", lambda t: t.model.queue.data[1].add_(1), "changes the buffer 'queue'"),
+    ("start3", lambda t: setattr(t, "is_skipped", True), "gradients that no optimizer has used"),
+    ("end3", Trainer.backward, "gradients that no optimizer has used"),
+    ("start2", lambda t: t.layer.requires_grad_(False), "requires_grad"),
+    ("end3", lambda t: t.model.eval(), "training mode"),
+    ("end3", lambda t: (t.updates.compare(3, t.state), t.set_rate(1.0)), "changes 'optimizer.0.lr' after its call"),
+]
 
 
-@pytest.mark.parametrize("why", MISTAKES)
-def test_a_mistake_is_found_by_the_time_of_the_fault(why):
-    trainer = Trainer()
-    for step in (1, 2):
-        trainer.update(step)
-        trainer.due(step)
-    assert trainer.offer().refusal == ""
-    MISTAKES[why](trainer)
-    assert why in trainer.offer().refusal
+@pytest.mark.parametrize(("place", "action", "why"), REFUSED)
+def test_a_state_that_may_not_be_that_of_the_boundary_is_refused(place, action, why):
+    assert why in Trainer().offer(**{place: action}).refusal
 
 
-def test_a_learning_rate_that_is_set_before_each_update_and_a_skipped_step_are_no_mistakes():
-    trainer = Trainer()
-    for step in (1, 2, 3):
-        trainer.set_rate(step / 10)
-        trainer.update(step)
-        trainer.due(step)
-    trainer.due(4)
-    trainer.set_rate(0.5)
-    offer = trainer.offer()
+def test_a_step_counter_that_advances_after_the_checkpoint_is_refused():
+    offer = Trainer().offer(start1=lambda t: t.state.update(step=1), end1=lambda t: t.state.update(step=2))
+    assert "advances 'step' after" in offer.refusal
+
+
+@pytest.mark.parametrize(
+    "actions",
+    [
+        {"end3": lambda t: t.model.eval(), "start4": lambda t: t.model.train()},
+        {"start4": lambda t: t.model.eval()},
+        {"start2": lambda t: t.layer.requires_grad_(False), "end2": lambda t: t.updates.compare(2, t.state)},
+        {"end3": lambda t: t.optimizer.zero_grad(set_to_none=False)},
+        {"start3": lambda t: nn.init.zeros_(t.layer.bias), "after3": lambda t: t.layer.bias.data.add_(1)},
+        {"end3": lambda t: t.updates.compare(4, None)},
+    ],
+)
+def test_harmless_habits_lose_no_step(actions):
+    offer = Trainer().offer(**actions)
     assert (offer.step, offer.refusal) == (3, "")
-    assert trainer.updates.state_of(0)["optimizer"].param_groups[0]["lr"] == 0.3
+
+
+def test_the_code_after_the_block_is_included_and_that_of_the_next_step_is_undone():
+    trainer = Trainer()
+    offer = trainer.offer(
+        after3=lambda t: (t.scheduler.step(), t.state.update(tokens=1)),
+        start4=lambda t: (t.set_rate(0.5), t.state.update(tokens=2)),
+    )
+    state = trainer.updates.state_of(0)
+    assert (offer.step, offer.refusal, state["tokens"]) == (3, "", 1)
+    assert (state["optimizer"].param_groups[0]["lr"], state["model"][-1].num_batches_tracked) == (0.005, 3)
+    trainer.warn.assert_not_called()
+
+
+@pytest.mark.parametrize("name", ["model", "optimizer"])
+def test_state_dict_hooks_run_at_the_boundary(name):
+    trainer = Trainer()
+    trainer.state[name].register_state_dict_post_hook(lambda owner, state, *_: state.update(at=trainer.step))
+    assert trainer.offer().refusal == ""
+    assert trainer.updates.state_of(0)[name].state_dict()["at"] == 3

@@ -1,0 +1,43 @@
+"""Samples of tensors of all layouts."""
+
+import pytest
+import torch
+from torch import nn
+
+from perdure.worker_runtime.rescue.snapshot import Snapshot
+from perdure.worker_runtime.rescue.watching import TensorWatch
+
+
+class Subclass(nn.Parameter):
+    pass
+
+
+TENSORS = {
+    "scalar": lambda: torch.zeros(()),
+    "transposed": lambda: torch.zeros(512, 256).T,
+    "columns": lambda: torch.zeros(512, 256)[:, 3:9],
+    "channels last": lambda: torch.zeros(8, 16, 3, 3).to(memory_format=torch.channels_last),
+    "float8": lambda: torch.zeros(999, dtype=torch.float8_e4m3fn),
+    "subclass": lambda: Subclass(torch.zeros(999)),
+}
+
+
+@pytest.mark.parametrize("kind", TENSORS)
+def test_a_write_through_data_is_found(kind):
+    tensor = TENSORS[kind]()
+    others = [torch.zeros(0, 3), torch.zeros(3, device="meta"), nn.UninitializedParameter(), torch.eye(2).to_sparse()]
+    snapshot = Snapshot(large=[*others, tensor, torch.zeros(1).expand(10**6)])
+    watch = TensorWatch(snapshot)
+    assert not watch.changed(snapshot)
+    tensor.data.fill_(1)
+    assert watch.changed(snapshot)
+
+
+def test_a_sample_covers_the_last_rows_and_stays_inside_its_view():
+    memory = torch.zeros(2, 1024, 1024)
+    snapshot = Snapshot(large=[memory[0], memory[1, :, :8]])
+    watch = TensorWatch(snapshot)
+    memory.data[1, :, 8:] = 1
+    assert not watch.changed(snapshot)
+    memory.data[0, -32:, 1:] = 1
+    assert watch.changed(snapshot)

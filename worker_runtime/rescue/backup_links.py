@@ -1,0 +1,137 @@
+"""One-way TCP connections on which a rank sends its capsules to the replicas that keep them.
+
+The process group cannot carry them. Ranks reach a step boundary at different times, and some may miss it, whereas NCCL
+needs matching calls in the same order. Here the sender waits for no other rank, and the kernel delivers what was sent
+even if the process is killed at once.
+
+A rank listens only while the replicas connect, and admits only those that sign a random token with the job's secret.
+It announces the token through the process group.
+"""
+
+import hmac
+import secrets
+import socket
+import struct
+import threading
+from collections import deque
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, suppress
+from time import monotonic
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+CAPSULE_LIMIT = 4 << 20
+"""The size in bytes above which a capsule is too expensive to send in every step."""
+TIMEOUT_S = 3.0
+"""For connecting, and for sending one capsule. It allows for one lost SYN."""
+
+_ADDRESS = struct.Struct("<16s46sH")
+"""The token, the host and the port."""
+_WORDS = struct.Struct(f"<{_ADDRESS.size // 8}q")
+_GREETING = struct.Struct("<32sq")
+"""The signature and the sender's rank."""
+_HEADER = struct.Struct("<qQQQ")
+"""The step, the fingerprint, and the length and the checksum of the data."""
+
+
+class Capsule(NamedTuple):
+    """The pickled part of a rank's snapshot at the boundary of `step`, with a fingerprint of the other tensors."""
+
+    step: int
+    fingerprint: int
+    data: bytes
+
+
+class BackupLinks:
+    """The connections of one rank. All ranks call `listen`, then `connect`, and after a barrier `accept`.
+
+    received: the last two capsules of each sender, which may be one step ahead of this rank.
+    is_broken: a connection for sending has failed.
+    """
+
+    def __init__(self, rank: int, secret: str) -> None:
+        self._rank, self._secret, self._token = rank, secret, secrets.token_bytes(16)
+        self._sockets = ExitStack()
+        self._listener: socket.socket | None = None
+        self._outgoing: list[socket.socket] = []
+        self._readers: list[tuple[socket.socket, threading.Thread]] = []
+        self.received: dict[int, deque[Capsule]] = {}
+        self.is_broken = False
+
+    def listen(self, master_addr: str) -> Sequence[int]:
+        """Listen on the interface that leads to rank 0. Return the address as integers, with port 0 after an error."""
+        host, port = "", 0
+        with suppress(OSError):
+            family, kind, _, _, master = socket.getaddrinfo(master_addr, 1, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.connect(master)  # only selects a route
+                listener = socket.create_server((probe.getsockname()[0], 0), family=family)
+            self._listener = self._sockets.enter_context(listener)
+            host, port = listener.getsockname()[:2]
+        return _WORDS.unpack(_ADDRESS.pack(self._token, host.encode(), port))
+
+    def connect(self, address: Sequence[int]) -> None:
+        """Connect to a result of `listen`. Raises OSError."""
+        token, host, port = _ADDRESS.unpack(_WORDS.pack(*address))
+        if not port:
+            raise OSError("it could not open a port")
+        link = self._sockets.enter_context(socket.create_connection((host.rstrip(b"\0").decode(), port), TIMEOUT_S))
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        link.sendall(_GREETING.pack(self._sign(token, self._rank), self._rank), socket.MSG_NOSIGNAL)
+        self._outgoing.append(link)
+
+    def accept(self, ranks: Collection[int]) -> None:
+        """Accept the connections of `ranks`, and stop listening. A rank that could not connect reports that itself."""
+        if self._listener is None:
+            return
+        until = monotonic() + TIMEOUT_S
+        with self._listener as listener:
+            while (missing := set(ranks) - self.received.keys()) and (left_s := until - monotonic()) > 0:
+                listener.settimeout(left_s)
+                with suppress(OSError, struct.error):
+                    self._admit(self._sockets.enter_context(listener.accept()[0]), missing)
+
+    def _sign(self, token: bytes, rank: int) -> bytes:
+        return hmac.digest(self._secret.encode(), b"backup %d %b" % (rank, token), "sha256")
+
+    def _admit(self, link: socket.socket, ranks: Collection[int]) -> None:
+        link.settimeout(TIMEOUT_S / 4)
+        signature, rank = _GREETING.unpack(link.recv(_GREETING.size))
+        if not hmac.compare_digest(signature, self._sign(self._token, rank)) or rank not in ranks:
+            link.close()
+            return
+        link.settimeout(None)  # `close` ends the wait
+        self.received[rank] = deque(maxlen=2)
+        reader = threading.Thread(target=_read, args=(link, self.received[rank]), name="perdure-backup", daemon=True)
+        reader.start()
+        self._readers.append((link, reader))
+
+    def send(self, capsule: Capsule) -> None:
+        step, fingerprint, data = capsule
+        for link in tuple(self._outgoing):
+            header = _HEADER.pack(step, fingerprint, len(data), xxh3_64_intdigest(data))
+            try:
+                link.sendall(header + data, socket.MSG_NOSIGNAL)
+            except OSError:
+                self._outgoing.remove(link)
+                self.is_broken = True
+
+    def close(self) -> None:
+        """Read the capsules that have arrived, and close all connections."""
+        for link, reader in self._readers:
+            with suppress(OSError):
+                link.shutdown(socket.SHUT_RD)  # Linux still returns the queued data
+            reader.join(TIMEOUT_S)
+        self._readers, self._outgoing = [], []
+        self._sockets.close()
+
+
+def _read(link: socket.socket, capsules: deque[Capsule]) -> None:
+    with suppress(OSError, struct.error), link.makefile("rb", buffering=1 << 16) as stream:
+        while True:
+            step, fingerprint, length, checksum = _HEADER.unpack(stream.read(_HEADER.size))
+            data = stream.read(min(length, CAPSULE_LIMIT))
+            if xxh3_64_intdigest(data) != checksum:
+                return
+            capsules.append(Capsule(step, fingerprint, data))

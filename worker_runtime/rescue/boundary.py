@@ -1,0 +1,130 @@
+"""Finds the *step boundary* in a trainer's own loop: the moment at which the code after `Round.update` has run.
+
+A resumed trainer enters its loop at the top. So the boundary is the return to the head of the innermost loop around the
+block, in the same function or in a caller. The next batch or forward pass would be too late, because random numbers
+may be drawn before either.
+
+If that loop is inside another, as the batches of an epoch are, it may now end, and more code may follow. So the state
+is recorded at the head, but the step is finished only when the next iteration begins. If the loop ends instead, it is
+unknown whether a resumed trainer would run the code after it. That step is finished at the head of the outermost loop,
+and only if that code has not changed the state. But a trainer that saves after the inner loop can resume from there, so
+the search then starts again with the next loop.
+"""
+
+import enum
+import os
+import sys
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Protocol
+
+from .line_events import report_lines
+from .loops import Loop, loops_around
+
+_NO_TRAINERS = ("contextlib", "torch")
+"""Packages whose loops, over exit callbacks or hooks, may be between the block and the training loop."""
+
+
+class StepEnd(Protocol):
+    """Receives the progress of a step after its update."""
+
+    def record(self) -> None:
+        """Record the state, because this may be the boundary."""
+
+    def small_state(self) -> object:
+        """Return a value that changes if the state does."""
+
+    def finish(self) -> None:
+        """The last record is the state of the finished step."""
+
+    def abandon(self, why: str) -> None:
+        """The step has no boundary. why: a phrase that follows "rank N"."""
+
+
+class _Phase(enum.Enum):
+    AFTER_UPDATE = enum.auto()
+    AT_HEAD = enum.auto()
+    AFTER_LOOP = enum.auto()
+    AT_OUTER_HEAD = enum.auto()
+
+
+def enclosing_loops(frame: FrameType | None, edge: CodeType | None) -> list[tuple[FrameType, Loop]]:
+    """Return the running loops of `frame` and of its callers below `edge`, from the innermost to the outermost."""
+    found: list[tuple[FrameType, Loop]] = []
+    while frame is not None and frame.f_code is not edge:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NO_TRAINERS:
+            found += [(frame, loop) for loop in loops_around(frame.f_code, frame.f_lasti)]
+        frame = frame.f_back
+    return found
+
+
+class BoundarySearch:
+    """Follows the main thread from the end of one update to the step boundary."""
+
+    def __init__(self, loops: list[tuple[FrameType, Loop]], step: StepEnd) -> None:
+        self._loops, self._step = loops, step
+        self._phase = _Phase.AFTER_UPDATE
+        self._after_loop: object = None
+        """The state when the innermost loop ended, or None if the step's own code has left that loop."""
+        self._stop_reports: Callable[[], None] | None = None
+        self._pid, self._handled = os.getpid(), sys.exception()
+
+    def start(self) -> None:
+        self.stop()
+        if self._loops:
+            self._stop_reports = report_lines(self._loops[0][0], self._on_line)
+        else:
+            self._step.abandon("is in no loop after round.update, so the end of the step is unknown")
+
+    def stop(self) -> None:
+        if self._stop_reports is not None:
+            self._stop_reports()
+            self._stop_reports = None
+
+    def note_checkpoint(self) -> None:
+        """The trainer saves this step here, if it is due."""
+        if self._phase is _Phase.AFTER_LOOP:
+            self._phase = _Phase.AFTER_UPDATE
+
+    def _on_line(self, offset: int) -> None:
+        frame, loop = self._loops[0]
+        if os.getpid() != self._pid:
+            self.stop()
+        elif offset not in loop.members:
+            self._leave_loop(frame, offset)
+        elif self._phase is _Phase.AT_HEAD and offset in loop.body:
+            self._end(is_finished=True)
+        elif self._phase is _Phase.AT_OUTER_HEAD and offset in loop.body:
+            self._end(is_finished=False)
+        elif self._phase is _Phase.AFTER_UPDATE and offset in loop.head:
+            self._phase = _Phase.AT_HEAD
+            self._step.record()
+            if len(self._loops) == 1:
+                self._end(is_finished=True)
+        elif self._phase is _Phase.AFTER_LOOP and offset in loop.head:
+            self._phase = _Phase.AT_OUTER_HEAD
+            if len(self._loops) == 1:
+                self._end(is_finished=self._after_loop is not None and self._after_loop == self._step.small_state())
+
+    def _leave_loop(self, frame: FrameType, offset: int) -> None:
+        del self._loops[0]
+        if not self._loops:
+            self.stop()
+            self._step.abandon("has left its loop before the end of the step")
+            return
+        if self._phase is _Phase.AT_HEAD and sys.exception() is self._handled:
+            self._after_loop = self._step.small_state()
+        elif self._phase in (_Phase.AFTER_UPDATE, _Phase.AT_HEAD):
+            self._after_loop = None
+        self._phase = _Phase.AFTER_LOOP
+        if self._loops[0][0] is frame:
+            self._on_line(offset)
+        else:
+            self.start()
+
+    def _end(self, *, is_finished: bool) -> None:
+        self.stop()
+        if is_finished:
+            self._step.finish()
+        else:
+            self._step.abandon("has run code after its inner loop, which a resume might skip or repeat")

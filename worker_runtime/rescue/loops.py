@@ -1,0 +1,99 @@
+"""Finds the loops around an instruction, from the bytecode, because the source may be missing or edited by now.
+
+A backward jump does not identify a loop: from Python 3.12 on, exception handlers are at the end of the code and jump
+back too. So a loop is found as the instructions that lie on a cycle through the given one. Without the jumps to its
+first instruction, the cycles that remain form the next inner loop.
+"""
+
+import dis
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from types import CodeType
+from typing import Any, NamedTuple
+
+_Edges = Mapping[int, list[int]]
+_NO_FALL_THROUGH = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+
+
+class Loop(NamedTuple):
+    """The instructions of a `for` or `while` statement, as offsets.
+
+    members: all that can lead to another iteration.
+    head: those that begin an iteration, before the next item is fetched or the condition is evaluated.
+    body: those after the head from which no `break` or `return` can precede the instruction that the loop is around.
+    """
+
+    members: frozenset[int]
+    head: frozenset[int]
+    body: frozenset[int]
+
+
+@lru_cache(maxsize=256)
+def loops_around(code: CodeType, offset: int) -> tuple[Loop, ...]:
+    """Return the loops that contain the instruction at `offset`, from the innermost to the outermost."""
+    graph = _FlowGraph(code)
+    offset = max(each for each in graph.normal if each <= offset)  # during a call, it may be that of a cache entry
+    found: list[tuple[set[int], list[int]]] = []
+    allowed = set(graph.normal)
+    while members := graph.cycles_through(offset, allowed):
+        entry = min(members)
+        if found and min(graph.lines_of(members)) == min(graph.lines_of(found[-1][0])):
+            found[-1][1].append(entry)  # a `while` has two entries: `continue` jumps to another copy of its condition
+        else:
+            found.append((members, [entry]))
+        allowed = members - {entry}
+    return tuple(graph.loop(members, entries, offset) for members, entries in reversed(found))
+
+
+class _FlowGraph:
+    """The successors of each instruction. `normal` has those without an exception."""
+
+    def __init__(self, code: CodeType) -> None:
+        instructions = list(dis.get_instructions(code))
+        self._lines = {each.offset: each.positions and each.positions.lineno for each in instructions}
+        self._going_on = [each.offset for each in instructions if "RETURN" in each.opname or "BACKWARD" in each.opname]
+        self.normal: dict[int, list[int]] = {}
+        for each, following in zip(instructions, [*instructions[1:], None], strict=True):
+            targets = self.normal[each.offset] = [each.argval] if each.opcode in dis.hasjrel else []
+            if following is not None and not each.opname.startswith(_NO_FALL_THROUGH):
+                targets.append(following.offset)
+        self._forward = {offset: list(targets) for offset, targets in self.normal.items()}
+        handlers: Any = getattr(dis.Bytecode(code), "exception_entries", ())
+        for handler in handlers:
+            for offset in self.normal.keys() & range(handler.start, handler.end):
+                self._forward[offset].append(handler.target)
+        self._backward = _reversed(self._forward)
+
+    def lines_of(self, offsets: Iterable[int]) -> set[int]:
+        return {line for each in offsets if (line := self._lines[each])}
+
+    def cycles_through(self, offset: int, allowed: Collection[int]) -> set[int]:
+        after = _reached(self._forward[offset], self._forward, allowed)
+        return _reached([offset], self._backward, after)
+
+    def loop(self, members: set[int], entries: list[int], offset: int) -> Loop:
+        # Only the lines of the `for` or `while` itself also have instructions before the loop's entry.
+        lines = self.lines_of(each for each in self.normal if each < entries[-1]) - self.lines_of([offset])
+        statement = {each for each in members if self._lines[each] in lines}
+        predecessors = _reversed(self.normal)
+        outside = _reached(self._going_on, predecessors, self.normal) - members  # not the way to a `raise`
+        exits = [each for each in members if outside.intersection(self.normal[each])]
+        may_leave = _reached(exits, predecessors, members - statement - {offset})
+        return Loop(frozenset(members), frozenset(statement.union(entries)), frozenset(members - statement - may_leave))
+
+
+def _reversed(edges: _Edges) -> _Edges:
+    result: dict[int, list[int]] = {offset: [] for offset in edges}
+    for offset, targets in edges.items():
+        for target in targets:
+            result[target].append(offset)
+    return result
+
+
+def _reached(starts: Iterable[int], edges: _Edges, allowed: Collection[int]) -> set[int]:
+    todo, found = list(starts), set[int]()
+    while todo:
+        if (offset := todo.pop()) in allowed and offset not in found:
+            found.add(offset)
+            todo += edges[offset]
+    return found

@@ -1,0 +1,116 @@
+"""Watches what affects training but is in no checkpoint: gradients, and the modes of modules and parameters.
+
+A trainer chooses the steps of its own checkpoints, but a rescue can be of any step. A step is not rescued if a resume
+from it would lose something that a resume from the last checkpoint would compute again.
+"""
+
+import weakref
+from contextlib import ExitStack
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from .snapshot import Snapshot
+from .watching import are_zero, versions
+
+
+class PendingGradients:
+    """Finds gradients that a later step may use: those computed after the update, or for an optimizer that sat it out.
+
+    Gradients that an optimizer has used may stay until the next step clears them.
+    """
+
+    def __init__(self) -> None:
+        self._hooks = ExitStack()
+        self._optimizers: list[_OptimizerWatch] = []
+
+    def watch(self, snapshot: Snapshot) -> None:
+        for each in snapshot.objects:
+            is_plain = isinstance(each, Optimizer) and "param_groups" in vars(each)  # a wrapper has no hooks
+            if is_plain and all(each is not known.optimizer for known in self._optimizers):
+                watch = _OptimizerWatch(each)
+                self._hooks.enter_context(watch.optimizer.register_step_post_hook(watch.note_step))
+                self._optimizers.append(watch)
+
+    def note_update(self) -> None:
+        for each in self._optimizers:
+            if each.has_stepped:
+                each.has_stepped, each.used = False, _marks(each.gradients())
+
+    def exist(self) -> bool:
+        for each in self._optimizers:
+            gradients = each.gradients()
+            if each.has_stepped:  # after the block
+                each.has_stepped, each.used = False, _marks(gradients)
+            elif not gradients:
+                each.used = None
+            elif _marks(gradients) != each.used and not are_zero(gradients):
+                return True
+        return False
+
+    def close(self) -> None:
+        self._hooks.close()
+
+
+class _OptimizerWatch:
+    def __init__(self, optimizer: Any) -> None:
+        self.optimizer, self.has_stepped = optimizer, False
+        self.used: object = None
+        """Identifies the gradients at the end of the last update in which the optimizer has stepped."""
+
+    def note_step(self, *_: object) -> None:
+        self.has_stepped = True
+
+    def gradients(self) -> list[Tensor]:
+        parameters = (each for group in self.optimizer.param_groups for each in group["params"])
+        return [gradient for each in parameters if (gradient := each.grad) is not None]
+
+
+class _Identity(weakref.ref[Tensor]):
+    """Equal to a reference to the same living tensor. An `id` would be reused by the next gradient."""
+
+    __hash__ = weakref.ref.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self() is other()
+
+
+def _marks(gradients: list[Tensor]) -> object:
+    return list(map(_Identity, gradients)), versions(gradients)
+
+
+class Modes:
+    """Tracks `Module.training` and `Parameter.requires_grad`, which a trainer may set once, at a certain step."""
+
+    def __init__(self) -> None:
+        self._resumed: list[bool] | None = None
+        """The modes at the first update after the last checkpoint."""
+        self._at_update: list[bool] = []
+        self._at_boundary: list[bool] = []
+        self._before_update: list[bool] = []
+
+    def note_checkpoint(self) -> None:
+        self._resumed = None
+
+    def note_update(self, snapshot: Snapshot) -> None:
+        self._before_update, self._at_update = self._at_boundary, _modes(snapshot)
+        if self._resumed is None:
+            self._resumed = self._at_update
+
+    def note_boundary(self, snapshot: Snapshot) -> None:
+        self._at_boundary = _modes(snapshot)
+
+    @property
+    def have_changed(self) -> bool:
+        return self._resumed not in (None, self._at_update)
+
+    def may_change(self, snapshot: Snapshot) -> bool:
+        """Whether the finished step has set modes that the next one has not reset, and is not known to reset."""
+        is_new = self._resumed is not None and self._at_boundary not in (self._at_update, self._before_update)
+        return is_new and _modes(snapshot) != self._at_update
+
+
+def _modes(snapshot: Snapshot) -> list[bool]:
+    modes = [each.training for parts in snapshot.modules for each in parts.submodules]
+    return modes + [each.requires_grad for parts in snapshot.modules for each in parts.parameters]
