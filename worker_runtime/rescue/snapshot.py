@@ -5,14 +5,13 @@ reference. Everything else may change during the next forward pass, and is pickl
 loader's position, small buffers, the optimizer's hyperparameters, and other values.
 
 This runs in every step. So an ordinary module or optimizer is not asked for its state dict: only its small
-buffers or its hyperparameters are pickled, and `rewound` writes them back into the object. An object is
-ordinary if no override and no hook can change its state dict.
+buffers or its hyperparameters are pickled, and `rewound` writes them back into the object.
 """
 
 import ctypes
 import io
 import pickle
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
@@ -23,12 +22,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.saving.copying import is_plain_memory
-from ...checkpoint_io.state.statefuls import is_stateful
-
-_SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
-_MODULE_METHODS = ("state_dict", "get_extra_state", "_save_to_state_dict")
-_MODULE_HOOKS = ("_state_dict_pre_hooks", "_state_dict_hooks")
-_OPTIMIZER_HOOKS = ("_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks")
+from ...checkpoint_io.state.comparing import bytes_of
+from ...checkpoint_io.state.kinds import UnsavableState, is_ordinary
+from ...checkpoint_io.state.plain_objects import PlainObject
+from ...checkpoint_io.state.statefuls import map_statefuls, without_side_effects
 
 
 class Saved(NamedTuple):
@@ -70,7 +67,7 @@ class Snapshot:
 
     data: the pickled part, which refers to `objects` and `large` by index.
     objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
-    modules: all modules.
+    modules, optimizers: all modules and optimizers.
     large: the other tensors that are kept by reference.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
@@ -79,6 +76,7 @@ class Snapshot:
     data: bytes = b""
     objects: list[ModuleParts | Optimizer] = field(default_factory=list[ModuleParts | Optimizer])
     modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
+    optimizers: list[Optimizer] = field(default_factory=list[Optimizer])
     large: list[Tensor] = field(default_factory=list[Tensor])
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
@@ -123,34 +121,17 @@ class Snapshots:
         self._modules = {}
 
     def take(self, state: Mapping[str, Any]) -> Snapshot:
-        """Raises TypeError if `state` cannot be pickled."""
+        """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
-        tree = {key: self._view(each, str(key), snapshot) for key, each in state.items()}
+        tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
         file = io.BytesIO()
         pickler = _SnapshotWriter(file, snapshot.large)
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
-            raise TypeError(f"round.update: values in the state must be picklable: {error}") from error
+            raise UnsavableState(f"round.update: values in the state must be picklable: {error}") from error
         snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
         return snapshot
-
-    def _view(self, value: Any, name: str, snapshot: Snapshot) -> Any:
-        """Return `value` with each stateful object replaced by `Saved` or `Live`."""
-        if is_stateful(value):
-            return self._stateful(value, name, snapshot)
-        entries: Iterable[tuple[Any, Any]]
-        if isinstance(value, Mapping):
-            entries = cast("Mapping[Any, Any]", value).items()
-        elif isinstance(value, list) and not set(map(type, cast("list[Any]", value))) <= _SCALARS:
-            entries = enumerate(cast("list[Any]", value))
-        else:
-            return cast("Any", value)
-        given = dict(entries)
-        viewed = {key: self._view(each, f"{name}.{key}", snapshot) for key, each in given.items()}
-        if all(viewed[key] is each for key, each in given.items()):
-            return cast("Any", value)
-        return list(viewed.values()) if isinstance(value, list) else viewed
 
     def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
         number = len(snapshot.objects)
@@ -160,11 +141,13 @@ class Snapshots:
             snapshot.objects.append(parts)
             buffers = {key: owner._buffers.get(inner) for key, (owner, inner) in parts.buffers.items()}
             return Live(number, {key: each for key, each in buffers.items() if each is None or is_copied(each)})
-        if isinstance(value, Optimizer) and _is_ordinary(value, Optimizer, ("state_dict",), _OPTIMIZER_HOOKS):
+        if isinstance(value, Optimizer):
+            snapshot.optimizers.append(value)
+        if isinstance(value, Optimizer) and is_ordinary(value):
             snapshot.objects.append(value)
             groups = enumerate(value.param_groups)
             return Live(number, {at: {key: v for key, v in group.items() if key != "params"} for at, group in groups})
-        saved = Saved(value.state_dict())
+        saved = Saved(_state_dict_of(value))
         if isinstance(value, LRScheduler) and hasattr(value, "last_epoch"):
             snapshot.schedules[name] = value, value.last_epoch
         else:
@@ -185,8 +168,9 @@ def _parts(module: nn.Module) -> ModuleParts:
         for name in owner._buffers
         if name not in owner._non_persistent_buffers_set
     }
-    is_ordinary = all(_is_ordinary(each, nn.Module, _MODULE_METHODS, _MODULE_HOOKS) for each in inside.values())
-    return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_ordinary)
+    # FSDP1's state dict gathers the parameters, which must not happen in every step.
+    is_deferred = is_ordinary(module) or any(type(m).__name__ == "FullyShardedDataParallel" for m in inside.values())
+    return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_deferred)
 
 
 def _structure(parts: ModuleParts) -> object:
@@ -194,15 +178,13 @@ def _structure(parts: ModuleParts) -> object:
     return list(map(id, parts.parameters)), owners, parts.has_custom_state
 
 
-def _is_ordinary(value: object, base: type, methods: Sequence[str], hook_tables: Sequence[str]) -> bool:
-    """The hooks of torch.distributed are allowed, because they only rename entries and reshard parameters."""
-    attributes = vars(value)
-    if any(name in attributes or getattr(type(value), name) is not getattr(base, name) for name in methods):
-        return False
-    if not all(name in attributes for name in hook_tables):
-        return False
-    hooks = (getattr(hook, "func", hook) for name in hook_tables for hook in attributes[name].values())
-    return all(str(getattr(hook, "__module__", "")).startswith("torch.distributed.") for hook in hooks)
+def _state_dict_of(value: Any) -> Any:
+    """The number of calls differs after a resume, so the trainer's code in them must not draw random numbers."""
+    is_known = value.__class__.__module__.startswith(("perdure.", "torch.optim.lr_scheduler", "torch.amp."))
+    if is_known and not isinstance(value, PlainObject):
+        return value.state_dict()
+    with without_side_effects():
+        return value.state_dict()
 
 
 def rewound(tree: Any, snapshot: Snapshot) -> Any:
@@ -249,19 +231,12 @@ def read_bytes(tensors: Sequence[Tensor]) -> list[bytes]:
         else:
             by_device.setdefault(tensor.device, []).append(number)
     for numbers in by_device.values():
-        parts = [_as_bytes(tensors[number]) for number in numbers]
+        parts = [bytes_of(tensors[number]) for number in numbers]
         data, at = torch.cat(parts).cpu().numpy().tobytes(), 0
         for number, part in zip(numbers, parts, strict=True):
             found[number] = data[at : at + len(part)]
             at += len(part)
     return found
-
-
-def _as_bytes(tensor: Tensor) -> Tensor:
-    flat = tensor.resolve_conj().resolve_neg().reshape(-1)
-    if flat.stride(0) != 1:  # `contiguous` accepts any stride for a single element
-        flat = flat.clone(memory_format=torch.contiguous_format)
-    return flat.view(torch.uint8)
 
 
 def _small(number: int, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:

@@ -9,7 +9,6 @@ from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
-from torch.optim import Optimizer
 
 from .snapshot import Snapshot
 from .watching import are_zero, versions
@@ -26,8 +25,8 @@ class PendingGradients:
         self._optimizers: list[_OptimizerWatch] = []
 
     def watch(self, snapshot: Snapshot) -> None:
-        for each in snapshot.objects:
-            is_plain = isinstance(each, Optimizer) and "param_groups" in vars(each)  # a wrapper has no hooks
+        for each in snapshot.optimizers:
+            is_plain = "param_groups" in vars(each)  # a wrapper has no hooks
             if is_plain and all(each is not known.optimizer for known in self._optimizers):
                 watch = _OptimizerWatch(each)
                 self._hooks.enter_context(watch.optimizer.register_step_post_hook(watch.note_step))
