@@ -6,10 +6,12 @@
 
 from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import suppress
+from operator import index
 from pathlib import Path
 from typing import Any, SupportsIndex, cast
 
 from ...protocol.patching.declared import CHECKPOINTS
+from ..format.names import named
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
 from ..restore.restore import ShardLocations, fill
@@ -19,8 +21,8 @@ from ..state.flatten import Flat, Uninitialized
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import without_side_effects
-from ..state.values import dump_each
 from . import interface
+from .early_check import EarlyCheck, check_savable
 
 
 class Checkpointer(Saver):
@@ -35,6 +37,9 @@ class Checkpointer(Saver):
         """Both are reset in each round."""
         self.restored_entries: tuple[str, ...] = ()
         """For perdure's own use: the top-level keys of the state of this round's latest `restore`."""
+        self._early = EarlyCheck()
+        self._unrestored: set[str] | None = None
+        """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
         self.differing_values: tuple[str, ...] = ()
         """For the rehearsal: `Restored.differing` of this round's restores."""
         self._must_warn_interval = settings.keeps and not (
@@ -54,11 +59,30 @@ class Checkpointer(Saver):
         if self._must_warn_interval and self._current_context().rank == 0:
             self._must_warn_interval = False
             self._log("warning", "no checkpoint is due except the last one before a stop: set save_interval")
-        return super().due(step)
+        is_due = super().due(step)
+        self._warn_unrestored()
+        self._early.check_optimizers()
+        if not is_due and (state := self._early.state_to_check(index(step))):
+            try:
+                self.check(state)
+            except (RuntimeError, AssertionError, AttributeError, LookupError) as error:
+                # An object may need preparation that the trainer does only before a save, as ZeRO's consolidation.
+                if type(error).__module__ != "builtins":
+                    raise
+        return is_due
+
+    def _warn_unrestored(self) -> None:
+        """Log the saved entries that training continues without. Until now, another `restore` could have read them."""
+        if self._unrestored and self._current_context().rank == 0:
+            text = "in the checkpoint, but not in the state that was passed to restore, so not restored"
+            self._log("warning", f"restore: {named(sorted(self._unrestored))}: {text}")
+        self._unrestored = None if self._unrestored is None else set()
 
     def _check_step(self, step: int, context: RoundContext) -> None:
         """Refuse or warn about saving a step below the resumed one, because retention may then delete higher steps."""
         super()._check_step(step, context)
+        self._early = EarlyCheck()  # the save checks the state
+        self._warn_unrestored()
         resume = context.resume
         if resume is None or step >= resume.step or self._warned_rollback:
             return
@@ -84,8 +108,8 @@ class Checkpointer(Saver):
         resume = context.resume
         self.restored_entries = tuple(state) if isinstance(cast("object", state), Mapping) else ()
         if resume is None:
-            with suppress(Uninitialized):  # the first save lays out the buffers instead
-                self.prepare(state)
+            if self._keeps:
+                self._prepare_checked(self._early.watch(state))
             return None
         flat = self._read(state, trust=trust, wrappers=self._wrappers)
         if self._wrappers or flat.wrappers:
@@ -101,6 +125,7 @@ class Checkpointer(Saver):
         trust: bool = False,
         partial: bool = False,
         wrappers: Wrappers | None = None,
+        rank: int | None = None,
     ) -> Flat:
         context = self._current_context()
         resume = context.resume
@@ -116,7 +141,7 @@ class Checkpointer(Saver):
             fetch=self._fetching.fetch if self._fetching is not None else None,
             locate=self._fetching.locate if self._fetching is not None else None,
             on_bad=self._send_report,
-            rank=context.rank,
+            rank=context.rank if rank is None else rank,
             world_size=context.world_size,
             trainer_save=Path(settings.trainer_save_dir) if settings.trainer_save_dir else None,
         )
@@ -133,6 +158,11 @@ class Checkpointer(Saver):
         finally:
             self._end_fetching()
         self.differing_values = tuple(dict.fromkeys((*self.differing_values, *restored.differing)))
+        if wrappers is not None:  # not for the partial reads of an integration
+            before = set(restored.entries) if self._unrestored is None else self._unrestored
+            self._unrestored = before.difference(str(key).partition(".")[0] for key in state).difference(
+                map(str, state)
+            )
         for text in restored.notes if context.rank == 0 and not partial else ():  # the other ranks would repeat them
             self._log("warning", f"restore: {text}")
         return flat
@@ -146,21 +176,32 @@ class Checkpointer(Saver):
         """Raise UnsavableState if `save` would, and prepare the staging buffers. Call it on all ranks after a step."""
         if not self._keeps:
             return
+        self._early = EarlyCheck()
+        with self._current_context().pause(self._settings.save_timeout), without_side_effects():
+            self._prepare_checked(state)
+
+    def _prepare_checked(self, state: Mapping[str, Any]) -> None:
         context = self._current_context()
-        with context.pause(self._settings.save_timeout), without_side_effects(), suppress(Uninitialized):
+        with suppress(Uninitialized):  # the first save lays out the buffers instead
             flat = ShardedState(state, self._wrappers).flatten(context.rank)
-            dump_each(flat.values)
+            check_savable(flat)
             self._buffers.prepare(flat, context)
+
+    def check_optimizers(self) -> None:
+        """Like `check`, for the optimizers that were passed to `restore`. Other ranks need not call this."""
+        self._early.check_optimizers()
 
     def begin(self, context: RoundContext) -> None:
         self._end_fetching()
         self._has_restored = self._warned_rollback = False
         self.restored_entries = self.differing_values = ()
+        self._early, self._unrestored = EarlyCheck(), None
         super().begin(context)
 
     def end_round(self) -> None:
         self._end_fetching()
         self._wrappers.clear()
+        self._early = EarlyCheck()
         super().end_round()
 
     def close(self) -> None:
@@ -174,9 +215,12 @@ class Checkpointer(Saver):
             self._fetching = None
 
 
-def read_resumed(checkpointer: Checkpointer, state: MutableMapping[str, Any], *, partial: bool = False) -> None:
+def read_resumed(
+    checkpointer: Checkpointer, state: MutableMapping[str, Any], *, partial: bool = False, rank: int | None = None
+) -> None:
     """Like `restore` in a round that resumes, but neither prepare staging buffers for `state` nor keep a reference.
 
     partial: keep the entries that were not saved.
+    rank: read the values of this saving rank instead.
     """
-    checkpointer._read(state, partial=partial)  # pyright: ignore[reportPrivateUsage]
+    checkpointer._read(state, partial=partial, rank=rank)  # pyright: ignore[reportPrivateUsage]

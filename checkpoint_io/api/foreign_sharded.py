@@ -16,11 +16,11 @@ from ..format.pieces import COMMON, parse_piece
 from ..restore.plan import MismatchReasons, RequiredTensor, convert_into, loses, needs_of
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
+from ..restore.unrequested_tensors import unasked_keys
 from ..state.boxes import Box, intersection
 from ..state.describe import describe
 from ..state.flatten import flatten
 from ..state.sharded import ShardedState
-from .unrequested_tensors import unasked_keys
 
 
 class _Reads:

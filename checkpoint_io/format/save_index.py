@@ -18,6 +18,7 @@ from .checksums import Checksums
 from .names import data_name
 from .pieces import PIECES, as_chunk, parse_piece
 from .sidecar import Item, PackedItem, PackedSidecar
+from .structure import RECIPE
 
 Tile = tuple[tuple[int, ...], tuple[int, ...]]
 """The offsets and sizes of a chunk in its tensor. Both are empty for a scalar or a non-tensor value."""
@@ -138,9 +139,10 @@ class SaveIndex:
 
     def entries(self) -> list[IndexEntry]:
         """Return the index entry of every saved tensor and value. Add all sidecars first. Raises BadSave."""
+        split = self._split_names()
         if unwritten := self._empty.difference(self._names):
             raise BadSave(f"{min(unwritten)!r} has only empty shards")
-        if unwritten := self._held.keys() - self._names.keys():
+        if unwritten := self._held.keys() - self._names.keys() - split:
             fqn = min(unwritten)
             raise BadSave(f"rank {self._held[fqn]} left {fqn!r} to other ranks to write, and none of them has it")
         if why := self.checksums.lost():
@@ -148,7 +150,7 @@ class SaveIndex:
         tiles = list(self._tiles)
         tilings: dict[tuple[tuple[int, ...], bytes], Tiling] = {}
         entries: list[IndexEntry] = []
-        for name in self._names.values():
+        for name in (each for fqn, each in self._names.items() if fqn not in split):
             item, rows = name.item, memoryview(name.rows).cast("q")
             numbers, files, places, lengths = (rows[column::_COLUMNS] for column in range(_COLUMNS))
             cut = item.shape, numbers.tobytes()
@@ -157,6 +159,16 @@ class SaveIndex:
                 tilings[cut] = _tiling(item, [_Part(self._files[file][0], *tiles[tile]) for tile, file in written])
             entries.append(IndexEntry(item, tilings[cut], files, places, lengths))
         return entries
+
+    def _split_names(self) -> set[str]:
+        """Return the tensors that some rank has saved as the parts of a subclass.
+
+        torchao quantizes a shard only if its size is suitable, so other ranks may have written plain chunks of the same
+        DTensor. Those do not cover it, and are listed only in their own sidecars.
+        """
+        paths = [name.item.path for name in self._names.values()]
+        subclasses = {str(path[-1]) for path in paths if path[:1] == (RECIPE,)}
+        return subclasses and subclasses & {".".join(map(str, path[:-1])) for path in paths}
 
 
 def _unpacked(item: PackedItem) -> Item:

@@ -13,6 +13,8 @@ import msgspec
 
 from .sidecar import BadFormat
 
+RECIPE = "__subclass__"
+"""Ends the name of a tensor subclass's recipe (`state/subclasses.py`), and is the top-level key of its path."""
 _LIMIT = 1 << 28
 """Maximum size of a decompressed tree in bytes; a million tensors take about a quarter of that."""
 

@@ -40,10 +40,13 @@ from .read_watch import RESUME_WATCH
 from .saved_state import of_missing_ranks, saved_state
 from .shard_reader import ShardReader
 from .target import Target, refuse_lacking_shards
+from .unrequested_tensors import unasked_pieces
 
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocations", "fill", "restore"]
 
 _SHOWN = 5
+_REDISTRIBUTED = (".position", "random.generators")
+"""The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
 _T = TypeVar("_T")
 
 
@@ -143,6 +146,9 @@ def fill(
         passes, target, root = _from_committed_tier(Shards(resume, where), attempt)
     except MismatchReasons as misfit:
         raise StateMismatch(resume.save, misfit.reasons) from misfit.__cause__
+    if not partial and (lost := unasked_pieces(root, sharded, resume.save, where.world_size)):
+        fix = "build the model as it was saved, or leave out the whole top-level entry"
+        raise StateMismatch(resume.save, [f"{named(lost)}: in the checkpoint, but in the state of no rank; {fix}"])
     notes = passes.notes() + target.loader.notes()
     if target.left_out and not partial:
         notes += (
@@ -209,7 +215,7 @@ class _Passes:
         """Return log lines about anything that is not bit for bit what this rank saved."""
         plan, size = self._plan, self._shards.resume.world_size
         notes: list[str] = []
-        if moved := sorted(plan.unproven & plan.differing):
+        if moved := sorted(name for name in plan.unproven & plan.differing if not name.endswith(_REDISTRIBUTED)):
             text = f"not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
             notes.append(f"{named(moved)}: {text}")
         if plan.converted:

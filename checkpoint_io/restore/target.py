@@ -25,14 +25,14 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from ..format.structure import ListNode, MappingNode, Node, TensorNode, ValueNode, has_tensors
+from ..format.structure import RECIPE, ListNode, MappingNode, Node, TensorNode, ValueNode, has_tensors
 from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
 from ..state.kinds import OptionalState, entries_of, has_default_loading, is_plain_object, is_stateful
 from ..state.plain_objects import CLASS, PlainObject, References, needs_adapter
 from ..state.statefuls import refuse_hidden_state
-from ..state.subclasses import RECIPE, address_of, is_wrapper
+from ..state.subclasses import address_of, is_wrapper
 from .allocate import CannotCreate, TensorFactory, new_key, new_mapping, with_saved_flags
 from .loading import Loader, Loading
 from .pickled import contains_tensors, merged

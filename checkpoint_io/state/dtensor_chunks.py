@@ -17,6 +17,7 @@ from torch.distributed.tensor._utils import (
     _compute_local_shape_and_global_offset,  # pyright: ignore[reportPrivateUsage]
 )
 
+from .kinds import UnsavableState
 from .ownership import Chunk
 
 
@@ -34,7 +35,7 @@ def chunk_to_save(fqn: str, tensor: DTensor, rank: int, group: tuple[int, ...]) 
         chunk = replace(chunk, ranks=tuple(group.index(each) for each in chunk.ranks if each in group))
     local = tuple(tensor.to_local().shape)
     if tensor.numel() and local != chunk.sizes:
-        raise ValueError(
+        raise UnsavableState(
             f"{fqn!r} of shape {tuple(tensor.shape)} should have a local shard of {chunk.sizes} here, by its"
             f" placements {tensor.placements}, but has {local}; give from_local its shape and stride"
         )
@@ -45,7 +46,7 @@ def _refuse_parts_elsewhere(fqn: str, tensor: DTensor, group: tuple[int, ...]) -
     everyone = cast("list[int]", tensor.device_mesh.mesh.flatten().tolist())  # pyright: ignore[reportUnknownMemberType]
     outside = sorted(set(everyone).difference(group))
     if outside and not all(each.is_replicate() for each in tensor.placements):
-        raise ValueError(
+        raise UnsavableState(
             f"{fqn!r} is sharded over ranks that do not save (rank {outside[0]} is one): the checkpoint would lack"
             " their parts. Let every rank of its mesh save, or save tensor.full_tensor()"
         )
@@ -63,7 +64,7 @@ def chunk_of(fqn: str, tensor: DTensor, rank: int | None = None) -> Chunk | None
     mesh, placements = tensor.device_mesh, tensor.placements
     for placement in placements:
         if placement.is_partial():
-            raise ValueError(
+            raise UnsavableState(
                 f"{fqn!r} has the placement {placement}: its values are unreduced partial results. Redistribute it to "
                 "Replicate or Shard before it is saved"
             )
@@ -97,7 +98,7 @@ def _refuse_scattered(
         on_dim = [number for number, each in enumerate(placements) if getattr(each, "dim", None) == dim]
         sizes = tuple(mesh_shape[number] for number in on_dim)
         if not _in_blocks(shape[dim], sizes, tuple(_on_one_dimension(placements[number]) for number in on_dim)):
-            raise ValueError(
+            raise UnsavableState(
                 f"{fqn!r} of shape {shape} is placed as {placements}: a rank's rows are not one block of the tensor."
                 " Redistribute it to Shard before it is saved"
             )

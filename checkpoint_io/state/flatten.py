@@ -23,10 +23,11 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parameter import is_lazy
 
 from ...protocol.errors import PerdureError
+from ..format.structure import RECIPE
 from .comparing import is_same_view
 from .dtensors import is_dtensor, is_dtensor_class
 from .kinds import UnsavableState
-from .subclasses import RECIPE, Parts, is_wrapper, split
+from .subclasses import Parts, is_wrapper, split
 
 Path = tuple[str | int, ...]
 

@@ -16,6 +16,7 @@ from ..format.extra_files import EXTRA_FILES
 from ..format.pieces import COMMON, CONTAINERS, PIECES, PiecePlace, piece_name
 from .dtensors import is_dtensor
 from .flatten import MEGATRON, Flat, OneValue, flatten, is_one_value
+from .kinds import UnsavableState
 from .statefuls import unwrapped
 
 Wrappers = dict[tuple[int, Any], tuple[Any, Any]]
@@ -100,13 +101,15 @@ class ShardedState:
                 self.objects.setdefault(leaf.unique_key, leaf)
             elif isinstance(leaf, self._megatron.ShardedTensor):
                 if leaf.flattened_range is not None:
-                    raise TypeError(
+                    raise UnsavableState(
                         f"the ShardedTensor {leaf.key!r} has a flattened_range, which Megatron has deprecated; use the"
                         " optimizer's sharding type dp_reshardable or fully_reshardable"
                     )
                 self.pieces.setdefault(piece_name(leaf.key, _place_of(leaf)), []).append(leaf)
             elif not isinstance(leaf, self._megatron.LocalNonpersistentObject):
-                raise TypeError(f"a sharded state dict has a {type(leaf).__name__} where a ShardedTensor is expected")
+                raise UnsavableState(
+                    f"a sharded state dict has a {type(leaf).__name__} where a ShardedTensor is expected"
+                )
         return entry
 
     # ---- saving -------------------------------------------------------------------------------------------------
@@ -119,7 +122,7 @@ class ShardedState:
         pieces: dict[str, dict[str, Tensor]] = {}
         for piece, *_ in self.pieces.values():
             if piece.data is None:
-                raise TypeError(f"the ShardedTensor {piece.key!r} has no data to save")
+                raise UnsavableState(f"the ShardedTensor {piece.key!r} has no data to save")
             if piece.data.numel():
                 pieces.setdefault(piece.key, {})[str(_place_of(piece))] = _view_of(piece)
         values = {name: OneValue([each.data]) for name, each in self.objects.items()}  # Megatron reads a list

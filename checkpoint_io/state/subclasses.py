@@ -19,8 +19,6 @@ from torch.nn.parameter import is_lazy
 
 from .dtensors import is_dtensor, local_of
 
-RECIPE = "__subclass__"
-"""The last word of a recipe's name, and the top-level key of its path."""
 RECIPE_FORMAT = 1
 WHOLE = ""
 """The name of the only part of a transparent subclass."""

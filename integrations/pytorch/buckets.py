@@ -1,4 +1,4 @@
-"""Saves and restores the layout of DistributedDataParallel's gradient buckets.
+"""Saves and restores the layout of DistributedDataParallel's gradient buckets, and the state of its hook.
 
 DDP begins with one bucket, and after its first backward pass rebuilds the buckets in the order in which the gradients
 became ready. An element's place in a bucket decides the order in which an all-reduce adds the ranks' values. With more
@@ -7,22 +7,43 @@ than two ranks, the first step after a resume would therefore round differently 
 torch cannot be given a layout. But it can rebuild the buckets in the order of the reducer's parameter list. So a
 restore creates a new reducer whose parameters are in the saved order, and schedules that rebuild. Unlike a dummy
 backward pass, this computes nothing and runs none of the trainer's hooks.
+
+A communication hook such as PowerSGD keeps a step count and the compression error in its state. That is saved as one
+value, because it differs between ranks and must not prevent a resume with another world size.
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map_only
 
 from ... import current_round
+from ...checkpoint_io.state.in_place import is_resource
+from ...checkpoint_io.state.kinds import SCALARS
+from ...checkpoint_io.state.plain_objects import PlainObject, References
 from ...protocol.patching.declared import DDP_BUCKETS
 
 BUILTIN_HOOK = "BuiltinCommHookType."
 
 
+class _NoZeros(TorchDispatchMode):
+    """Makes `zeros_like` allocate nothing. The reducer lists its buckets only together with a zeroed copy of each."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # otherwise the first operator would import torch._dynamo, which takes seconds
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0].new_empty(0) if func.__name__.startswith("zeros_like") else func(*args, **kwargs or {})
+
+
 class BucketLayout:
-    """The bucket layout of one DDP model, as an entry of a state.
+    """The bucket layout and the hook state of one DDP model, as an entry of a state.
 
     All ranks must call `state_dict` after the same steps, because after the first step it rebuilds the buckets, which
     is a collective. DDP would otherwise do that in the next forward pass.
@@ -42,12 +63,27 @@ class BucketLayout:
             model._has_rebuilt_buckets = model._has_rebuilt_buckets or model.reducer._rebuild_buckets()
             if model._has_rebuilt_buckets:
                 names = {id(parameter): name for name, parameter in model.module.named_parameters()}
-                buckets = model.reducer._get_zeros_like_grad_buckets()
+                with _NoZeros():
+                    buckets = model.reducer._get_zeros_like_grad_buckets()
                 self._order = tuple(names[id(each)] for bucket in buckets for each in bucket.parameters())
-        return {"order": self._order}
+        hook = self._hook_state()
+        return {"order": self._order} | ({} if hook is None else {"hook": (hook.state_dict(),)})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        model, order = self._model, tuple(state["order"])
+        self._set_order(tuple(state["order"]))
+        if "hook" in state and (hook := self._hook_state()) is not None:
+            to_device: Any = partial(torch.Tensor.to, device=self._model.device)
+            hook.load_state_dict(tree_map_only(torch.Tensor, to_device, state["hook"][0]))
+
+    def _hook_state(self) -> PlainObject | None:
+        for _, state in getattr(self._model, "_comm_hooks", ()):  # DDP accepts one hook
+            if type(state) not in SCALARS and not is_resource(state):
+                name = "the state of DDP's communication hook"
+                return PlainObject(state, name, References({"model": self._model}))
+        return None
+
+    def _set_order(self, order: tuple[str, ...]) -> None:
+        model = self._model
         if not order or order == self._order or not hasattr(model, "reducer"):
             return
         parameters, sparse = model._build_params_for_reducer()

@@ -2,12 +2,13 @@
 
 from typing import Any
 
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from .buckets import BucketLayout
+from .ddp_models import DdpModels, bucket_layouts
+from .module_state import ModuleState
 from .random_state import RandomState
+
+__all__ = ["ADDED", "bucket_layouts", "exact_state"]
 
 ADDED = "perdure"
 
@@ -15,9 +16,10 @@ ADDED = "perdure"
 def exact_state(**entries: Any) -> dict[str, Any]:
     """Return a state for `round.checkpointer` from which training continues bit for bit as in an undisturbed run.
 
-    The state has the given entries, and an entry `perdure` with this rank's global random number generators and the
-    bucket layout of each DistributedDataParallel model among the entries. Build it once per round, and restore it last,
-    because random numbers that are drawn after the restore are missing from the next step.
+    The state has the given entries, and an entry `perdure` with what their state dicts lack: this rank's global random
+    number generators, the bucket layout and hook state of DistributedDataParallel, and the training modes,
+    `requires_grad` flags and non-persistent buffers that change after this call. Build it once per round, and restore
+    it last, because random numbers that are drawn after the restore are missing from the next step.
 
     Args:
         **entries: Models, optimizers, schedulers, scalers, a `ResumableLoader`, and anything else that can be saved.
@@ -38,26 +40,10 @@ def exact_state(**entries: Any) -> dict[str, Any]:
     """
     if ADDED in entries:
         raise TypeError(f"exact_state adds the entry {ADDED!r} itself: give yours another name")
-    buckets: dict[str, BucketLayout] = {}
     for name, entry in entries.items():
         if isinstance(entry, DataLoader) and not hasattr(entries[name], "state_dict"):
             raise TypeError(
                 f"{name!r} is a DataLoader, which does not know its position: wrap it in perdure.ResumableLoader, and "
                 "iterate over the wrapper"
             )
-        buckets |= bucket_layouts(name, entries[name])
-    return {**entries, ADDED: {"random": RandomState(), "buckets": buckets}}
-
-
-def bucket_layouts(name: str, entry: Any) -> dict[str, BucketLayout]:
-    """Return the layouts of the DDP models in `entry`, which may be in a list, a dict or a compiled module."""
-    if isinstance(entry, DistributedDataParallel):
-        return {name: BucketLayout(entry)}
-    inside: Any = ()
-    if isinstance(entry, nn.Module):
-        inside = entry.named_children()
-    elif isinstance(entry, dict):
-        inside = entry.items()  # pyright: ignore[reportUnknownVariableType]
-    elif isinstance(entry, list):
-        inside = enumerate(entry)  # pyright: ignore[reportUnknownVariableType, reportUnknownArgumentType]
-    return {path: layout for key, each in inside for path, layout in bucket_layouts(f"{name}/{key}", each).items()}
+    return {**entries, ADDED: {"random": RandomState(), "buckets": DdpModels(entries), "modules": ModuleState(entries)}}

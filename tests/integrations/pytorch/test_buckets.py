@@ -7,9 +7,10 @@ import pytest
 from ...warm import run_warm
 
 SOURCE = """
-import copy, os, sys
+import copy, os, sys, types
 import torch, torch.distributed as dist, perdure
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 children = []
@@ -55,6 +56,34 @@ for name, (hook, options, saved_at) in CASES.items():
         results.append([step(model, number) for number in range(saved_at, 5)] == expected)
     if not rank:
         print(name, *results, flush=True)
+
+def build_as(form):
+    torch.manual_seed(0)
+    inner = torch.nn.Sequential(*(torch.nn.Linear(31, 31) for _ in range(4)))
+    def wrap():
+        model = DistributedDataParallel(inner)
+        model.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
+        return model
+    model = None if form == "wrapped later" else wrap()
+    state = perdure.exact_state(model=types.SimpleNamespace(net=model) if form == "in an object" else inner)
+    return state["perdure"]["buckets"], lambda: model or wrap()
+
+for form in ("unwrapped", "in an object", "wrapped later"):
+    buckets, wrap = build_as(form)
+    model = wrap()
+    for number in range(3):
+        step(model, number)
+    saved, expected = copy.deepcopy(buckets.state_dict()), [step(model, number) for number in (3, 4)]
+    buckets, wrap = build_as(form)
+    buckets.load_state_dict(saved)
+    model = wrap()
+    assert [step(model, number) for number in (3, 4)] == expected, form
+
+model, layout = build(none, {})
+step(model, 0), step(model, 1)
+with torch.autograd.profiler.profile(profile_memory=True, use_kineto=False) as profile:
+    assert layout.state_dict()["order"]
+assert not any(each.cpu_memory_usage > 0 for each in profile.function_events), "no copy of the gradients"
 dist.barrier()
 os._exit(any(os.waitpid(child, 0)[1] for child in children if not rank))
 """

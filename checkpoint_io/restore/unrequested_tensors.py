@@ -1,6 +1,6 @@
-"""Finds the tensors of a checkpoint written by Megatron that a load would lose, because no rank asks for them.
+"""Finds the saved tensors of Megatron's sharded state dicts that a load would lose, because no rank asks for them.
 
-Such a checkpoint records neither which rank saved a key nor which entry of the state held it. A key thus counts as
+A checkpoint does not record, for a key, which entry of the state held it. A key thus counts as
 part of the restored state if its first word, such as `optimizer`, is a top-level entry of a rank's state or the first
 word of a key that a rank asks for.
 
@@ -9,14 +9,18 @@ leaves its keys in the process group's store, and the last rank to arrive compar
 """
 
 import hashlib
+import json
 import re
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from ..format.pieces import parse_piece
+from ...protocol.checkpoints import SaveId
+from ..format.pieces import CONTAINERS, PIECES, parse_piece
+from ..format.structure import MappingNode
 from ..state.sharded import ShardedState
 
 MODEL_PARTS = frozenset({"embedding", "encoder", "decoder", "output_layer", "mtp"})
@@ -63,3 +67,25 @@ def _exchange(own: bytes, keys: Iterable[str], rank: int, world_size: int) -> se
         return set(store.multi_get([f"{prefix}/{each}" for each in range(world_size)]))
     except RuntimeError:  # the rank that hosts the store has exited, so this is not a load by all ranks
         return set()
+
+
+def unasked_pieces(saved: MappingNode, state: ShardedState, save: SaveId, world_size: int) -> list[str]:
+    """Like `unasked_keys`, for a checkpoint of perdure. Each rank contributes the keys of the shard that it takes over.
+
+    saved: the structure of that shard.
+    world_size: the number of ranks that restore, or 0 for those of the process group.
+    """
+    pieces, containers = saved.entries.get(PIECES), saved.entries.get(CONTAINERS)
+    if not state.pieces or not isinstance(containers, MappingNode) or not isinstance(pieces, MappingNode):
+        return []
+    asked = {piece[0] for name in state.pieces if (piece := parse_piece(name))}
+    is_whole = bool(state.containers) and containers.entries.keys() <= state.containers.keys()
+    parts = {*map(_part_of, asked), *state.containers} if state.containers else set[str]()
+    left = [key for key in pieces.entries if key not in asked and (is_whole or _part_of(key) in parts)]
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return left if world_size <= 1 else []
+    own = zlib.compress(json.dumps([sorted(asked), left]).encode())
+    of_all = [
+        json.loads(zlib.decompress(e)) for e in _exchange(own, [str(save)], dist.get_rank(), dist.get_world_size())
+    ]
+    return sorted({key for _, keys in of_all for key in keys}.difference(*(keys for keys, _ in of_all)))

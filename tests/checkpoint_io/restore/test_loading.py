@@ -1,0 +1,161 @@
+"""After a restore, each object reports the tensors that it saved, or the restore is refused."""
+
+import copy
+import itertools
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from perdure import checkpoint_io
+from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
+from perdure.checkpoint_io.restore.restore import StateMismatch
+
+from .test_target import App, Holder, equal, saved  # noqa: F401
+
+# ruff: noqa: F811
+
+
+class MasterSGD(Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            state = self.state[weight]
+            weight.copy_(state.setdefault("master", weight.float()).sub_(weight.grad.float(), alpha=1e-3))
+            state["count"], state["history"] = torch.tensor([1001]), [state["master"] / 3]
+
+
+def trained(kind, dtype, steps):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 4, dtype=dtype)
+    optimizer = kind(model.parameters())
+    for _ in range(steps):
+        learn(model, optimizer)
+    return model, optimizer
+
+
+def learn(model, optimizer):
+    optimizer.zero_grad()
+    model(torch.ones(4, dtype=model.weight.dtype)).square().sum().backward()
+    optimizer.step()
+
+
+class Closures:
+    def __init__(self, state_dict, load_state_dict):
+        self.state_dict, self.load_state_dict = state_dict, load_state_dict
+
+
+def copying(inner):
+    return Closures(lambda: copy.deepcopy(inner.state_dict()), lambda s: inner.load_state_dict(copy.deepcopy(s)))
+
+
+FORMS = {
+    "direct": lambda model, optimizer: {"model": model, "optimizer": optimizer},
+    "wrapper": lambda model, optimizer: {"app": App(model, optimizer)},
+    "copies": lambda model, optimizer: {"model": model, "optimizer": copying(optimizer)},
+}
+
+
+@pytest.mark.parametrize("kind", [MasterSGD, torch.optim.NAdam])
+@pytest.mark.parametrize("form", FORMS)
+def test_optimizer_state_keeps_its_dtypes(saved, form, kind):
+    old, new = trained(kind, torch.bfloat16, 3), trained(kind, torch.bfloat16, 0)
+    checkpoint_io.load(saved(FORMS[form](*old)), FORMS[form](*new))
+    equal(new[1].state_dict()["state"], old[1].state_dict()["state"])
+
+
+def test_a_framework_that_loads_the_optimizer_itself_keeps_the_dtypes():
+    old, new = trained(MasterSGD, torch.bfloat16, 3), trained(MasterSGD, torch.bfloat16, 0)
+    with optimizer_dtypes_kept(new[0], old[0].state_dict()):
+        new[1].load_state_dict(old[1].state_dict())
+    equal(new[1].state_dict()["state"], old[1].state_dict()["state"])
+
+
+@pytest.mark.filterwarnings("ignore:.*converted")
+@pytest.mark.parametrize("form", FORMS)
+def test_optimizer_state_follows_a_model_that_is_converted(saved, form):
+    old, new = trained(torch.optim.Adam, torch.float32, 3), trained(torch.optim.Adam, torch.bfloat16, 0)
+    checkpoint_io.load(saved(FORMS[form](*old)), FORMS[form](*new))
+    equal(new[1].state[new[0].weight]["exp_avg"], old[1].state[old[0].weight]["exp_avg"].bfloat16())
+    learn(*new)
+
+
+def test_a_wrapper_may_rely_on_the_cast(saved):
+    def state_of(model, optimizer):
+        def halved():
+            made = optimizer.state_dict()
+            return made | {"state": {n: s | {"exp_avg": s["exp_avg"].half()} for n, s in made["state"].items()}}
+
+        return {"model": model, "optimizer": Closures(halved, optimizer.load_state_dict)}
+
+    new = trained(torch.optim.Adam, torch.float32, 0)
+    checkpoint_io.load(saved(state_of(*trained(torch.optim.Adam, torch.float32, 2))), state_of(*new))
+    assert new[1].state[new[0].weight]["exp_avg"].dtype == torch.float32
+
+
+@pytest.mark.parametrize("spoil", [torch.Tensor.half, torch.zeros_like])
+def test_a_tensor_that_the_object_holds_is_repaired(saved, spoil):
+    class Spoiling(Holder):
+        def load_state_dict(self, state):
+            self.state = {"w": spoil(state["w"])}
+
+    wanted, holder = {"w": torch.rand(5)}, Spoiling({})
+    checkpoint_io.load(saved({"x": Holder(wanted)}), {"x": holder})
+    equal(holder.state, wanted)
+
+
+@pytest.mark.parametrize(
+    ("load", "text"),
+    [
+        (lambda state: {}, "has dropped it"),
+        (lambda state: {"w": state["w"].half()}, "is torch.float16"),
+        (lambda state: {"w": state["w"].mul_(2)}, "has other values"),
+        (lambda state: {"w": state["w"].index_fill(0, torch.tensor(9001), 2)}, "has other values"),
+    ],
+)
+def test_a_tensor_that_cannot_be_repaired_is_refused(saved, load, text):
+    held = {}
+    broken = Closures(lambda: copy.deepcopy(held), lambda state: held.update(load(state)))
+    with pytest.raises(StateMismatch, match=rf"'x\.w' .*{text}"):
+        checkpoint_io.load(saved({"x": Holder({"w": torch.rand(10_000)})}), {"x": broken})
+
+
+def test_an_object_that_overwrites_the_restored_model_is_refused(saved):
+    model = nn.Linear(2, 2)
+    state = {"model": model, "other": Closures(dict, lambda _: model.reset_parameters())}
+    with pytest.raises(StateMismatch, match="restored, and then changed"):
+        checkpoint_io.load(saved(state), state)
+
+
+def test_clocks_and_deferred_loads_are_accepted(saved):
+    class Deferred(Holder):
+        def load_state_dict(self, state):
+            self.pending = state
+
+    ticks, deferred = itertools.count(), Deferred({})
+    clock = Closures(lambda: {"value": next(ticks), "tensor": torch.tensor(next(ticks))}, lambda _: None)
+    checkpoint_io.load(saved({"clock": clock, "x": Holder({"w": torch.ones(2)})}), {"clock": clock, "x": deferred})
+    equal(deferred.pending, {"w": torch.ones(2)})
+
+
+@pytest.mark.parametrize("fresh", [{"new": torch.zeros(4)}, {"old": torch.zeros(2)}, {"old": torch.zeros(4).half()}])
+def test_a_deliberate_conversion_is_logged(saved, fresh):
+    class Converting(Holder):
+        def load_state_dict(self, state):
+            for each in self.state.values():
+                each.copy_(state["old"][: len(each)])
+
+    with pytest.warns(RuntimeWarning, match="x.old.*converted"):
+        checkpoint_io.load(saved({"x": Holder({"old": torch.ones(4)})}), {"x": Converting(fresh)})
+    assert all(each.all() for each in fresh.values())
+
+
+def test_a_parameter_group_that_was_added_later_is_refused_with_the_fix(saved):
+    old, new = (trained(torch.optim.Adam, torch.float32, 1)[1] for _ in range(2))
+    old.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
+    with pytest.raises(StateMismatch, match="create all groups at the start"):
+        checkpoint_io.load(saved({"optimizer": old}), {"optimizer": new})

@@ -1,0 +1,109 @@
+"""Objects without a state dict are restored in place."""
+
+import argparse
+import collections
+import copy
+import dataclasses
+import pathlib
+import random
+import types
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from perdure import checkpoint_io
+from perdure.checkpoint_io.restore.restore import StateMismatch
+from perdure.checkpoint_io.state.sharded import ShardedState
+
+from ..restore.test_target import Bundle, equal, saved  # noqa: F401
+
+# ruff: noqa: F811
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    inside: object
+
+
+def local_class():
+    @dataclasses.dataclass
+    class Local:
+        inside: object
+
+    return Local
+
+
+@pytest.mark.filterwarnings("ignore:.*set to the saved values")
+@pytest.mark.parametrize("extra", [(0, 1), (None, torch.ones(1)), (torch.ones(1), 2.0)], ids=str)
+@pytest.mark.parametrize("kind", [Bundle, Slotted, local_class(), types.SimpleNamespace, argparse.Namespace])
+def test_the_trainers_references_see_the_saved_values(saved, kind, extra):
+    def contents(n):
+        data = [[n] * n, {n}, collections.deque([n]), collections.Counter({n: 2}), np.full(2, n), Bundle(n)]
+        return [random.Random(n), np.random.default_rng(n), *data]
+
+    held, wanted = contents(1), contents(3)
+    fresh = kind(inside=[*held, extra[0]])
+    checkpoint_io.load(saved({"x": kind(inside=[*wanted, extra[1]])}), {"x": fresh})
+    assert repr([*held[2:], fresh.inside[-1]]) == repr([*wanted[2:], extra[1]])
+    assert [each.random() for each in held[:2]] == [each.random() for each in wanted[:2]]
+
+
+def test_immutable_values_are_replaced(saved):
+    path = pathlib.Path("old")
+    fresh = Bundle(path)
+    checkpoint_io.load(saved({"x": Bundle(pathlib.Path("new"))}), {"x": fresh})
+    assert (str(path), str(fresh.inside)) == ("old", "new")
+
+
+class Average:
+    def __init__(self, model, key):
+        self.model, self.parameters, self.key, self.count = model, list(model.parameters()), lambda p: key(p), 0
+        self.shadow = {key(each): each.data for each in self.parameters}
+        self.teacher, self.generator = copy.deepcopy(model), torch.Generator()
+
+    def update(self):
+        self.count += 1
+        for each in self.parameters:
+            self.shadow[self.key(each)] = self.shadow[self.key(each)] + torch.rand((), generator=self.generator)
+
+
+@pytest.mark.parametrize("key", [id, lambda each: each, lambda each: str(each.ndim)])
+def test_a_weight_average_keeps_referring_to_the_model(saved, key):
+    old, new = ({"average": Average(model := nn.Linear(3, 3), key), "model": model} for _ in range(2))
+    old["average"].update()
+    assert len(ShardedState(old).flatten(0).tensors) == 6, "the model is saved once"
+    checkpoint_io.load(saved(old), dict(new))
+    assert new["average"].model is new["model"]
+    assert new["average"].parameters[0] is new["model"].weight
+
+    def continued(average):
+        average.update()
+        return average.count, [*average.shadow.values()], average.model.state_dict(), average.teacher.state_dict()
+
+    equal(continued(new["average"]), continued(old["average"]))
+
+
+def test_objects_that_training_has_added_are_created(saved):
+    def state_of(count):
+        return {
+            "list": [Bundle(torch.ones(n + 1)) for n in range(count)],
+            "x": Bundle([Slotted(torch.ones(1))] * count),
+        }
+
+    fresh = state_of(0)
+    checkpoint_io.load(saved(state_of(2)), dict(fresh))
+    assert repr(fresh) == repr(state_of(2))
+
+
+def test_a_slice_of_other_data_is_not_overwritten(saved):
+    data = torch.arange(4)
+    fresh = Bundle(data[:2])
+    checkpoint_io.load(saved({"x": Bundle(data[2:])}), {"x": fresh})
+    assert (data.tolist(), fresh.inside.tolist()) == ([0, 1, 2, 3], [2, 3])
+
+
+def test_a_model_that_does_not_exist_yet_is_refused(saved):
+    with pytest.raises(StateMismatch, match=r"'best\.inside'.*create it before the restore"):
+        checkpoint_io.load(saved({"best": Bundle(nn.Linear(1, 1))}), {"best": Bundle(None)})

@@ -1,0 +1,57 @@
+"""`exact_state` saves the changes of a model that its state dict hides, and nothing else."""
+
+import pytest
+import torch
+from torch import nn
+
+import perdure
+from perdure import checkpoint_io
+
+from ...checkpoint_io.restore.test_target import equal, saved  # noqa: F401
+
+# ruff: noqa: F811
+
+
+def build():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Dropout())
+    for name, size in (("count", 1), ("queue", 50_000), ("mask", 50_000), ("cache", 2)):
+        model.register_buffer(name, torch.zeros(size), persistent=False)
+    model.register_buffer("mean", torch.zeros(1).bfloat16())
+    model.length = 2
+    return model
+
+
+@pytest.mark.filterwarnings("ignore:.*converted")
+def test_changes_are_restored(saved):
+    old, new = build(), build()
+    perdure.exact_state(model=old)
+    old[0].weight.requires_grad_(False)
+    old[1].eval()
+    old.count.data += 1
+    old.queue[7] = 1
+    old.mask.zero_()
+    old.cache, old.length, old.mean = torch.ones(5), 5, old.mean + torch.rand(1)
+    state = perdure.exact_state(model=old)
+    assert "mask" not in state["perdure"]["modules"].state_dict()["changes"][1]["model"]["buffers"]
+    checkpoint_io.load(saved(state), perdure.exact_state(model=new))
+    equal(dict(new.named_buffers()), dict(old.named_buffers()))
+    assert (new[0].weight.requires_grad, new[0].training, new[1].training, new.length) == (False, True, False, 5)
+
+
+@pytest.mark.parametrize("is_old_checkpoint", [False, True])
+def test_a_later_job_keeps_its_own_choices(saved, is_old_checkpoint):
+    state, new = perdure.exact_state(model=build()), build().requires_grad_(False)
+    if is_old_checkpoint:
+        del state["perdure"]["modules"]
+    new.mask += 1
+    checkpoint_io.load(saved(state), perdure.exact_state(model=new))
+    assert (new[0].weight.requires_grad, new.mask[0]) == (False, 1)
+
+
+@pytest.mark.parametrize("at_boundary", [False, True])
+def test_a_checkpoint_in_the_middle_of_an_evaluation_does_not_end_the_training_mode(saved, at_boundary):
+    state, new = perdure.exact_state(model=build()), build()
+    state["perdure"]["modules"].at_boundary = at_boundary
+    state["model"].eval()
+    checkpoint_io.load(saved(state), perdure.exact_state(model=new))
+    assert new[1].training is not at_boundary
