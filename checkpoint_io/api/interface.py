@@ -25,8 +25,9 @@ class Checkpointer(Protocol):
         """Fill `state` in place from the checkpoint that `round.resume` names.
 
         Every rank gets exactly what it passed to `save`. Tensors keep their memory and device, and DTensors are
-        resharded as needed. Other values are replaced. An object with `load_state_dict` receives the state dict that it
-        saved, even if its fresh one looks different. Top-level entries that `state` lacks are not restored.
+        resharded as needed. Containers, arrays, generators and plain objects are updated in place, and other values
+        are replaced. An object with `load_state_dict` receives the state dict that it saved, even if its fresh one
+        looks different, and must then report the saved tensors. Top-level entries that `state` lacks are not restored.
 
         The tensors of Megatron's `sharded_state_dict()` are filled in place too, in any parallel layout. Each sharded
         entry of `state` is then replaced by its data, ready for Megatron's `load_state_dict`.
@@ -43,7 +44,7 @@ class Checkpointer(Protocol):
             RestoreError: The checkpoint cannot be read. Do not catch this: the next round uses another checkpoint.
             StateMismatch: `state` does not fit the checkpoint. The job ends with code 97.
             Untrusted: Reading the checkpoint would run another user's code, and `trust` is False.
-            TypeError: `state` contains something that cannot be saved.
+            UnsavableState: `state` contains something that cannot be saved. The job ends with code 97.
 
         Example:
             done = round.checkpointer.restore({"model": model, "optimizer": optimizer}) or 0
@@ -63,6 +64,7 @@ class Checkpointer(Protocol):
 
         Raises:
             TypeError: `step` is not an integer.
+            UnsavableState: The first steps have added something to the state of `restore` that cannot be saved.
             RuntimeError: `save_interval` is auto or continuous, and rank 0 has not called `due` in time.
 
         Example:

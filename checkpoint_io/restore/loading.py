@@ -216,7 +216,7 @@ class Loader:
         if not _is_dense(now):
             # A strict load rejects unknown entries, so a hook of the module has removed this one on purpose.
             is_strict = getattr(loading.stateful.__class__, "load_state_dict", None) is nn.Module.load_state_dict
-            return is_strict and name not in self._fresh and "_extra_state" not in name
+            return is_strict and name not in self._fresh and "extra_state" not in name
         if now.shape == saved.shape and name not in self._fresh:  # state that is created lazily may follow the model
             converted = (each for each in loading.held.values() if each.dtype == now.dtype != saved.dtype)
             return any(self._saved_dtypes.get(address_of(each)) == saved.dtype for each in converted)

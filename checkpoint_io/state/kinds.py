@@ -31,7 +31,13 @@ _SEARCH_ENTRIES = 100_000
 
 
 class UnsavableState(PerdureError, TypeError, ValueError):
-    """The state has an entry that no checkpoint can hold. The job ends, because a restart would fail again."""
+    """The state has an entry that no checkpoint can hold. The job ends, because a restart would fail again.
+
+    Example:
+        ```python
+        round.checkpointer.save(step, {"schedule": lambda step: 0.1})  # raises: a lambda cannot be pickled
+        ```
+    """
 
 
 class OptionalState:
@@ -67,7 +73,7 @@ def _is_ordinary_layer(module: nn.Module) -> bool:
 def _is_neutral(hook: Any) -> bool:
     """Whether a state dict hook is one of torch's that only rename entries, or reshard FSDP2's parameters."""
     home = str(getattr(getattr(hook, "func", hook), "__module__", ""))
-    return home.startswith(("torch.distributed.fsdp._fully_shard.", "torch.distributed.algorithms._checkpoint."))
+    return home.startswith("torch.distributed.") and home.endswith(("fsdp_param_group", "checkpoint_wrapper"))
 
 
 def _hooks_of(value: object, *registries: str) -> list[Any]:
