@@ -142,6 +142,16 @@ def set_state(generator: Any, state: Any) -> None:
         generator.set_state(state_tensor(state) if isinstance(state, bytes) else state)
 
 
+def generator_like(state: Any) -> Any:
+    """Return a new generator of the kind that has `state`."""
+    if isinstance(state, bytes):
+        return torch.Generator("cpu" if len(state) > _MERSENNE_BYTES else "cuda")
+    if isinstance(state, tuple):
+        return random.Random()
+    bits = getattr(np.random, state["bit_generator"])()
+    return np.random.RandomState(bits) if "has_gauss" in state else np.random.Generator(bits)
+
+
 def seeded_like(state: Any, seed: int) -> Any:
     """Return the state that a generator of the same kind has after it is seeded with the 64-bit `seed`."""
     if isinstance(state, bytes):
@@ -150,7 +160,8 @@ def seeded_like(state: Any, seed: int) -> Any:
         return seed.to_bytes(_SEED_BYTES, sys.byteorder).ljust(len(state), b"\0")
     if isinstance(state, tuple):
         return random.Random(seed).getstate()
-    return getattr(np.random, state["bit_generator"])(seed).state
+    normal = {"has_gauss": 0, "gauss": 0.0} if "has_gauss" in state else {}
+    return getattr(np.random, state["bit_generator"])(seed).state | normal
 
 
 def digest_of(state: Any) -> int:

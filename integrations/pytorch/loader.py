@@ -1,52 +1,62 @@
 """`ResumableLoader`: saves and restores the position of a data loader.
 
-The order of an epoch depends on random numbers that are drawn when its iterator is created and at its first batch. The
-generators are recorded at both moments. A resume repeats both under the recorded states, advances to the saved
-position, and then puts the global generators back. The batches are the same as those of the unwrapped loader.
-
-| loader | advances by |
-|---|---|
-| has `state_dict` and `load_state_dict` | those methods |
-| torch's DataLoader with a map-style dataset | skipping indices (`seeking.py`) |
-| anything else | loading the epoch's earlier batches again |
+`epochs.py` reads the loader and advances it to a saved position. This module adds what depends on how the trainer
+iterates: where epochs begin and end, and batches that were loaded but not yet used. Such batches are saved as the
+position before them, and are loaded again with the random numbers that they had.
 """
 
 import copy
 import pickle
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import torch
-
-from .random_state import RandomSnapshot, get_random, preserved_random, set_random, state_bytes, state_tensor
-from .seeking import SeekingLoader, is_plain_loader
+from ...checkpoint_io.random_state import Streams
+from .epochs import EpochReader
+from .loader_parts import samplers_of
+from .positions import Position, encoded
+from .prefetching import PrefetchWatch, ReadingHabits
+from .replay import END
 
 T = TypeVar("T")
 
-FORMAT = 1
-"""The version of the saved position."""
+
+class _Operation(NamedTuple):
+    """The start of an epoch or one read, with the generators and the position before it."""
+
+    streams: Streams
+    before: Position | None
+    is_batch: bool
 
 
-class _Fetch(NamedTuple):
-    """The state before a batch was loaded."""
+class _EpochIterator(Iterator[T]):
+    """Unlike a generator, this continues after an exception, as a DataLoader's iterator does."""
 
-    random: RandomSnapshot
-    workers: dict[int, bytes]
-    own_state: Any
+    def __init__(self, take: Callable[[], T]) -> None:
+        self._take = take
+
+    def __next__(self) -> T:
+        batch = self._take()
+        if batch is END:
+            self._take = lambda: END
+            raise StopIteration
+        return batch
 
 
 class ResumableLoader(Generic[T]):
     """Wraps a data loader, so that a restore continues with the next batch of the interrupted epoch.
 
-    The order of the samples, and the random numbers that the dataset and the workers draw from the global generators,
-    are those of an undisturbed run. If the loader's length has changed, as in a world of another size, the restore
-    continues at the same fraction of the epoch. Other attributes, such as `sampler`, are those of the wrapped loader.
+    The order of the samples, and the random numbers that the dataset and the workers draw, are those of an undisturbed
+    run. In a world of another size, the rest of the epoch is dealt out again. If samples would be skipped or repeated,
+    the restore or the first iteration raises `StateMismatch`, unless `inexact_data` allows that. Other attributes, such
+    as `sampler`, are those of the wrapped loader.
 
     Args:
-        loader: A DataLoader, or any other iterable that can be iterated over once per epoch.
+        loader: A DataLoader, any other iterable, or a generator.
         lookahead: For code that prefetches: the largest `unused` that will be passed to `state_dict`.
+        prefetches: The trainer always holds the next step's batch when it saves, so a restore yields that batch again.
 
     Attributes:
         epoch: The number of the running epoch, or between two epochs of the next one. The first is 0.
@@ -63,17 +73,23 @@ class ResumableLoader(Generic[T]):
         ```
     """
 
-    def __init__(self, loader: Iterable[T], *, lookahead: int = 0) -> None:
+    def __init__(self, loader: Iterable[T], *, lookahead: int = 0, prefetches: bool = False) -> None:
         self._loader: Any = loader
-        self._is_stateful = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-        self._seeking = SeekingLoader(loader)
+        self._reader = EpochReader(loader)
         self.epoch = self.position = 0
-        self.running = self._exhausted = False
-        self._starts: list[tuple[RandomSnapshot, list[bytes]]] = []
-        """The global and the loader's generators when the epoch's iterator was created, and at its first batch."""
-        self._fetches: deque[_Fetch] = deque(maxlen=lookahead)
+        self.running = False
+        self._lookahead, self._prefetches = max(lookahead, int(prefetches)), prefetches
+        self._watch = PrefetchWatch(is_declared=self._lookahead > 0)
+        self._operations: deque[_Operation] = deque(maxlen=3 * self._lookahead + 1)
+        self._refetch = deque[Streams]()
+        """The generators for the operations that the saved run had done ahead of its position."""
+        self._peeked: list[Any] = []
+        """The batch that `has_next` has loaded, or END."""
         self._restored: dict[str, Any] | None = None
-        """The position from `load_state_dict`, until the next iteration begins."""
+        """The position from `load_state_dict`, until the loader has been advanced to it."""
+        self._continues = False
+        """Whether the next iterator continues the restored epoch."""
+        self._loaded: Position | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -84,18 +100,24 @@ class ResumableLoader(Generic[T]):
         return len(self._loader)
 
     def __iter__(self) -> Iterator[T]:
-        restored, self._restored = self._restored, None
-        self._fetches.clear()
-        if restored is not None and self.running:
-            with preserved_random():
-                return self._counted(self._reopen(), list(restored["refetch"]))
-        if restored is not None and restored["own_state"] is not None:
-            # The loader would continue its saved epoch. Let it create that iterator, and drop it.
-            with preserved_random():
-                _ = self._loader.state_dict() if self._exhausted else iter(self._loader)
-        self.end_epoch()
-        self.running, self._exhausted, self._starts = True, False, [self._generator_states()]
-        return self._counted(self._open(0)[0], [])
+        if (
+            self._watch.note_iterator()
+            and self._restored is None
+            and self._loaded
+            and self.position <= self._loaded.position + 1
+        ):
+            self._reader.return_to(self._loaded)  # the trainer has only inspected a batch
+            self._return_to(self._loaded)
+            self._advance()
+        elif self._restored is not None:
+            self._advance()
+        continues, self._continues = self._continues, False
+        if not continues:
+            self.end_epoch()
+            self._reader.at = replace(self._reader.at, epoch=self.epoch)
+            self._operate(self._reader.begin, is_read=False, records=self._lookahead > 0)
+            self.running = True
+        return _EpochIterator(self._take)
 
     def cycle(self) -> Iterator[T]:
         """Yield the batches of one epoch after another, and call the sampler's `set_epoch` before each epoch.
@@ -104,142 +126,124 @@ class ResumableLoader(Generic[T]):
             ValueError: If a whole epoch has no batch.
         """
         while True:
-            if self._restored is None:
+            if not self._continues:
                 self.end_epoch()
-            for each in self._parts():
-                if each is not self._loader and hasattr(each, "set_epoch"):
-                    each.set_epoch(self.epoch)
-            is_empty = not self.position
+            self.set_sampler_epoch()
+            is_empty = not self._continues
             for batch in self:
                 is_empty = False
                 yield batch
             if is_empty:
                 raise ValueError(f"epoch {self.epoch - 1} of the loader has no batch, so cycle() would never yield one")
 
+    def set_sampler_epoch(self) -> None:
+        """Call `set_epoch(self.epoch)` on the loader's samplers, as `cycle` does before each epoch."""
+        for each in samplers_of(self._loader) if self._restored is not None or not self._continues else ():
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(self.epoch)
+
+    def has_next(self) -> bool:
+        """Return whether the running epoch has another batch. For a stream, this loads that batch."""
+        if not self.running:
+            return False
+        if self._restored is not None:
+            self.set_sampler_epoch()
+            self._advance()
+        shape = self._reader.at.shape
+        if shape.length is not None and not shape.is_stream:
+            return self.position < shape.length
+        if not self._peeked:
+            self._peeked = [self._operate(self._reader.read, is_read=True, records=True)]
+        return self._peeked[0] is not END
+
     def end_epoch(self) -> None:
         """End the running epoch early. Call this before a save if you have left its loop and will not continue it."""
-        if self.running:
-            self.running, self.position, self.epoch = False, 0, self.epoch + 1
+        if not self.running:
+            return
+        if self._restored is not None:
+            self._advance()
+        if not self._reader.at.exhausted:
+            self._operations.clear()
+            self._refetch.clear()
+        self._reader.end()
+        self.running, self.position, self.epoch = False, 0, self.epoch + 1
+        self._peeked, self._continues = [], False
 
     def close(self) -> None:
         """End the persistent workers now instead of at the next garbage collection."""
-        self._seeking = SeekingLoader(self._loader)
+        self._reader.close()
 
     def state_dict(self, unused: int = 0) -> dict[str, Any]:
-        """Return the position. A restore yields the last `unused` batches of the running epoch again."""
+        """Return the position. A restore yields the last `unused` batches again."""
         if self._restored is not None:
             return {"position": (self._restored,)}
-        if unused > len(self._fetches):
+        operations = list(self._operations)
+        starts = [n for n, each in enumerate(operations[: -1 if self._peeked else None]) if each.is_batch]
+        unused = unused or int(self._prefetches and self.running and bool(starts))
+        if unused > min(self._lookahead, len(starts)):
             raise ValueError(f"unused={unused} is more than the lookahead or than the batches taken in this epoch")
-        again = list(self._fetches)[len(self._fetches) - unused :]
-        workers = again[0].workers if again else self._seeking.workers
-        saved = {
-            "format": FORMAT,
-            "epoch": self.epoch,
-            "position": self.position - unused,
-            "length": self._length(),
-            "running": self.running,
-            "exhausted": self._exhausted,
-            "starts": list(self._starts),
-            "generators": [state_bytes(each.get_state()) for each in self._generators()],
-            "seeding": self._seeking.seeding,
-            "workers": {worker: pickle.loads(state) for worker, state in workers.items()},
-            "own_state": again[0].own_state if again else self._own_state(),
-            "refetch": [each.random for each in again],
-        }
-        return {"position": (saved,)}  # a checkpoint stores a tuple as one value, so its layout never changes
+        again = operations[starts[-unused] if unused else len(operations) - len(self._peeked) :]
+        at = (again[0].before if again else None) or replace(self._reader.snapshot(), epoch=self.epoch)
+        at = replace(
+            at,
+            generators=self._reader.parts.generators() if again else at.generators,
+            workers={worker: pickle.loads(state) for worker, state in at.workers.items()},
+            start_workers={worker: pickle.loads(state) for worker, state in at.start_workers.items()},
+            refetch=(*(each.streams for each in again), *self._refetch),
+            habits=tuple(self._watch.evidence()),
+        )
+        return {"position": (encoded(at),)}  # a checkpoint stores a tuple as one value, so its layout never changes
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Make the next iteration continue from a result of `state_dict`."""
+        """Make the next iteration continue from a result of `state_dict`.
+
+        Raises:
+            StateMismatch: If samples would be skipped or repeated, and `inexact_data` does not allow that.
+        """
         (saved,) = state["position"]
-        if saved["format"] != FORMAT:
-            raise ValueError(f"the loader's position has format {saved['format']}, not {FORMAT}: upgrade perdure")
-        self._restored = saved
-        self.epoch, self.position, self.running = saved["epoch"], saved["position"], saved["running"]
-        self._exhausted, self._starts = saved["exhausted"], list(saved["starts"])
-        if not self._is_stateful and saved["length"] and (length := self._length()):
-            self.position = self.position * length // saved["length"]
-        self._seeking = SeekingLoader(self._loader)
-        self._seeking.seeding = saved["seeding"]
-        self._seeking.workers = {worker: pickle.dumps(state) for worker, state in saved["workers"].items()}
-        self._set_generators(saved["generators"])
-        if saved["own_state"] is not None:
-            self._loader.load_state_dict(saved["own_state"])
+        self._reader.load(saved)
+        at = self._reader.at
+        self._watch.resume(ReadingHabits(*at.habits), at.shape.world_size, is_in_epoch=at.running)
+        self._restored, self._loaded = saved, at
+        self._return_to(at)
 
-    def _open(self, start: int) -> tuple[Iterator[T], int]:
-        """Return an iterator over the epoch, and how many batches to discard from it to reach batch `start`."""
-        if self._is_stateful:
-            return iter(self._loader), 0
-        if is_plain_loader(self._loader):
-            return self._seeking.open(start, is_first_epoch=not self.epoch)
-        return iter(self._loader), start
+    def _return_to(self, at: Position) -> None:
+        self._peeked, self._continues = [], at.running
+        self.epoch, self.position, self.running = at.epoch, at.position, at.running
+        self._operations.clear()
 
-    def _reopen(self) -> Iterator[T]:
-        """Return the iterator of the restored epoch, at the restored position. Changes the global generators."""
-        (random, generators), *at_first_batch = self._starts
-        set_random(random)
-        self._set_generators(generators)
-        batches, discarded = self._open(self.position)
-        for random, _ in at_first_batch:
-            set_random(random)
-        deque(islice(batches, discarded), maxlen=0)
-        return batches
+    def _advance(self) -> None:
+        self._reader.resume()
+        self._restored, self._refetch = None, deque(self._reader.at.refetch)
 
-    def _counted(self, batches: Iterator[T], refetch: list[RandomSnapshot]) -> Iterator[T]:
-        while True:
-            try:
-                batch = self._fetch(batches, refetch.pop(0)) if refetch else self._next(batches)
-            except StopIteration:
-                self.end_epoch()
-                self._exhausted = True
-                return
-            yield batch
-
-    def _fetch(self, batches: Iterator[T], random: RandomSnapshot) -> T:
-        """Load a batch that the saved run had prefetched, with the random numbers that it had then."""
-        with preserved_random():
-            set_random(random)
-            return self._next(batches)
-
-    def _next(self, batches: Iterator[T]) -> T:
-        if not self.position:
-            self._starts[1:] = [self._generator_states()]
-        if self._fetches.maxlen:
-            before = _Fetch(get_random(), dict(self._seeking.workers), copy.deepcopy(self._own_state()))
-            batch = next(batches)
-            self._fetches.append(before)
-        else:
-            batch = next(batches)
-        self.position += 1
+    def _take(self) -> Any:
+        reader = self._reader
+        if not self.running:
+            return END
+        records = self._lookahead > 0
+        batch = self._peeked.pop() if self._peeked else self._operate(reader.read, is_read=True, records=records)
+        self.position = reader.at.position
+        self._watch.note_batch(is_last=batch is END or self.position == reader.at.shape.length)
+        if batch is END:
+            self.end_epoch()
         return batch
 
-    def _own_state(self) -> Any:
-        # Before the first epoch, StatefulDataLoader.state_dict would start the workers and draw random numbers.
-        return self._loader.state_dict() if self._is_stateful and self._starts else None
+    def _operate(self, operation: Callable[[], Any], *, is_read: bool, records: bool) -> Any:
+        """Begin an epoch or read a batch. With `records`, a later `state_dict` can go back to before it."""
+        reader = self._reader
+        with reader.parts.using(self._refetch.popleft()) if self._refetch else nullcontext():
+            if not records:
+                return operation()
+            streams, before = reader.parts.streams(), reader.snapshot() if is_read else None
+            if before is not None and before.own_state is not None:
+                before = replace(before, own_state=copy.deepcopy(before.own_state))
+            result = operation()
+        self._operations.append(_Operation(streams, before, is_read and result is not END))
+        return result
 
-    def _length(self) -> int | None:
-        try:
-            return len(self._loader)
-        except (TypeError, NotImplementedError):
-            return None
 
-    def _parts(self) -> list[Any]:
-        """Return the loader and its samplers, which may wrap each other."""
-        parts = [self._loader]
-        for part in parts:
-            for name in ("sampler", "batch_sampler"):
-                inner = getattr(part, name, None)
-                if inner is not None and not any(inner is each for each in parts):
-                    parts.append(inner)
-        return parts
-
-    def _generators(self) -> list[torch.Generator]:
-        found = (getattr(each, "generator", None) for each in self._parts())
-        return [each for each in found if isinstance(each, torch.Generator)]
-
-    def _generator_states(self) -> tuple[RandomSnapshot, list[bytes]]:
-        return get_random(), [state_bytes(each.get_state()) for each in self._generators()]
-
-    def _set_generators(self, states: list[bytes]) -> None:
-        for generator, state in zip(self._generators(), states, strict=False):  # a sampler may create one lazily
-            generator.set_state(state_tensor(state))
+def undivided(loader: Iterable[T], lookahead: int = 0) -> ResumableLoader[T]:
+    """Wrap a loader whose batches do not depend on the world size, because the caller divides them between ranks."""
+    wrapped = ResumableLoader(loader, lookahead=lookahead)
+    vars(wrapped)["_reader"].readers = 1
+    return wrapped

@@ -8,25 +8,32 @@ from ...checkpoint_io.random_state import (
     get_random,
     preserved_random,
     set_random,
-    state_bytes,
-    state_tensor,
+    snapshot_of,
+    streams_of,
+    world_size_of,
 )
+from ...checkpoint_io.random_streams import reseeded
+from ...worker_runtime.rank.process_hooks import current_round
+from .resizing import GLOBAL, seeds_of_new_rank
 
-__all__ = [
-    "RandomSnapshot",
-    "RandomState",
-    "get_random",
-    "preserved_random",
-    "set_random",
-    "state_bytes",
-    "state_tensor",
-]
+__all__ = ["RandomSnapshot", "RandomState", "for_this_rank", "get_random", "preserved_random", "set_random"]
+
+
+def for_this_rank(restored: RandomSnapshot) -> RandomSnapshot:
+    """Return the generators with which this rank continues. All ranks call this before they set any restored state."""
+    round = current_round()
+    size = world_size_of(restored) or (round and round.resume and round.resume.world_size)
+    if round is None or not size or round.world_size <= size:
+        return restored
+    saved = streams_of(restored)
+    return snapshot_of(reseeded(saved, seeds_of_new_rank(GLOBAL, size, streams_of(get_random()), saved)))
 
 
 class RandomState:
-    """The global generators of `random`, `numpy.random`, torch's CPU and the current GPU, as an entry of a state.
+    """The global generators of `random`, `numpy.random`, torch and Megatron's RNG tracker, as an entry of a state.
 
-    `exact_state` adds one. Each rank gets its own generators back.
+    `exact_state` adds one. Each rank gets its own generators back. A new rank of a larger world gets new streams,
+    except for those that the script seeds alike on all ranks.
 
     Example:
         ```python
@@ -40,4 +47,4 @@ class RandomState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Set the generators to a result of `state_dict`."""
-        set_random(state["generators"])
+        set_random(for_this_rank(state["generators"]))

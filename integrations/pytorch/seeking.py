@@ -1,4 +1,4 @@
-"""Starts an epoch of a torch DataLoader at any batch, without loading the batches before it.
+"""Starts an epoch of a torch or torchdata DataLoader with given indices and given states of its workers.
 
 Skipping the sampler's indices is not enough, because workers draw random numbers, for example for augmentation. So each
 worker sends the state of its generators with every batch, and a new worker starts from the state that came with its
@@ -10,45 +10,48 @@ batches are loaded and discarded. Everything is done on a copy of the loader, wh
 
 import copy
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, get_worker_info
 
-from .random_state import RandomSnapshot, get_random, set_random, state_bytes, state_tensor
+from ...checkpoint_io.random_state import state_bytes, state_tensor
+from .loader_parts import LoaderParts
+
+Indices = Callable[[], Iterator[Any]]
 
 
-class _SkippingSampler:
-    """A sampler whose first epoch lacks its first `count` items."""
+class _GivenSampler:
+    """Stands for a loader's sampler, and takes each epoch's indices from `indices`."""
 
-    def __init__(self, sampler: Any, count: int) -> None:
-        self._sampler, self._count = sampler, count
+    def __init__(self, sampler: Any) -> None:
+        self._sampler = sampler
+        self.indices: Indices | None = None
+        self.ignores_next = False
 
     def __len__(self) -> int:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._items(iter(self._sampler))
-
-    def _items(self, items: Iterator[Any]) -> Iterator[Any]:
-        # A generator, because a loader with workers creates two iterators and uses only the second.
-        count, self._count = self._count, 0
-        yield from islice(items, count, None)
+        ignores, self.ignores_next = self.ignores_next, False
+        return iter(()) if ignores else self.indices() if self.indices else iter(self._sampler)
 
 
 class _WorkerRandom:
     """The `worker_init_fn` and `collate_fn` of a loader whose workers restore and report their generators."""
 
-    def __init__(self, loader: Any, states: Mapping[int, RandomSnapshot], discarded: int) -> None:
+    def __init__(self, loader: Any, states: Mapping[int, bytes], discarded: int) -> None:
         self._initialize: Callable[[int], object] | None = loader.worker_init_fn
         self._collate: Callable[[Any], Any] = loader.collate_fn
         self._states, self._discarded = dict(states), discarded
+        self._parts = LoaderParts()
+        self._keeps_counters = not hasattr(loader.dataset, "state_dict")
 
     def initialize(self, worker: int) -> None:
         if self._initialize is not None:
             self._initialize(worker)
+        self._parts = LoaderParts(getattr(get_worker_info(), "dataset", None), self._collate, orders=False)
         if worker >= self._discarded:  # the other workers first load a batch that is discarded
             self._restore(worker)
 
@@ -57,22 +60,30 @@ class _WorkerRandom:
         assert worker is not None
         self._restore(worker.id)
         # Pickled here, so that the rank unpickles a state only when it saves.
-        return batch, worker.id, pickle.dumps(get_random())
+        return batch, worker.id, pickle.dumps((self._parts.streams(), self._parts.counters()))
 
     def _restore(self, worker: int) -> None:
         if worker in self._states:
-            set_random(self._states.pop(worker))
+            streams, counters = pickle.loads(self._states.pop(worker))
+            self._parts.set_streams(streams)
+            if counters and self._keeps_counters:
+                self._parts.set_counters(counters)
 
 
 def is_plain_loader(loader: object) -> bool:
-    return isinstance(loader, DataLoader) and vars(DataLoader)["__iter__"] is getattr(type(loader), "__iter__", None)  # pyright: ignore[reportUnknownArgumentType]
+    return vars(DataLoader)["__iter__"] is getattr(type(loader), "__iter__", None)
+
+
+def is_torchdata_loader(loader: object, method: str = "__iter__") -> bool:
+    """Whether `loader` is a StatefulDataLoader that does not override `method`."""
+    return getattr(getattr(type(loader), method, None), "__qualname__", "") == f"StatefulDataLoader.{method}"
 
 
 class SeekingLoader:
-    """Iterates over a DataLoader from a given batch on.
+    """Creates the iterators of a DataLoader.
 
     Attributes:
-        workers: The pickled generators of each worker, after the last batch that was taken from it.
+        workers: The pickled generators and counters of each worker, after the last batch that was taken from it.
         seeding: The state of the generator from which persistent workers got their seeds.
     """
 
@@ -83,43 +94,70 @@ class SeekingLoader:
         self.workers: dict[int, bytes] = {}
         self.seeding = b""
 
-    def open(self, start: int, *, is_first_epoch: bool) -> tuple[Iterator[Any], int]:
-        """Begin an epoch. Return its iterator, and how many batches to discard from that to reach batch `start`."""
-        loader = self._loader
-        count: int = loader.num_workers
-        if isinstance(loader.dataset, IterableDataset):
-            skipped, reports = 0, False
-        else:  # without workers, loading one batch makes the sampler draw its seed now
-            skipped, reports = start - (start % count if count else min(start, 1)), count > 0
-        if not start and not loader.persistent_workers:
-            self.workers = {}
-        source = self._persistent
-        if source is None:
-            source = self._copy(skipped, start - skipped, reports=reports)
-        if loader.persistent_workers and self._persistent is None:
-            self._persistent = source
-            if is_first_epoch:
-                self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
-            elif self.seeding:  # an undisturbed run draws no seed in this epoch
-                source.generator = torch.Generator().set_state(state_tensor(self.seeding))
-        batches: Iterator[Any] = iter(source)
-        return self._unpacked(batches) if reports else batches, start - skipped
+    @property
+    def sampler(self) -> Any:
+        return getattr(self._loader, self._sampler_name())
 
-    def _copy(self, skipped: int, discarded: int, *, reports: bool) -> Any:
+    def discarded(self, start: int) -> int:
+        """Return how many batches before batch `start` must be loaded. Without workers, one starts the sampler."""
+        return start % self._loader.num_workers if self._loader.num_workers else min(start, 1)
+
+    def open(self, indices: Indices | None, discarded: int = 0, *, is_first_epoch: bool) -> Iterator[Any]:
+        """Begin an epoch.
+
+        indices: replaces the sampler's `__iter__`. A loader with workers calls it twice, and uses the second result.
+        discarded: how many batches the caller will drop.
+        """
+        loader = self._loader
+        if not (is_plain_loader(loader) or is_torchdata_loader(loader)):
+            return iter(loader)
+        if getattr(loader, "_initial_iter_for_state_dict", False) and indices is None:
+            return iter(loader)  # torchdata has already created this epoch's iterator
+        is_new = self._persistent is None
+        source = self._copy(discarded) if is_new else self._persistent
+        sampler = _GivenSampler(self.sampler)
+        sampler.indices = indices
+        source.__dict__[self._sampler_name()] = sampler if indices else self.sampler  # DataLoader refuses to set it
+        if loader.persistent_workers and is_new:
+            if is_first_epoch or not self.seeding:
+                self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
+            else:  # an undisturbed run draws no seed in this epoch, and starts the sampler only once
+                source.generator = torch.Generator().set_state(state_tensor(self.seeding))
+                sampler.ignores_next = True
+        batches: Iterator[Any] = iter(source)
+        if is_torchdata_loader(loader):
+            loader._iterator = batches  # for its `state_dict`
+        return map(self._unpacked, batches) if loader.num_workers else batches
+
+    def skip_loaded_epoch(self, *, is_exhausted: bool) -> None:
+        """Let a loader apply the state that it has loaded, without continuing that state's epoch afterwards."""
+        if is_torchdata_loader(self._loader):
+            source = self._copy(0)
+            source.state_dict()  # creates the iterator
+            source._initial_iter_for_state_dict = False
+        elif is_exhausted:
+            self._loader.state_dict()
+        else:
+            iter(self._loader)
+
+    def _sampler_name(self) -> str:
+        return "sampler" if self._loader.batch_sampler is None else "batch_sampler"
+
+    def _copy(self, discarded: int) -> Any:
         loader = self._loader
         source = copy.copy(loader)
-        changes: dict[str, object] = {"_iterator": None}
-        if skipped:
-            name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            changes[name] = _SkippingSampler(getattr(loader, name), skipped)
-        if reports:
-            states = {worker: pickle.loads(state) for worker, state in self.workers.items()}
-            random = _WorkerRandom(loader, states, discarded)
-            changes |= {"worker_init_fn": random.initialize, "collate_fn": random.collate}
-        source.__dict__.update(changes)  # DataLoader refuses to set its sampler
+        source._iterator = None
+        if is_torchdata_loader(loader):
+            loader.next_iter_state = None
+            source._initial_iter_for_state_dict = loader._initial_iter_for_state_dict = False
+        if loader.num_workers:
+            random = _WorkerRandom(loader, self.workers, discarded)
+            source.worker_init_fn, source.collate_fn = random.initialize, random.collate
+        if loader.persistent_workers:
+            self._persistent = source
         return source
 
-    def _unpacked(self, batches: Iterable[Any]) -> Iterator[Any]:
-        for batch, worker, state in batches:
-            self.workers[worker] = state
-            yield batch
+    def _unpacked(self, reported: Any) -> Any:
+        batch, worker, state = reported
+        self.workers[worker] = state
+        return batch

@@ -8,7 +8,7 @@ from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
 from ..agents import sizing
 from ..agents.intake import exit_status
-from ..policies import learned_limits, node_replacement, process_replacement
+from ..policies import learned_limits, node_replacement, process_replacement, resizing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
 from ..saves import fault_rate, quarantine, resume_wait, retention, rollback
@@ -55,13 +55,14 @@ def start_next_round(job: JobState) -> bool:
 def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bool:
     """Assign the ranks, choose the checkpoint and open round `index`; or end the job if that is impossible."""
     job.timers.pop(Timer.RESPAWN, None)
+    resizing.forget_earlier_function(job)
     minimum, rules = job.settings.min_world_size, job.script.size_rules(job.settings)
     try:
         size = world_size(len(ready), target, minimum, *rules)
         seats = place(ready, job.round.seats, size)
         plan = choose(job, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:
-        return _handle_too_few(job, ready, error)
+        return _handle_too_few(job, ready, resizing.explained(job, error, len(ready)))
     except NoCheckpoint as error:
         if quarantine.lift(job, "no other checkpoint is left to try", unreadable=False):
             return True
@@ -177,6 +178,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
         moved=moved,
     )
     sizing.warn_if_smaller(job, size_before)
+    resizing.allow_if_elastic(job)
     job.stop = StopState()  # any planned restart has now happened
     process_replacement.end_drained(job)
     node_replacement.end_wait(job)

@@ -22,12 +22,18 @@ class ScriptState:
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+    required_size: int = 0
+    """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
+    required_function: int = -1
+    """The index of the resilient function that `required_size` belongs to."""
 
     def size_rules(self, settings: Settings) -> tuple[int, int | None]:
         """Return the number that must divide the world size, and the number that the world size must divide.
 
         A script with a fixed global batch cannot train at other sizes, so the launcher's rules only add to its own.
         """
+        if self.required_size:
+            return self.required_size, self.required_size
         multiple, divides = self.asked.get("world_size_multiple_of", 1), self.asked.get("world_size_divisor_of")
         if not (isinstance(multiple, int) and isinstance(divides, int)):
             return settings.world_size_multiple_of, settings.world_size_divisor_of

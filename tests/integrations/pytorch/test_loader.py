@@ -8,9 +8,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    WeightedRandomSampler,
+    random_split,
+)
 
 import perdure
+from perdure.checkpoint_io.state.values import as_data, dump
+from perdure.integrations.pytorch import replay
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:'set_vital' is deprecated")
 
@@ -37,9 +46,73 @@ class Stream(IterableDataset):
         return (torch.tensor([index, noise()]) for index in torch.randperm(6).tolist())
 
 
-def stateful():
-    module = pytest.importorskip("torchdata.stateful_dataloader")
-    return module.StatefulDataLoader(Augmented(), 2, shuffle=True)
+class Buffered(IterableDataset):
+    def __init__(self, samples=12):
+        self.samples = samples
+
+    def __iter__(self):
+        buffer = []
+        for sample in range(self.samples):
+            buffer.append(sample)
+            if len(buffer) == 5:
+                yield buffer.pop(int(noise() * 100) % 5)
+        yield from buffer
+
+
+class Counting(IterableDataset):
+    """Counts its epochs itself, and has its own generator."""
+
+    def __init__(self):
+        self.passes, self.rng = 0, random.Random(3)
+
+    def __iter__(self):
+        self.passes += 1
+        for index in range(5):
+            yield torch.tensor([index, self.passes, self.rng.random(), noise()])
+
+
+class Cursor(IterableDataset):
+    def __init__(self):
+        self.at = 0
+
+    def __iter__(self):
+        while self.at % 7 < 6:
+            self.at += 1
+            yield torch.tensor([self.at, noise()])
+        self.at += 1
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.at = state["at"]
+
+
+class OwnNoise(Augmented):
+    def __init__(self):
+        self.rng = np.random.default_rng(1)
+
+    def __getitem__(self, index):
+        return torch.tensor([index, self.rng.random()])
+
+
+class Buckets:
+    """A batch sampler that shuffles in place, and draws again for each batch."""
+
+    def __init__(self):
+        self.buckets = [[n, n + 1, n + 2] for n in range(8)]
+
+    def __iter__(self):
+        random.shuffle(self.buckets)
+        return (random.sample(bucket, 2) for bucket in self.buckets)
+
+
+def stateful(*args, **options):
+    return pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(*args, **options)
+
+
+def weighted(**options):
+    return WeightedRandomSampler(torch.arange(10.0), 8, **options)
 
 
 LOADERS = {
@@ -47,7 +120,17 @@ LOADERS = {
     "own generator": lambda: DataLoader(Augmented(), 3, shuffle=True, generator=torch.Generator().manual_seed(5)),
     "unbatched": lambda: DataLoader(Augmented(), None, sampler=range(4)),
     "iterable": lambda: DataLoader(Stream(), 2),
-    "stateful": stateful,
+    "stateful": lambda: stateful(Augmented(), 2, shuffle=True),
+    "stateful weighted": lambda: stateful(Augmented(), 2, sampler=weighted()),
+    "stateful buffer": lambda: stateful(Buffered(), 2),
+    "stateful cursor": lambda: stateful(Cursor(), 2),
+    "buffer": lambda: DataLoader(Buffered(), 2),
+    "counting": Counting,
+    "own noise": lambda: DataLoader(OwnNoise(), 2),
+    "weighted": lambda: DataLoader(Augmented(), 2, sampler=weighted()),
+    "weighted by own generator": lambda: DataLoader(Augmented(), 2, sampler=weighted(generator=torch.Generator())),
+    "buckets": lambda: DataLoader(Augmented(), batch_sampler=Buckets()),
+    "generator": lambda: map(torch.tensor, Buffered()),
     "list": lambda: list(torch.arange(4)),
 }
 WITH_WORKERS = {
@@ -57,6 +140,10 @@ WITH_WORKERS = {
         Augmented(), 2, shuffle=True, num_workers=2, generator=torch.Generator().manual_seed(5)
     ),
     "iterable": lambda: DataLoader(Stream(), 2, num_workers=2),
+    "buckets": lambda: DataLoader(OwnNoise(), batch_sampler=Buckets(), num_workers=2, persistent_workers=True),
+    "persistent stream": lambda: DataLoader(Counting(), 2, num_workers=2, persistent_workers=True),
+    "stateful": lambda: stateful(Augmented(), 2, shuffle=True, num_workers=2, persistent_workers=True),
+    "stateful cursor": lambda: stateful(Cursor(), 3, num_workers=2, persistent_workers=True),
 }
 
 
@@ -114,7 +201,7 @@ def test_a_map_style_dataset_is_not_loaded_again():
     assert fresh.dataset.loaded == 3
 
 
-@pytest.mark.parametrize("kind", ["shuffled", "iterable", "stateful"])
+@pytest.mark.parametrize("kind", ["shuffled", "iterable", "stateful", "buffer", "buckets", "stateful cursor"])
 def test_a_prefetched_batch_comes_again_with_its_random_numbers(kind):
     seed(0)
     loader = perdure.ResumableLoader(LOADERS[kind](), lookahead=1)
@@ -158,3 +245,78 @@ def test_an_empty_loader_and_an_unwrapped_one_are_refused():
         next(perdure.ResumableLoader([]).cycle())
     with pytest.raises(TypeError, match=r"'data' is a DataLoader.*perdure\.ResumableLoader"):
         perdure.exact_state(data=DataLoader(range(3)))
+
+
+def restarted(loader, make, **options):
+    """Return a new loader at the position of `loader`, through the encoding that any user may restore."""
+    position, generators = as_data(dump((loader.state_dict(), perdure.RandomState().state_dict())))
+    seed(1)
+    fresh = perdure.ResumableLoader(make(), **options)
+    fresh.load_state_dict(position)
+    perdure.RandomState().load_state_dict(generators)
+    return fresh
+
+
+def steps(make, count, *, restarts, peeks=False, prefetches=False):
+    """Return what `count` steps see, optionally with a restart after each of them."""
+    seed(0)
+    loader, seen, batches = perdure.ResumableLoader(make(), prefetches=prefetches), [], None
+    for _ in range(count):
+        if batches is None:
+            batches = loader.cycle()
+            held = [next(batches)] if prefetches else []
+        held.append(next(batches))
+        seen.append((held.pop(0).tolist(), peeks and loader.has_next(), loader.epoch, noise()))
+        if restarts:
+            loader, batches = restarted(loader, make, prefetches=prefetches), None
+    return seen
+
+
+@pytest.mark.parametrize("habit", ["peeks", "prefetches", None])
+@pytest.mark.parametrize("kind", LOADERS)
+def test_a_restart_after_every_step_changes_nothing(kind, habit):
+    options = {habit: True} if habit else {}
+    assert steps(LOADERS[kind], 10, restarts=True, **options) == steps(LOADERS[kind], 10, restarts=False, **options)
+
+
+def test_the_position_of_a_long_shuffled_stream_is_bounded_and_exact(monkeypatch):
+    def make():
+        return DataLoader(Buffered(100), 2)
+
+    monkeypatch.setattr(replay, "STATES", 8)
+    assert steps(make, 12, restarts=True) == steps(make, 12, restarts=False)
+    loader = perdure.ResumableLoader(make())
+    sizes = [(noise(), len(pickle.dumps(loader.state_dict())))[1] for _ in loader]
+    assert sizes[-1] < sizes[10] + 100
+
+
+def test_a_generator_continues_across_epochs_that_take_a_part_of_it():
+    loader = perdure.ResumableLoader(iter(range(20)))
+    assert [list(islice(loader, 3)) for _ in range(2)] == [[0, 1, 2], [3, 4, 5]]
+    assert next(iter(restarted(loader, lambda: iter(range(20))))) == 6
+    loader.end_epoch()
+    assert next(iter(restarted(loader, lambda: iter(range(20))))) == 6
+
+
+CHANGED = {
+    "has 31 instead of 30 samples": lambda n: DataLoader(range(30 + n), 4, shuffle=True),
+    "holds other samples": lambda n: DataLoader(random_split(range(40), [30, 10])[0], 4),
+    "first 2 batches of epoch 0 are not those": lambda n: (torch.tensor(each + n) for each in range(9)),
+    "are not those": lambda n: DataLoader(range(30), 4, sampler=DistributedSampler(range(30), 2, 0, seed=n)),
+}
+
+
+@pytest.mark.parametrize("message", CHANGED)
+def test_other_data_is_refused(message):
+    seed(0)
+    loader = perdure.ResumableLoader(CHANGED[message](0))
+    list(islice(loader, 2))
+    with pytest.raises(perdure.StateMismatch, match=f"{message}.*inexact_data=allow"):
+        iter(restarted(loader, lambda: CHANGED[message](1)))
+
+
+def test_a_dataset_may_grow_between_epochs():
+    loader = perdure.ResumableLoader(DataLoader(range(4)))
+    list(loader)
+    grown = restarted(loader, lambda: DataLoader(range(6)))
+    assert (grown.epoch, len(list(grown))) == (1, 6)

@@ -1,0 +1,55 @@
+"""Handles a resume in a world of another size that would skip or repeat data.
+
+Rules:
+1. Only the ranks know whether their loaders can continue, so the job tries every size that its settings allow.
+2. A user who has asked for an elastic world, by `--nnodes=MIN:MAX` or a `min_world_size` below the full size, accepts
+   the difference, unless `inexact_data` is set.
+3. If the ranks refuse a size that the job has chosen by itself, it keeps the checkpoint's size for the rest of that
+   training function. With too few ranks, it waits for a replacement or is requeued. The refusal costs no budget.
+4. If the user has launched the job with the refused size, it ends with code 97.
+"""
+
+from ....protocol.faults import WORLD_SIZE_MISMATCH, Fault
+from ....protocol.host.text import counted
+from ....protocol.log_events.job import PlannedEvent
+from ..state.job_state import JobState
+from .placement import CannotPlace
+
+SETTING = "inexact_data"
+
+
+def allow_if_elastic(job: JobState) -> None:
+    """Send the ranks `inexact_data=resize` if the round that has just been planned resizes an elastic job."""
+    plan = job.round.resumes_from
+    is_elastic = "min_world_size" in job.sources and job.settings.min_world_size < job.full_size
+    if is_elastic and SETTING not in job.sources and plan is not None and plan.resume.world_size != job.round.size:
+        job.script.changed = job.script.changed | {SETTING: "resize"}
+
+
+def return_to_saved_size(job: JobState, cause: Fault) -> bool:
+    """Require the checkpoint's world size if `cause` refuses this round's. Return whether the job continues."""
+    plan, size = job.round.resumes_from, job.round.size
+    if cause.error != WORLD_SIZE_MISMATCH or plan is None or job.script.required_size:
+        return False
+    saved = plan.resume.world_size
+    is_launched_size = size == job.full_size and plan.resume.save.epoch != job.epoch
+    if is_launched_size or saved == size or not job.settings.min_world_size <= saved <= job.full_size:
+        return False
+    job.script.required_size, job.script.required_function = saved, job.completed
+    job.smallest = None if job.smallest == (size, job.full_size) else job.smallest
+    text = f"the job continues only on {counted(saved, 'rank')}, because on {size} it would skip or repeat data"
+    job.log(PlannedEvent(f"{text}; {SETTING}=resize allows other sizes", level="warning"))
+    return True
+
+
+def forget_earlier_function(job: JobState) -> None:
+    if job.script.required_function != job.completed:
+        job.script.required_size = 0
+
+
+def explained(job: JobState, error: CannotPlace, available: int) -> CannotPlace:
+    """Return `error`, with the data as its reason if that has fixed the world size."""
+    if size := job.script.required_size:
+        why = f"fewer would skip or repeat data ({SETTING}={job.settings.inexact_data})"
+        error.args = (f"the job has {available} of {size} ranks, and {why}",)
+    return error

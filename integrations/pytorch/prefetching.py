@@ -1,0 +1,103 @@
+"""Notices a trainer that takes batches from its loader ahead of its steps without declaring it.
+
+The saved position is then beyond the trained batches. Such a trainer takes more batches before its first ping than in
+any later step, or takes them in another thread. One long first step may be chance, so a resume is refused only if the
+resumed run does the same.
+"""
+
+import threading
+from typing import Any, NamedTuple
+
+from ...worker_runtime.rank.process_hooks import current_round
+from ...worker_runtime.shared.beat_page import W_STEP
+from .resizing import log_once, refuse_unless_allowed
+
+_AHEAD = "the trainer takes batches from the loader ahead of its steps"
+_FIX = "if it is one batch ahead, use ResumableLoader(loader, prefetches=True); otherwise wrap the prefetcher instead"
+_EVIDENCE = 3
+"""The number of ordinary steps after which the first one is judged."""
+
+
+class ReadingHabits(NamedTuple):
+    """How a run has read its loader.
+
+    iterators: the number of iterators that it created before its first ping; all but the last inspected a batch.
+    first: the number of batches that it took from the last of them before its first ping.
+    most: the most batches in a later step that did not touch the end of an epoch.
+    in_thread: whether a thread other than the main one has taken batches.
+    """
+
+    iterators: int = 0
+    first: int = 0
+    most: int = 0
+    in_thread: int = False
+
+
+class PrefetchWatch:
+    """Counts a loader's batches between pings.
+
+    Attributes:
+        saved: The habits of the run that saved the restored position.
+    """
+
+    def __init__(self, *, is_declared: bool) -> None:
+        self.habits = self.saved = ReadingHabits()
+        self._is_declared = is_declared
+        self._step: int | None = None
+        self._steps = self._ordinary_steps = self._batches = 0
+        self._touches_end = False
+
+    def note_iterator(self) -> bool:
+        """Count a new iterator. Return whether the previous one only inspected a batch, as in the saved run."""
+        self._follow_pings()
+        self._touches_end = True
+        if self._steps or self._step is None:
+            return False
+        self.habits = self.habits._replace(iterators=self.habits.iterators + 1, first=0)
+        return self.habits.iterators <= self.saved.iterators
+
+    def note_batch(self, *, is_last: bool) -> None:
+        """Count a batch, or the end of an epoch. Raises DataMismatch if the restored position turns out to be ahead."""
+        self._follow_pings()
+        self._batches, self._touches_end = self._batches + 1, self._touches_end or is_last
+        if self._is_declared or (round := current_round()) is None:
+            return
+        if not self._steps and not is_last:
+            self.habits = self.habits._replace(first=self.habits.first + 1)
+        if threading.current_thread() is not threading.main_thread() and not self.habits.in_thread:
+            self.habits = self.habits._replace(in_thread=True)
+            self._warn()
+        most = self.saved.most or (self.habits.most if self._ordinary_steps >= _EVIDENCE else 0)
+        if self.saved.first == self.habits.first > most > 0:
+            self._refuse(round.world_size)
+
+    def evidence(self) -> ReadingHabits:
+        """Return the habits to save. Counts that show an ordinary trainer are left out."""
+        habits = self.habits
+        is_ahead = habits.first > max(habits.most or self.saved.most, 1)
+        counts = (habits.first, habits.most or self.saved.most) if is_ahead else (0, 0)
+        return ReadingHabits(habits.iterators if habits.iterators > 1 else 0, *counts, habits.in_thread)
+
+    def resume(self, saved: ReadingHabits, saved_size: int, *, is_in_epoch: bool) -> None:
+        self.saved = saved if is_in_epoch else ReadingHabits(saved.iterators)
+        if self.saved.in_thread:  # an exception in that thread might never reach the trainer
+            self._refuse(saved_size)
+
+    def _refuse(self, saved_size: int) -> None:
+        self.saved = ReadingHabits()
+        refuse_unless_allowed(_AHEAD, _FIX, "The prefetched batches are lost", saved_size)
+
+    def _follow_pings(self) -> None:
+        round: Any = current_round()
+        step = None if round is None else round._words[W_STEP]
+        if self._step is not None and step != self._step:
+            if self._steps and not self._touches_end:
+                self._ordinary_steps += 1
+                self.habits = self.habits._replace(most=max(self.habits.most, self._batches))
+                if self._ordinary_steps == _EVIDENCE and self.habits.first > self.habits.most:
+                    self._warn()
+            self._steps, self._batches, self._touches_end = self._steps + 1, 0, False
+        self._step = step
+
+    def _warn(self) -> None:
+        log_once(f"it seems that {_AHEAD}, so a resume within an epoch would be refused: {_FIX}", "warning")
