@@ -12,7 +12,10 @@ from .names import Slot
 
 DETAIL_LIMIT = 16_384
 """Maximum characters of a traceback or stderr tail. The middle of a longer text is replaced by a marker."""
-NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample"})
+WORLD_SIZE_MISMATCH = "WorldSizeMismatch"
+"""The exception of a loader that could continue only in a world of the checkpoint's size."""
+
+NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample", "DataMismatch", WORLD_SIZE_MISMATCH})
 """Exceptions that mean that the trainer and the checkpoint are incompatible. Neither a restart nor an older checkpoint
 would help."""
 DYING = "the process has died; its signal or exit code is not known yet"

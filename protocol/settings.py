@@ -71,6 +71,13 @@ class Settings(msgspec.Struct, frozen=True):
         int | None,
         Knob("Keep the world size a divisor of N, so that a fixed global batch divides evenly.", off="any world size"),
     ] = None
+    inexact_data: Annotated[
+        Literal["refuse", "resize", "allow"],
+        Knob(
+            "Refuse a resume that would skip or repeat samples, allow it in a world of another size, or always allow "
+            "it. With --nnodes=MIN:MAX or a min_world_size below the full size, the default is resize."
+        ),
+    ] = "refuse"
     relay_min_agents: Annotated[
         int | None,
         Knob(

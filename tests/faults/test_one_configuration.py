@@ -18,6 +18,7 @@ SET: dict[str, Any] = {
     "min_world_size": 2,
     "world_size_multiple_of": 2,
     "world_size_divisor_of": 12,
+    "inexact_data": "resize",
     "relay_min_agents": 500,
     "max_iterations": 7,
     "max_rank_faults": 5,

@@ -4,7 +4,7 @@ from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
-from ..policies import escalation, learned_limits, rerun_elsewhere, round_summary, stopping
+from ..policies import escalation, learned_limits, rerun_elsewhere, resizing, round_summary, stopping
 from ..saves import certified, quarantine, rescue
 from ..state import wording
 from ..state.blame import RootCause, is_bare_death
@@ -87,6 +87,9 @@ def _close(job: JobState, round: RoundState) -> bool:
     blame = round.faults.attribute()
     cause = blame.cause.fault
     culprits = 1 + len(blame.companions)
+    if resizing.return_to_saved_size(job, cause):
+        round.faults.charged = round.size
+        return False
     plan = round.resumes_from if quarantine.follows_restore(round, cause) else None
     quarantine.note_progress(job)
     worked_s = job.budget.spend(round, job.settings, restored=plan.resume.step if plan else None)
