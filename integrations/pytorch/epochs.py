@@ -209,9 +209,10 @@ class EpochReader:
         if at.method == "none":
             self._batches = iter(())
         elif at.method == "indices":
+            sampler = seeking.sampler  # a reference to `seeking` would keep its workers until a garbage collection
 
             def indices() -> Iterator[Any]:
-                recorder.items = dealt() if dealt else iter(seeking.sampler)
+                recorder.items = dealt() if dealt else iter(sampler)
                 return recorder
 
             start = at.position - (at.deal.first if at.deal else 0)
@@ -247,7 +248,7 @@ class EpochReader:
         parts = (
             each for each in (loader.dataset, *samplers_of(loader)) if "torchdata" not in each.__class__.__module__
         )
-        is_loaded = loader.next_iter_state is not None or loader._initial_iter_for_state_dict
+        is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
         return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
 
     def _only_counts(self) -> bool:

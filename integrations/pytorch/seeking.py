@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader, get_worker_info
 from ...checkpoint_io.random_state import state_bytes, state_tensor
 from .loader_parts import LoaderParts
 
+OPTIONAL_INTERNALS = ("_initial_iter_for_state_dict",)
+
 Indices = Callable[[], Iterator[Any]]
 
 
@@ -35,7 +37,7 @@ class _GivenSampler:
 
     def __iter__(self) -> Iterator[Any]:
         ignores, self.ignores_next = self.ignores_next, False
-        return iter(()) if ignores else self.indices() if self.indices else iter(self._sampler)
+        return self.indices() if self.indices and not ignores else iter(())
 
 
 class _WorkerRandom:
@@ -91,6 +93,7 @@ class SeekingLoader:
         self._loader = loader
         self._persistent: Any = None
         """The copy of the loader that owns the persistent workers."""
+        self._given = _GivenSampler(())
         self.workers: dict[int, bytes] = {}
         self.seeding = b""
 
@@ -113,17 +116,17 @@ class SeekingLoader:
             return iter(loader)
         if getattr(loader, "_initial_iter_for_state_dict", False) and indices is None:
             return iter(loader)  # torchdata has already created this epoch's iterator
-        is_new = self._persistent is None
+        is_new = self._persistent is None or bool(indices) != bool(self._given.indices)
         source = self._copy(discarded) if is_new else self._persistent
-        sampler = _GivenSampler(self.sampler)
-        sampler.indices = indices
-        source.__dict__[self._sampler_name()] = sampler if indices else self.sampler  # DataLoader refuses to set it
+        if is_new and indices:  # DataLoader refuses to set its sampler
+            source.__dict__[self._sampler_name()] = self._given = _GivenSampler(self.sampler)
+        self._given.indices = indices
         if loader.persistent_workers and is_new:
             if is_first_epoch or not self.seeding:
                 self.seeding = state_bytes((loader.generator or torch.default_generator).get_state())
             else:  # an undisturbed run draws no seed in this epoch, and starts the sampler only once
                 source.generator = torch.Generator().set_state(state_tensor(self.seeding))
-                sampler.ignores_next = True
+                self._given.ignores_next = True
         batches: Iterator[Any] = iter(source)
         if is_torchdata_loader(loader):
             loader._iterator = batches  # for its `state_dict`

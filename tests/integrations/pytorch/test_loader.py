@@ -172,6 +172,7 @@ def check_resumes(make, points):
         seen.append(each)
         saved.append(pickle.dumps((loader.state_dict(), perdure.RandomState().state_dict())))
     assert seen == expected, "the wrapper changes nothing"
+    assert as_data(dump(pickle.loads(saved[1]))[0]), "a position is plain data, which any user may restore"
     for point in points or range(len(saved)):
         seed(1)
         loader, (position, generators) = perdure.ResumableLoader(make()), pickle.loads(saved[point])
@@ -248,8 +249,8 @@ def test_an_empty_loader_and_an_unwrapped_one_are_refused():
 
 
 def restarted(loader, make, **options):
-    """Return a new loader at the position of `loader`, through the encoding that any user may restore."""
-    position, generators = as_data(dump((loader.state_dict(), perdure.RandomState().state_dict())))
+    """Return a new loader at the position of `loader`."""
+    position, generators = pickle.loads(pickle.dumps((loader.state_dict(), perdure.RandomState().state_dict())))
     seed(1)
     fresh = perdure.ResumableLoader(make(), **options)
     fresh.load_state_dict(position)
