@@ -27,6 +27,8 @@ from ...checkpoint_io.random_state import (
 )
 from .fingerprints import fingerprint
 
+OPTIONAL_INTERNALS = ("_indices",)
+
 _INNER = ("sampler", "dataset", "loader", "transform", "augment", "collat")
 """An attribute with one of these words in its name holds a part."""
 _LAZY = ("generator", "rng")

@@ -6,11 +6,13 @@ resumed run does the same.
 """
 
 import threading
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...worker_runtime.rank.process_hooks import current_round
 from ...worker_runtime.shared.beat_page import W_STEP
 from .resizing import log_once, refuse_unless_allowed
+
+OPTIONAL_INTERNALS = ("_words",)
 
 _AHEAD = "the trainer takes batches from the loader ahead of its steps"
 _FIX = "if it is one batch ahead, use ResumableLoader(loader, prefetches=True); otherwise wrap the prefetcher instead"
@@ -88,8 +90,8 @@ class PrefetchWatch:
         refuse_unless_allowed(_AHEAD, _FIX, "The prefetched batches are lost", saved_size)
 
     def _follow_pings(self) -> None:
-        round: Any = current_round()
-        step = None if round is None else round._words[W_STEP]
+        round = current_round()
+        step = None if round is None else round._words[W_STEP]  # pyright: ignore[reportPrivateUsage]
         if self._step is not None and step != self._step:
             if self._steps and not self._touches_end:
                 self._ordinary_steps += 1

@@ -41,6 +41,10 @@ class RandomState:
         ```
     """
 
+    def __init__(self) -> None:
+        if round := current_round():
+            round.keep_initial_random()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the generators."""
         return {"generators": get_random()}

@@ -11,6 +11,8 @@ from .dealing import division_of, order_rule
 from .resizing import log_once, refuse_unless_allowed
 from .seeking import is_torchdata_loader
 
+OPTIONAL_INTERNALS = ("_iterator_finished", "_sampler_iter_yielded", "_steps_since_snapshot")
+
 _COUNTS = ("samples_yielded", "yielded", "_sampler_iter_yielded")
 
 
