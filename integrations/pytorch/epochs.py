@@ -63,7 +63,8 @@ class EpochReader:
         self.at = self._describe()
 
     def close(self) -> None:
-        self._seeking, self._batches = SeekingLoader(self._loader), iter(())
+        self._seeking.close()
+        self._batches = self._recorder.items = iter(())
 
     def begin(self) -> None:
         """Begin the epoch with the number `at.epoch`."""
@@ -200,7 +201,8 @@ class EpochReader:
         found = (getattr(each, "generator", None) for each in (loader, *samplers_of(loader)))
         names = [self.parts.name_of(each) for each in found if isinstance(each, torch.Generator)]
         size = round.resume.world_size if round and round.resume else now.shape.world_size
-        return from_format_1(state, now, size, names, getattr(loader, "num_workers", 0))
+        saved = from_format_1(state, now, size, names, getattr(loader, "num_workers", 0))
+        return replace(saved, shape=saved.shape._replace(readers=self.readers or size))
 
     # ---- opening ----------------------------------------------------------------------------------------------
 

@@ -170,7 +170,7 @@ class ResumableLoader(Generic[T]):
         self._peeked, self._continues = [], False
 
     def close(self) -> None:
-        """End the persistent workers now instead of at the next garbage collection."""
+        """End the workers now instead of at the next garbage collection."""
         self._reader.close()
 
     def state_dict(self, unused: int = 0) -> dict[str, Any]:

@@ -113,9 +113,8 @@ def from_format_1(saved: dict[str, Any], now: Position, world_size: int, names: 
         division = division if division.batches(0) == saved["length"] else None
     starts = [streams_of(random) | dict(zip(names, own, strict=False)) for random, own in saved["starts"]]
     first = starts[1] if len(starts) > 1 and saved["position"] and not workers else {}
-    readers = shape.readers * world_size // shape.world_size
     return Position(
-        shape._replace(world_size=world_size, readers=readers, length=saved["length"], selection=None),
+        shape._replace(world_size=world_size, length=saved["length"], selection=None),
         division,
         **{name: saved[name] for name in ("epoch", "position", "running", "exhausted", "seeding", "own_state")},
         method=now.method if saved["own_state"] is None else "own",

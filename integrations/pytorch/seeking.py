@@ -101,6 +101,9 @@ class SeekingLoader:
     def sampler(self) -> Any:
         return getattr(self._loader, self._sampler_name())
 
+    def close(self) -> None:
+        self._persistent = None
+
     def discarded(self, start: int) -> int:
         """Return how many batches before batch `start` must be loaded. Without workers, one starts the sampler."""
         return start % self._loader.num_workers if self._loader.num_workers else min(start, 1)
