@@ -32,8 +32,7 @@ class StepBatches:
         while self._epochs is None or loader.epoch < self._epochs:
             epoch, starts = loader.epoch, not loader.running
             if self._running is None:
-                for each in loader._parts()[1:]:
-                    getattr(each, "set_epoch", int)(epoch)
+                loader.set_sampler_epoch()
                 self._running = iter(loader)
             batches = list(islice(self._running, count))
             if len(batches) < count:
@@ -49,7 +48,7 @@ class StepBatches:
         return []
 
     def ends_epoch(self) -> bool:
-        return self._running is None or self.loader.position >= len(self.loader)
+        return self._running is None or not self.loader.has_next()
 
     def close(self) -> None:
         """Drop the running epoch's iterator, which ends its workers."""
