@@ -126,6 +126,7 @@ def _patch_cuda():
         set_rng_state=_set_rng_state,
         get_rng_state_all=lambda: [*map(_get_rng_state, range(len(machine.visible())))],
         set_rng_state_all=lambda states: [*map(_set_rng_state, states, range(len(states)))],
+        initial_seed=lambda: context().seed,
         manual_seed=_manual_seed,
         manual_seed_all=_manual_seed_all,
         _sleep=lambda cycles: current_stream().launch(functools.partial(time.sleep, cycles / CYCLES_PER_S)),
