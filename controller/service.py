@@ -48,6 +48,7 @@ from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
 from .core.policies.script_requests import merged
+from .core.saves import lead_time
 from .core.state import wording
 from .core.state.commands import (
     Accept,
@@ -62,6 +63,7 @@ from .core.state.commands import (
     need_sync,
 )
 from .core.state.events import (
+    AllocationEnds,
     Event,
     InjectionMissed,
     Opened,
@@ -85,7 +87,7 @@ from .receiver import MessageReceiver
 from .refusals import Refusals
 from .relays import Relays
 from .sender import MessageSender
-from .time_limits import enforce_time_limits
+from .time_limits import StopTiming, enforce_time_limits
 from .views.words import describe_goodput
 
 SHUTDOWN_TIMEOUT_S = 2.0
@@ -106,7 +108,7 @@ GATHER_S = 0.05
 many seconds. Batching matters then, because each iteration with a Hello syncs the journal."""
 
 
-Item = Received | Disconnected | StopAsked | Orphaned | InjectionMissed | Tick
+Item = Received | Disconnected | StopAsked | AllocationEnds | Orphaned | InjectionMissed | Tick
 """An entry in the main loop's inbox."""
 
 
@@ -307,7 +309,9 @@ class Controller:
         nursery.start_soon(collect_garbage, state)
         nursery.start_soon(self._monitor.run)
         nursery.start_soon(self._exporter.run)
-        nursery.start_soon(enforce_time_limits, state.settings, began, self._inbox.put, self._warn_of_time_limit)
+        put = self._inbox.put
+        timing = StopTiming(lambda: lead_time.needed_s(state), lambda: state.stop.request is not None, put)
+        nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
         self._woke_at = self._clock.now()
         while self._finished is None:
             if await self._wait():  # another controller may have taken over during the suspension

@@ -1,30 +1,48 @@
 """Stops a job at a time limit: the end of its Slurm allocation, or `exit_duration_in_mins`.
 
-Slurm kills a job at its time limit. `preempt_time` seconds earlier, the ranks therefore save a checkpoint and exit, and
-the job asks to be requeued. The end time is queried again just before that, because a running job's limit can change.
+Slurm kills a job at its time limit. `preempt_time` seconds earlier, or as early as the measured step and checkpoint
+require, the ranks therefore save a checkpoint and exit, and the job asks to be requeued. The end time is queried again
+just before that and at any other stop, because an operator or a preemption can change it.
 """
 
 import os
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from datetime import datetime
 
 import trio
 
 from ..protocol.exit_codes import ExitCode
 from ..protocol.settings import Settings
-from .core.state.events import StopAsked
+from .core.state.events import AllocationEnds, StopAsked
 
 CLOCK = "clock"
 """The sender name in these stop requests. A later controller's repeat of one does not count as a second request."""
 
 SQUEUE_TIMEOUT_S = 30.0
+POLL_S = 1.0
 
 RequestStop = Callable[[StopAsked], None]
 Warn = Callable[[str], None]
 
 
-async def enforce_time_limits(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
+@dataclass(frozen=True, slots=True)
+class StopTiming:
+    """Connects the time limit to the job's state machine.
+
+    needed_s: returns the measured time that a stop needs.
+    report_end: receives the time that is left, after each query.
+    """
+
+    needed_s: Callable[[], float] = lambda: 0.0
+    is_stopping: Callable[[], bool] = lambda: False
+    report_end: Callable[[AllocationEnds], None] = lambda event: None
+
+
+async def enforce_time_limits(
+    settings: Settings, began: float, stop: RequestStop, warn: Warn, timing: StopTiming | None = None
+) -> None:
     """Call `stop` when the job reaches a time limit. `began` is the job's start as a Unix timestamp."""
     async with trio.open_nursery() as nursery:
         if settings.exit_duration_in_mins is not None:
@@ -32,7 +50,7 @@ async def enforce_time_limits(settings: Settings, began: float, stop: RequestSto
                 _stop_at, began + settings.exit_duration_in_mins * 60, settings.exit_duration_in_mins, stop
             )
         if settings.exit_signal_handler and "SLURM_JOB_ID" in os.environ:
-            nursery.start_soon(_stop_before_allocation_ends, settings, began, stop, warn)
+            nursery.start_soon(_stop_before_allocation_ends, settings, began, stop, warn, timing or StopTiming())
 
 
 async def _stop_at(at: float, minutes: int, stop: RequestStop) -> None:
@@ -40,9 +58,21 @@ async def _stop_at(at: float, minutes: int, stop: RequestStop) -> None:
     stop(StopAsked(int(ExitCode.COMPLETED), f"the job has run for {minutes} min (exit_duration_in_mins)", CLOCK))
 
 
-async def _stop_before_allocation_ends(settings: Settings, began: float, stop: RequestStop, warn: Warn) -> None:
+async def _stop_before_allocation_ends(
+    settings: Settings, began: float, stop: RequestStop, warn: Warn, timing: StopTiming
+) -> None:
     lead_s = settings.preempt_time
-    end = await end_of_allocation(os.environ)
+
+    async def query() -> float | None:
+        end = await end_of_allocation(os.environ)
+        timing.report_end(AllocationEnds(None if end is None else end - time.time()))
+        return end
+
+    def early_s(end: float) -> float:
+        """Return how long before `end` to stop. At least half of the allocation is left for training."""
+        return max(lead_s, min(timing.needed_s(), (end - began) / 2)) if lead_s else 0.0
+
+    end, was_stopping = await query(), False
     if end is not None and end - began < 2 * lead_s:
         # Otherwise the job would save a checkpoint and be requeued forever, without training.
         text = (
@@ -51,10 +81,15 @@ async def _stop_before_allocation_ends(settings: Settings, began: float, stop: R
         warn(f"{text}: the job will not checkpoint and exit early; raise the time limit or lower preempt_time")
         return
     while end is not None:
-        await trio.sleep(max(end - lead_s - time.time(), 0.0))
-        end = await end_of_allocation(os.environ)
-        if end is not None and time.time() >= end - lead_s:
+        if (left_s := end - early_s(end) - time.time()) > 0 and timing.is_stopping() == was_stopping:
+            await trio.sleep(min(left_s, POLL_S))
+            continue
+        was_stopping = timing.is_stopping()
+        end = await query()
+        if end is not None and time.time() >= end - early_s(end):
             text = f"the allocation ends at {datetime.fromtimestamp(end):%H:%M:%S}"
+            if early_s(end) > lead_s:
+                text += f", and a step and a checkpoint need up to {timing.needed_s():.0f} s"
             stop(StopAsked(int(ExitCode.REQUEUE), text, CLOCK))
             return
 

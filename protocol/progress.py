@@ -11,6 +11,9 @@ PER_RANK_S = 0.001
 """In a large job, the interval is long enough that the controller receives at most 1,000 reports per second."""
 REPORTS_PER_LIMIT = 4
 """Whatever the job's size, this many reports fit into the time that is allowed without progress."""
+FIRST_LOG_S = 10.0
+LONGEST_LOG_S = 60.0
+"""Bounds of the interval between two log lines about one transfer."""
 
 
 def report_interval_s(elapsed_s: float, world_size: int, limit_s: float) -> float:
@@ -33,3 +36,8 @@ class ProgressPacer:
             return False
         self._due = now + report_interval_s(now - self._began, self._world_size, self._limit_s)
         return True
+
+
+def is_log_due(elapsed_s: float, logged_s: float) -> bool:
+    """Whether to log a transfer that has run for `elapsed_s`, and was last logged after `logged_s` or never (0)."""
+    return elapsed_s >= logged_s + min(max(logged_s, FIRST_LOG_S), LONGEST_LOG_S)

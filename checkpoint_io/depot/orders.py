@@ -4,7 +4,8 @@ Rules:
 1. Orders are desired state. A withdrawn order that has not started is dropped. A finished order is repeated only if it
    was withdrawn and given again, or if a new session begins.
 2. Each order runs in its own thread. On timeout the order is reported as failed and the thread is abandoned. A late
-   success is still reported, and the same order is not started again while the thread lives.
+   success is still reported, and the same order is not started again while the thread lives. A replication's timeout
+   restarts whenever it advances, unless the user has set a total.
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
 4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
@@ -43,6 +44,7 @@ from ...protocol.checkpoints import (
 )
 from ...protocol.host.files import FULL, TRANSIENT, delete_tree, remove_file
 from ...protocol.messages.agent_depot import AnOrder, Begin, describe, failures
+from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT
 from ...protocol.training import TrainingRecord, TrainingScan, training_id_of
 from ..fetch.process import FetchError, fetch_shard
 from ..fetch.process import sweep as sweep_fetches
@@ -107,6 +109,8 @@ class _OrderAttempt:
         self.differing: list[tuple[str, ...]] = []
         self.done = trio.Event()
         self.abandoned = False
+        self.scope = trio.CancelScope()
+        self.reported_at = time.monotonic()
 
 
 class _Lane:
@@ -245,8 +249,8 @@ class Work:
         token = trio.lowlevel.current_trio_token()
         threading.Thread(target=self._run, args=(call, token), name=f"depot {order}", daemon=True).start()
         is_first = order not in self._until
-        until = self._until.setdefault(order, trio.current_time() + self._begin.limit_s)
-        with trio.move_on_at(until):
+        until = call.scope.deadline = self._until.setdefault(order, trio.current_time() + self._begin.limit_s)
+        with call.scope:
             await call.done.wait()
             if not call.why:
                 return call.reports
@@ -270,8 +274,9 @@ class Work:
             self._check_owner(_tier_of(call.order))
             guard = self._guard(_tier_of(call.order), call.term)
             guard()
+            advance = None if self._begin.is_total else partial(self._advance, call, token)
             call.reports = carry_out(
-                call.order, self._begin, call.differing.append, call.warnings.append, self._over, guard
+                call.order, self._begin, call.differing.append, call.warnings.append, self._over, guard, advance
             )
         except (OrderFailed, DirectoryInUse, Fenced, PublishFailed, FetchError, BadFormat, OSError) as error:
             call.why = str(error)
@@ -281,6 +286,20 @@ class Work:
             call.why = f"{type(error).__name__}: {error}"
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(self._ended, call)
+
+    def _advance(self, call: _OrderAttempt, token: trio.lowlevel.TrioToken, _nbytes: int) -> None:
+        """Handle the progress of a replication. Runs in its worker thread."""
+        if time.monotonic() < call.reported_at + min(LONGEST_S, self._begin.limit_s / REPORTS_PER_LIMIT):
+            return
+        call.reported_at = time.monotonic()
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(self._advanced, call)
+
+    def _advanced(self, call: _OrderAttempt) -> None:
+        order = call.order
+        assert isinstance(order, Replicate)
+        call.scope.deadline = trio.current_time() + self._begin.limit_s
+        self._report((SaveReport(order.save, SaveEvent.PROGRESS, Tier.LOCAL, order.place.rank, self._begin.node),))
 
     def _log_differing(self, differing: tuple[str, ...]) -> None:
         """Log, once for each name, the state entries whose saved contents differ between ranks."""
@@ -322,6 +341,7 @@ def carry_out(
     warn: Callable[[str], None],
     over: int | None = None,
     guard: Callable[[], None] = unguarded,
+    on_progress: Callable[[int], None] | None = None,
 ) -> tuple[SaveReport, ...]:
     """Execute an order to commit, delete, certify or replicate a checkpoint. Return reports for the controller.
 
@@ -329,6 +349,7 @@ def carry_out(
     warn: called with problems that do not make the order fail.
     over: a descriptor that becomes readable to cancel replication.
     guard: called before each commit, replacement or deletion, which it prevents by raising.
+    on_progress: see `fetch_shard`.
 
     Raises OrderFailed, PublishFailed, FetchError, BadFormat, OSError.
     """
@@ -341,7 +362,7 @@ def carry_out(
             mark_certified(_folder(begin.save, "save"), order.save)
             return (SaveReport(order.save, SaveEvent.CERTIFIED, Tier.DURABLE),)
         case Replicate():
-            return _replicate(order, begin, over)
+            return _replicate(order, begin, over, on_progress)
 
 
 def _publish(
@@ -396,12 +417,23 @@ def carry_out_sweep(order: Sweep, begin: Begin, guard: Callable[[], None] = ungu
                 delete_tree(folder / name)
 
 
-def _replicate(order: Replicate, begin: Begin, over: int | None) -> tuple[SaveReport, ...]:
+def _replicate(
+    order: Replicate, begin: Begin, over: int | None, on_progress: Callable[[int], None] | None
+) -> tuple[SaveReport, ...]:
     started = time.monotonic()
     home = _folder(begin.local, "non_persistent_local_ckpt_dir") / begin.node
     folder, rank = home / local_name(order.save), order.place.rank
     # Time out before the thread is abandoned, so that the error names the address that did not answer.
-    nbytes = fetch_shard(order.place.address, begin.keys, order.save, rank, home, 0.9 * begin.limit_s, wanted=over)
+    nbytes = fetch_shard(
+        order.place.address,
+        begin.keys,
+        order.save,
+        rank,
+        home,
+        0.9 * begin.limit_s,
+        wanted=over,
+        on_progress=on_progress,
+    )
     remove_file(folder / f"{BAD}-{rank}")  # the mark applied to the shard that was just replaced
     sidecar, _, digest = read_sidecar(folder, rank)
     seconds = time.monotonic() - started

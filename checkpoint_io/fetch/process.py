@@ -6,8 +6,8 @@ closes.
 
 Every byte is verified against the sidecar before any file gets its final name. The sidecar is renamed last, so a
 partial transfer never looks like a shard. Requests are pipelined to hide the round-trip time. A transfer fails at its
-deadline, after SILENCE_S without a reply, or at once if the connection fails or the transfer is cancelled. The error
-names the address.
+deadline, which progress may restart, after SILENCE_S without a reply, or at once if the connection fails or the
+transfer is cancelled. The error names the address.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -24,7 +24,7 @@ import xxhash
 import zmq
 
 from ...protocol.checkpoints import SaveId, ShardPlace
-from ...protocol.host.files import sync_directory, write_all
+from ...protocol.host.files import start_writing, sync_directory, write_all
 from ...protocol.messages.agent_depot import (
     FILE_LIMIT,
     LOCATIONS,
@@ -39,6 +39,7 @@ from ...protocol.messages.agent_depot import (
     decode_reply,
     encode,
 )
+from ...protocol.progress import FIRST_S
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment, load_keys
 from ...protocol.transport.wire import new_context, parse_monitor_event, ping_peer, set_common_options
@@ -80,6 +81,7 @@ def fetch_shard(
     deadline_s: float,
     digest: bytes = b"",
     wanted: int | None = None,
+    on_progress: Callable[[int], None] | None = None,
 ) -> int:
     """Fetch a rank's shard from the checkpoint daemon at `address`, replacing existing files. Return its byte count.
 
@@ -87,16 +89,23 @@ def fetch_shard(
     keys: None if the job is unencrypted.
     digest: the expected digest of the sidecar, if known.
     wanted: a descriptor that cancels the transfer when it becomes readable, including by EOF.
+    on_progress: receives the size of each piece that is written. With it, `deadline_s` limits the time between pieces.
 
     Raises FetchError.
     """
     client = _Client(address, keys, save, rank, time.monotonic() + deadline_s, wanted)
+
+    def advance(nbytes: int) -> None:
+        if on_progress is not None:
+            client.until = time.monotonic() + deadline_s
+            on_progress(nbytes)
+
     try:
         data = client.whole(SIDECAR)
         sidecar = _checked(data, save, rank, digest)
         with _Temporaries(into / local_name(save)) as files:
             for number, file in enumerate(sidecar.files):
-                _receive(client, files.new(data_name(rank, number)), number, file)
+                _receive(client, files.new(data_name(rank, number)), number, file, advance)
             last = files.new(sidecar_name(rank))
             write_all(last, data)
             os.fsync(last)
@@ -148,7 +157,7 @@ class _Client:
         self, address: str, keys: JobKeys | None, save: SaveId, rank: int, until: float, wanted: int | None
     ) -> None:
         self.what = f"shard {rank} of {save} from the checkpoint daemon at {address}"
-        self._save, self._rank, self._until, self._wanted = save, rank, until, wanted
+        self._save, self._rank, self.until, self._wanted = save, rank, until, wanted
         self._next = 0
         self._context = new_context()
         self._dealer = self._context.socket(zmq.DEALER)
@@ -219,7 +228,7 @@ class _Client:
 
     def _receive_piece(self) -> Piece:
         while True:
-            left_s = self._until - time.monotonic()
+            left_s = self.until - time.monotonic()
             if left_s <= 0:
                 raise FetchError(f"{self.what}: the transfer timed out")
             ready = dict(self._poller.poll(round(min(left_s, SILENCE_S) * 1000) + 1))
@@ -302,7 +311,7 @@ class _Temporaries:
             self._folder.rmdir()
 
 
-def _receive(client: _Client, descriptor: int, number: int, file: DataFile) -> None:
+def _receive(client: _Client, descriptor: int, number: int, file: DataFile, advance: Callable[[int], None]) -> None:
     """Fetch one file, verify it against its digests, and sync it."""
     covered, chunk, digest = 0, 0, xxhash.xxh3_64()
     for data in client.pieces(number, file.size):
@@ -314,6 +323,8 @@ def _receive(client: _Client, descriptor: int, number: int, file: DataFile) -> N
             if digest.intdigest() != file.digests[chunk]:
                 raise BadFormat(f"bytes {chunk * CHUNK} to {covered} of file {number} are corrupt")
             chunk, digest = chunk + 1, xxhash.xxh3_64()
+            start_writing(descriptor)  # so that the final sync, which shows no progress, is short
+        advance(len(data))
     os.fsync(descriptor)
 
 
@@ -358,12 +369,21 @@ def main() -> int:
 
 
 def _run_task(task: FetchTask, rank: int) -> FetchAnswer:
+    unreported, reported_at = 0, time.monotonic()
+
+    def report(nbytes: int) -> None:
+        nonlocal unreported, reported_at
+        unreported += nbytes
+        if time.monotonic() >= reported_at + FIRST_S:
+            os.write(rank, encode_answer(FetchAnswer(unreported, continues=True)))
+            unreported, reported_at = 0, time.monotonic()
+
     # The rank sends nothing while it waits for the answer, so a readable socket means EOF.
     try:
         keys, into = find_keys(task.keys, os.environ), Path(task.into)
         if task.locates:
             return FetchAnswer(places=locate_shard(task.address, keys, task.save, task.rank, task.deadline_s, rank))
-        nbytes = fetch_shard(task.address, keys, task.save, task.rank, into, task.deadline_s, task.digest, wanted=rank)
+        nbytes = fetch_shard(task.address, keys, task.save, task.rank, into, task.deadline_s, task.digest, rank, report)
     except FetchError as error:
         return FetchAnswer(error=str(error)[:ERROR_LIMIT])
     return FetchAnswer(nbytes)

@@ -23,6 +23,7 @@ class FetchTask(msgspec.Struct, frozen=True):
 
     keys: the path of the job's keys.json, which need not exist; empty if the job is unencrypted.
     into: this node's directory on the local tier.
+    deadline_s: how long the transfer may make no progress, or how long a locator may take.
     digest: the expected digest of the sidecar, if known.
     locates: ask the daemon at `address` for the shard's locations, instead of fetching the shard.
     """
@@ -43,6 +44,8 @@ class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     nbytes: int = 0
     error: str = ""
     places: tuple[ShardPlace, ...] = ()
+    continues: bool = False
+    """This is no result yet: `nbytes` more have arrived, and another answer follows."""
 
 
 def encode(message: FetchTask | FetchAnswer) -> bytes:

@@ -26,9 +26,10 @@ from ...protocol.host.syscalls import pidfd_open
 from ..fetch.task import PACKET_LIMIT, BadFetchPacket, FetchAnswer, FetchTask, decode_answer, encode
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
+from .read_watch import ReadProgress
 
 FETCH_S = 600.0
-"""The timeout for fetching one shard. The process gives up much sooner on a checkpoint daemon that sends nothing."""
+"""How long a fetch may make no progress. This covers the local disk: a silent daemon is given up much sooner."""
 LOCATE_S = 60.0
 """The timeout for a locator's answer."""
 GRACE_S = 5.0
@@ -55,6 +56,7 @@ class Fetching:
         self._lock = threading.Lock()
         """Serialises requests, because a restore looks up shards from several threads."""
         self._process: _FetchProcess | None = None
+        self._progress = ReadProgress("fetched")
         self._closed = False
 
     def fetch(self, save: SaveId, place: ShardPlace) -> None:
@@ -79,9 +81,15 @@ class Fetching:
     def _ask(self, task: FetchTask) -> FetchAnswer:
         limit_s = task.deadline_s + GRACE_S
         try:
-            # Pause hang detection, because a large shard can take long.
-            with self._lock, self._context.pause(limit_s):
-                answer = self._current_process().ask(encode(task), limit_s)
+            # Pause hang detection, because the fetch has its own deadline, after which another replica is tried.
+            with self._lock:
+                with self._context.pause(limit_s):
+                    process = self._current_process()
+                    answer = process.ask(encode(task), limit_s)
+                while answer.continues:
+                    self._progress.add(answer.nbytes)
+                    with self._context.pause(limit_s):
+                        answer = process.ask(b"", limit_s)
         except (BadFetchPacket, _FetchFailed) as error:
             raise OSError(f"reading from {task.address} into {task.into}: {error}") from None
         if answer.error:
@@ -144,14 +152,15 @@ class _FetchProcess:
         return not self.busy and self._pidfd >= 0 and not has_ended(self._pidfd)
 
     def ask(self, task: bytes, limit_s: float) -> FetchAnswer:
-        """Send an encoded request and wait up to `limit_s` seconds for the reply. Raises _FetchFailed."""
+        """Send an encoded request, if any, and wait up to `limit_s` seconds for a reply. Raises _FetchFailed."""
         self.busy = True
         try:
             self._socket.settimeout(limit_s)
-            self._socket.send(task)
+            if task:
+                self._socket.send(task)
             if packet := self._socket.recv(PACKET_LIMIT):
                 answer = decode_answer(packet)
-                self.busy = False
+                self.busy = answer.continues
                 return answer
         except TimeoutError:
             self.end(0)

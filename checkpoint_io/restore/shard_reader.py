@@ -33,6 +33,7 @@ from ..state.boxes import Box, span, strides_of
 from ..state.memory import view_of
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
 from .plan import ChunkRead, RequiredTensor, convert_into
+from .read_watch import ReadProgress
 
 _BUFFERS_AT_ONCE = 512
 """Buffers per system call; the kernel accepts at most 1024."""
@@ -78,6 +79,7 @@ class ShardReader:
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
         self._pool = ThreadPoolExecutor(self._threads, "perdure-restore")
         self._lock = threading.Lock()
+        self._progress = ReadProgress("read")
         self.nbytes = 0
         """Bytes read and verified so far."""
 
@@ -145,6 +147,7 @@ class ShardReader:
         file, digest = chunk.file, xxhash.xxh3_64()
         for at, nbytes, buffers in chunk.batches:
             file.fill(at, nbytes, buffers)
+            self._progress.add(nbytes)
             for buffer in buffers:
                 digest.update(buffer)
         if digest.intdigest() != file.digests[chunk.begin // CHUNK]:

@@ -43,12 +43,14 @@ from .policies import (
     process_replacement,
     replica_mismatch,
     script_requests,
+    stop_deadline,
     stopping,
     stragglers,
 )
 from .saves import folders, framework, missed_saves, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
+    AllocationEnds,
     Attached,
     DirectoriesUnwritable,
     Event,
@@ -95,6 +97,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StragglersSearched: stragglers.on_search,
     ReplicasCompared: replica_mismatch.on_comparison,
     StopAsked: evictions.on_stop_request,
+    AllocationEnds: stop_deadline.on_allocation_end,
     ScriptConfigured: late_settings.on_settings,
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
@@ -187,6 +190,7 @@ class Job:
                 or (_GROW in job.timers and growing.decide(job))
                 or (job.settings.replication and shard_replication.order_missing_replicas(job))
                 or (job.round.checkpoints.repeating and repeating.decide(job))
+                or (job.stop.advancing and stop_deadline.adapt(job))
                 or (job.stop.planned and calling_off.decide(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))
             )

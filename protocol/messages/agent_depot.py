@@ -68,6 +68,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
 
     save, local: The durable and the local directory; None for an unused tier.
     limit_s: The timeout of one order.
+    is_total: `limit_s` also ends a replication that advances.
     host: The address at which other nodes reach this node.
     listen: The only address to listen on; empty for all.
     keys: None if the job runs in plain text.
@@ -91,6 +92,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     ckpt_step: int | None = None
     listen: str = ""
     trainer_save_dir: str | None = None
+    is_total: bool = False
 
     @property
     def home(self) -> str | None:

@@ -291,6 +291,13 @@ class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
     saves: tuple[SaveId, ...]
 
 
+class SpillSaves(msgspec.Struct, frozen=True, tag="spill"):
+    """Write the local checkpoints of these steps of `round` to the durable tier too."""
+
+    round: int
+    steps: tuple[int, ...]
+
+
 class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):
     """Inject a planned fault in the main thread, immediately or at the fault's step."""
 
@@ -347,6 +354,7 @@ ToRank = (
     | Locate
     | RequestParameterHashes
     | CancelSaves
+    | SpillSaves
     | InjectInRank
     | RescueOrder
     | Finish

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import trio
 
-from ...protocol.checkpoints import SaveReport, SaveReports
+from ...protocol.checkpoints import SaveEvent, SaveReport, SaveReports
 from ...protocol.messages.codec import (
     BadMessage,
     Envelope,
@@ -186,6 +186,11 @@ class ControllerLink:
 
     def deliver(self, message: Delivered) -> None:
         """Deliver `message` once, in order, to this controller or the next one."""
+        is_progress = isinstance(message, SaveReports) and {each.event for each in message.reports} == {
+            SaveEvent.PROGRESS
+        }
+        if is_progress and (not self.up or len(self._queue) > LIMIT // 10):
+            return  # it would be stale on arrival, and a long outage would fill the queue with such reports
         body = encode_body(message)
         by_relay = len(body) <= BODY_LIMIT and not is_urgent(message)
         if not by_relay and self._relaying is not None and self._relaying.has_relay:

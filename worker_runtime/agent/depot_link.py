@@ -314,6 +314,7 @@ def depot_begin_message(
         *(options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None),
         lists_all=settings.most_recent_k is not None,
         ckpt_step=settings.ckpt_step,
+        is_total=settings.save_is_total,
         listen=listen_address(host, settings.network_interface),
         trainer_save_dir=settings.trainer_save_dir if save in (None, settings.trainer_save_dir) else None,
     )

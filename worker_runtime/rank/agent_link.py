@@ -44,6 +44,7 @@ from ...protocol.messages.agent_rank import (
     Locate,
     Located,
     SaveVerdict,
+    SpillSaves,
     StopAt,
     ToRank,
     TrainOn,
@@ -105,6 +106,7 @@ class AgentLink(Generic[RunT]):
         self.orders: queue.SimpleQueue[RunT | Enter | Interrupt | Finish] = queue.SimpleQueue()
         """For the main thread: a round to run, an assignment as hot spare, or the end of a round or of the job."""
         self.interrupter = Interrupter(self.wake, self.note)
+        self.on_spill: Callable[[SpillSaves], None] = lambda order: None
         self.on_drop: Callable[[tuple[SaveId, ...]], None] = lambda saves: None
         """Called with checkpoints that can no longer be completed."""
         self.on_question: Callable[[RequestParameterHashes], HashedParameters] = lambda asked: HashedParameters(
@@ -282,6 +284,8 @@ class AgentLink(Generic[RunT]):
             self.send(self.on_question(order))
         elif isinstance(order, CancelSaves):
             self.on_drop(order.saves)
+        elif isinstance(order, SpillSaves):
+            self.on_spill(order)
         elif isinstance(order, InjectInRank):
             self._inject(order.fault)
         elif isinstance(order, RescueOrder):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
-from ...protocol.messages.agent_rank import Enter
+from ...protocol.messages.agent_rank import Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOrder
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
@@ -100,6 +100,7 @@ class Checkpoints:
         """The step of the latest `save` call in the current round."""
         self._cancelled: set[SaveId] = set()
         """The cancelled saves of the current round. The runtime thread adds to them and the main thread reads them."""
+        self._spills = SpillSaves(-1, ())
         self._close_lock = threading.Lock()
         """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
 
@@ -134,6 +135,15 @@ class Checkpoints:
         with self._close_lock:
             if self._checkpointer is not None:
                 self._checkpointer.drop(saves)
+
+    def spill(self, order: SpillSaves) -> None:
+        """Let the durable tier take over from a full local one. Runs in the runtime thread."""
+        self._spills = order
+
+    def report_pending(self) -> None:
+        """Report the staged checkpoints after a fault, so that the controller can wait for them."""
+        if self._checkpointer is not None:
+            self._checkpointer.report_pending()
 
     def can_be_last(self, step: int) -> bool:
         """Return whether a stop at `step` can leave a durable checkpoint of it.
@@ -267,6 +277,7 @@ class Checkpoints:
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,
+                spills=lambda step: self._spills.round == round.index and step in self._spills.steps,
                 is_tentative=lambda: self._stop.tentative and self._stop.step is not None,
                 must_repeat=self._must_repeat,
                 faults=enter.faults if enter is not None else NO_FAULTS,

@@ -339,6 +339,11 @@ class BeatPage:
         words[W_DYING] = ALIVE
         words[W_ROUND] = index
 
+    def note_progress(self) -> None:
+        """Restart the rank's hang timeouts, as the end of a pause does. Any thread may call this."""
+        with suppress(ValueError):  # the page has been unmapped
+            self.words[W_RESUMED] = monotonic_ns()
+
     def note_before_restore(self, is_before: bool) -> None:
         """Record whether the rank has yet to read the checkpoint of its round."""
         with suppress(ValueError):  # a script may read the checkpoint after the page has been unmapped

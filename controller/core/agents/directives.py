@@ -130,6 +130,7 @@ def _shared(job: JobState) -> Directive:
         exits=phase is Phase.RELEASE and len(round.exited) == round.size,
         locate=phase is Phase.RUN and round.hang.to_locate is not None,
         cancelled=round.checkpoints.cancelled if phase is Phase.RUN else (),
+        spills=round.transfers.spills if phase is Phase.RUN else (),
         watched_step=job.chaos.watched_step if phase is Phase.RUN else -1,
         limits=round.limits if phase is Phase.RUN else None,
         doubted=round.validation.doubted_steps if phase is Phase.RUN else (),

@@ -5,7 +5,7 @@ from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import escalation, learned_limits, rerun_elsewhere, resizing, round_summary, stopping
-from ..saves import certified, quarantine, rescue
+from ..saves import certified, quarantine, rescue, under_way
 from ..state import wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
@@ -33,7 +33,7 @@ def on_barrier_timeout(job: JobState) -> bool:
 def close_when_all_left(job: JobState) -> bool:
     """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
-    if round.to_settle or (Timer.BARRIER in job.timers and _needs_exit_status(job, round)):
+    if round.to_settle or under_way.is_awaited(job) or (Timer.BARRIER in job.timers and _needs_exit_status(job, round)):
         return False
     round.times.quiesced = job.now
     job.timers.pop(Timer.BARRIER, None)

@@ -6,7 +6,7 @@ from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
 from ..policies import chaos, hangs, script_requests, stopping
-from ..saves import fault_rate, shard_replication
+from ..saves import fault_rate, progress, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -33,6 +33,7 @@ def on_opened(job: JobState, event: Opened) -> None:
         job.retries.follow(event.past)
         past = event.past
         job.budget.inherit(past.rank_faults, past.restarts or past.carried_restarts, (past.function, past.step))
+        job.speeds.inherited_stop_s = job.speeds.next_stop_s = past.stop_s
         job.verdicts.inherit(event.past.cases)
         chaos.simulate(job, was_injected=event.past.simulated)
         job.learning.known = event.limits  # only the first controller loads these
@@ -95,6 +96,7 @@ def _restart_timers(job: JobState) -> None:
     """Restart all running timers, because the new controller may be on another node's clock."""
     settings = job.settings
     job.stop.reasons.clear()
+    progress.on_failover(job)
     job.round.hang.heartbeat_at.clear()
     job.round.hang.printed_at = job.now
     # Agents that have stopped their ranks do not reconnect.

@@ -18,11 +18,11 @@ from . import reconfiguring, straggler_actions
 
 
 def abort_on_fault(job: JobState) -> bool:
-    """Abort the round if it has a fault. If a stop was requested, end the job instead, unless a rescue is possible."""
+    """Abort the round if it has a fault. If a stop was requested, end the job instead, unless work can be saved."""
     round = job.round
     if not round.faults.findings:
         return False
-    if job.stop.request is not None and not stopping.may_rescue(job):
+    if job.stop.request is not None and not stopping.can_save_after_fault(job):
         return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
     if not round.faults.has_failure:

@@ -8,9 +8,10 @@ Rules:
    final, and the step after it is the first that no rank has passed. All ranks stop there and save that step.
    `parking.py` may lower it by one.
 2. The round then completes as usual, and the job exits with the request's code.
-3. `preempt_time` bounds the whole stop: the step, the checkpoint, its commit, and the rest of the script. If no rank
-   has ever checked whether to stop, `termination_grace_time` applies instead, and checkpoints in progress are waited
-   for. The job ends at once after that time, after a fault, or when the same requester asks again. No new round starts.
+3. `preempt_time` bounds the whole stop: the step, the checkpoint, its commit, and the rest of the script.
+   `stop_deadline.py` extends it for slow storage. If no rank has ever checked whether to stop,
+   `termination_grace_time` applies instead, and checkpoints in progress are waited for. The job ends at once after that
+   time, after a fault that leaves nothing to save, or when the same requester asks again. No new round starts.
    A trainer with its own signal handler gets the signal, and the full time even if a rank fails.
 4. Requests from several sources count as one, because a scheduler signals all processes within moments, and some of
    them twice. A request to end the job for good overrides a request to requeue it.
@@ -23,14 +24,14 @@ from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import StopLateEvent, StoppingEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
-from ..saves import missed_saves, orders, outcomes, shard_replication
+from ..saves import missed_saves, orders, outcomes, progress, shard_replication, under_way
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import ALIVE, SlotRecord
 from ..state.round import RoundState
-from . import parking
+from . import parking, stop_deadline
 
 ASKED = "warning"
 """The log level of a requested stop, which is not an error but leaves the training incomplete."""
@@ -46,7 +47,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
         stop.request = event
         if job.phase in IN_THE_FUNCTION and job.round.times.entered is not None:
             _begin(job, event)
-        elif job.phase is JobPhase.ABORTING and may_rescue(job):
+        elif job.phase is JobPhase.ABORTING and can_save_after_fault(job):
             start_deadline(job)
             job.touch_all()
         elif job.phase is JobPhase.RELEASED and _is_saving(job):
@@ -84,6 +85,8 @@ def _limit(job: JobState) -> str:
     settings, grace_s = job.settings, job.settings.termination_grace_time
     if settings.lead_s == grace_s or (job.stop.step == 0 and not (job.stop.saves_last or job.stop.own_handlers)):
         return f"{grace_s:g} s (termination_grace_time)"
+    if job.stop.is_extended:
+        return f"{job.stop.until - job.stop.began:.0f} s (preempt_time={settings.preempt_time:g}, extended to save)"
     return f"{settings.lead_s:g} s (preempt_time={settings.preempt_time:g})"
 
 
@@ -113,9 +116,14 @@ def may_rescue(job: JobState) -> bool:
     return job.round.rescue.is_possible and not job.stop.own_handlers
 
 
+def can_save_after_fault(job: JobState) -> bool:
+    """Whether a stopping job has a reason to outlast a fault: a rescue, or a checkpoint that all ranks have staged."""
+    return may_rescue(job) or (not job.stop.own_handlers and under_way.best(job) is not None)
+
+
 def has_begun_last_save(job: JobState) -> bool:
-    """Whether any rank has written its shard of the step after which all ranks stop."""
-    return 0 < job.stop.step <= max(job.round.checkpoints.shard_steps.values(), default=-1)
+    """Whether any rank has staged its shard of the step after which all ranks stop."""
+    return 0 < job.stop.step <= max((-1, *job.round.checkpoints.shard_steps.values(), *progress.steps(job)))
 
 
 def _is_working(record: SlotRecord, round: RoundState) -> bool:
@@ -136,7 +144,7 @@ def agree(job: JobState) -> bool:
     if stop.request is None:
         return False
     if job.is_due(Timer.GRACE):
-        stop.last_saves = missed_saves.pending_steps(job)
+        stop.last_saves = _unfinished_steps(job)
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
@@ -153,11 +161,13 @@ def _await_last_save(job: JobState) -> None:
 
 def start_deadline(job: JobState) -> None:
     """Start the deadline of an orderly stop, or restart it after a failover."""
-    limit = lead_s(job)
-    job.stop.until = job.now + limit
+    stop = job.stop
+    stop.began, stop.advanced_at, stop.advancing = job.now, None, set()
+    limit = stop_deadline.first_limit_s(job, lead_s(job))
+    stop.until, stop.is_extended = job.now + limit, limit > lead_s(job)
     job.arm(Timer.GRACE, limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
-        job.arm(Timer.RESCUE, limit / 2)
+        job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))
 
 
 def _set_stop_step(job: JobState) -> None:
@@ -193,7 +203,13 @@ def _is_saving(job: JobState) -> bool:
     """Whether a checkpoint that the orderly stop waits for is in progress."""
     if job.phase is JobPhase.RELEASED and (shard_replication.are_awaited(job) or outcomes.may_be_writing(job)):
         return True
-    return bool(job.stop.last_saves & missed_saves.pending_steps(job)) or orders.is_committing(job)
+    if job.phase is JobPhase.RELEASED and progress.steps(job):
+        return True
+    return bool(job.stop.last_saves & _unfinished_steps(job)) or orders.is_committing(job)
+
+
+def _unfinished_steps(job: JobState) -> set[int]:
+    return missed_saves.pending_steps(job) | progress.steps(job)
 
 
 def _log_late_ranks(job: JobState) -> None:

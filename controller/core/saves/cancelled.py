@@ -4,10 +4,14 @@ A rank decides by itself to skip a checkpoint. If the other ranks kept writing t
 busy, and they might skip the next checkpoint, which the first rank does write. Under sustained load no checkpoint would
 ever complete. All ranks are therefore notified to abandon the checkpoint immediately.
 
-Only a failure cancels a checkpoint, and the list changes only when one is added. A successful checkpoint thus costs
+The same holds for the durable part of a checkpoint that one rank has replaced by a newer one, once the local part is
+complete.
+
+Only these and a stop cancel a checkpoint. The list changes only when one is added. A successful checkpoint costs
 nothing here, and each cancellation is broadcast once.
 """
 
+from ....protocol.checkpoints import REPLACED, SaveId
 from ..state.job_state import JobState
 from ..state.saves import CheckpointRecord, OnTier
 
@@ -17,11 +21,17 @@ LISTED = 16
 
 def consider(job: JobState, record: CheckpointRecord) -> None:
     """After a rank failed to write or skipped its shard, cancel the checkpoint if it can complete on no tier."""
-    listed = job.round.checkpoints.cancelled
     lacking = all(tier.dropped or (tier.failed and not tier.complete) for tier in _target_tiers(job, record))
-    if lacking and record.save not in listed and _is_awaited(job, record):
-        kept = [save for save in listed if _is_awaited(job, job.saves.records.get(save))]
-        job.round.checkpoints.cancelled = tuple(sorted((*kept, record.save))[-LISTED:])
+    if lacking and _is_awaited(job, record):
+        cancel(job, record.save)
+
+
+def cancel(job: JobState, save: SaveId) -> None:
+    """Order all ranks to abandon their unwritten shards of a checkpoint."""
+    listed, writing = job.round.checkpoints.cancelled, {each for each, _ in job.round.transfers.writes}
+    if save not in listed:
+        kept = [each for each in listed if each in writing or _is_awaited(job, job.saves.records.get(each))]
+        job.round.checkpoints.cancelled = tuple(sorted((*kept, save))[-LISTED:])
         if job.round.checkpoints.cancelled != listed:
             job.touch_all()
 
@@ -32,6 +42,8 @@ def _is_awaited(job: JobState, record: CheckpointRecord | None) -> bool:
 
 
 def _target_tiers(job: JobState, record: CheckpointRecord) -> list[OnTier]:
+    if record.local.complete and REPLACED in record.durable.failures:
+        return [record.durable]
     if record.alone is not None:
         return [record.on[record.alone]]
     settings = job.settings

@@ -11,6 +11,7 @@ Rules:
 
 from ....protocol.checkpoints import (
     GIVEN_UP,
+    REPLACED,
     CommitOrder,
     SaveEvent,
     SaveReport,
@@ -24,6 +25,7 @@ from ....protocol.log_events.checkpoints import (
     LocalSaveEvent,
     NameTakenEvent,
     SaveFailedEvent,
+    SaveReplacedEvent,
     SuperfluousEvent,
     UnpublishedEvent,
 )
@@ -32,7 +34,19 @@ from ..state.job_state import JobState
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, PendingCommit, TierState
-from . import cancelled, lead_time, orders, outcomes, record_limits, repeating, retention, shard_replication
+from . import (
+    cancelled,
+    lead_time,
+    orders,
+    outcomes,
+    progress,
+    record_limits,
+    repeating,
+    retention,
+    shard_replication,
+    speeds,
+    takeover,
+)
 
 MAX_LOGGED_ERRORS = 4
 """Distinct errors logged per checkpoint and tier. Errors that name a file differ for every rank."""
@@ -57,10 +71,8 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
     known_count = len(job.saves.records)
     for report in outcomes.take_drop_ins(job, reports):
         match report.event:
-            case SaveEvent.WRITTEN:
-                _written(job, report, agent, stock=stock)
-            case SaveEvent.FAILED:
-                _failed(job, report, stock=stock)
+            case SaveEvent.WRITTEN | SaveEvent.FAILED | SaveEvent.PROGRESS:
+                _take_shard(job, report, agent, stock=stock)
             case SaveEvent.BAD:
                 _bad(job, report)
             case SaveEvent.PUBLISHED:
@@ -74,6 +86,17 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
     if len(job.saves.records) > known_count and job.round.seats:
         record_limits.forget_deleted(job)
         record_limits.forget_old_commits(job)
+
+
+def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
+    if not stock or job.round.transfers.writes:
+        progress.take(job, report)
+    if report.event is SaveEvent.WRITTEN:
+        _written(job, report, agent, stock=stock)
+    elif report.event is SaveEvent.FAILED:
+        _failed(job, report, stock=stock)
+    if skip := takeover.missed_spill(job, report):
+        _failed(job, skip, stock=stock)
 
 
 def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
@@ -128,6 +151,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         tier.digests[report.rank] = report.digest
         tier.nbytes += report.nbytes
         tier.seconds = max(tier.seconds, report.seconds)
+        tier.write_s = max(tier.write_s, report.write_s)
     if report.tier is Tier.LOCAL:
         record.confirmed = record.confirmed or (stock and not report.unconfirmed)
         _add_holder(job, record, report)
@@ -142,6 +166,7 @@ def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveRepor
     job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
     if report.last or report.tier is outcomes.storing_tier(job):
         outcomes.note_begun(job, record.save, last=report.last)
+    record.is_wanted = record.is_wanted or report.last
     if report.alone:
         record.alone = report.tier
     if record.reported_at is None:
@@ -191,6 +216,8 @@ def _complete(
     elif round is not None:
         job.budget.saved(record.step)
         round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
+    if round is not None:
+        _measure(job, record, tier)
     if tier is Tier.DURABLE:
         digests = record.durable.digests
         record.digest = checkpoint_digest(digests[rank] for rank in range(record.world_size))
@@ -207,7 +234,19 @@ def _complete(
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     job.log(LocalSaveEvent(text, level="debug", step=record.step))
+    if round is not None and REPLACED in record.durable.failures:
+        cancelled.consider(job, record)
     retention.drop_superseded(job, tier)
+
+
+def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """Learn from a checkpoint that the current round has completed on `tier`."""
+    on = record.on[tier]
+    takeover.note_complete(job, record, tier)
+    if on.write_s:
+        speeds.note_written(job, tier, on.write_s)
+    if job.settings.save is None:
+        lead_time.note_stored(job, on.seconds)
 
 
 # ---- failed and damaged shards --------------------------------------------------------------------------------
@@ -221,6 +260,7 @@ def _failed(job: JobState, report: SaveReport, *, stock: bool) -> None:
     tier = record.on[report.tier]
     if not copy and not stock:
         _note_rank_report(job, record, report)
+        takeover.note_failed(job, report)
     if not copy and report.tier is outcomes.storing_tier(job) and report.why != GIVEN_UP:
         outcomes.note_shard_failed(job, report)
     if report.why not in tier.failures and report.why != GIVEN_UP:
@@ -241,6 +281,9 @@ def _is_own_shard(job: JobState, report: SaveReport) -> bool:
 
 
 def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) -> None:
+    if report.why == REPLACED:
+        _log_replaced(job, report)
+        return
     if logged >= MAX_LOGGED_ERRORS:
         return
     what = (
@@ -253,6 +296,15 @@ def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) 
         after = "; further errors for this checkpoint are not logged"
     text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
     job.log(SaveFailedEvent(text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value))
+
+
+def _log_replaced(job: JobState, report: SaveReport) -> None:
+    if report.save.step in job.round.transfers.spills:
+        return
+    text = f"{report.save} is left out on the {report.tier.value} tier, which is slower than the save interval"
+    level = "debug" if job.saves.replacement_logged else "warning"
+    job.saves.replacement_logged = True
+    job.log(SaveReplacedEvent(f"{text}; the newest waiting checkpoint is written", level=level, step=report.save.step))
 
 
 def give_up(job: JobState, record: CheckpointRecord, ranks: list[int]) -> None:
@@ -380,7 +432,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         _log_commit(job, record, durable_s)
     if is_news and record.ours:
         job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
-        lead_time.check_lead_time(job, record, durable_s)
+        lead_time.note_stored(job, record.durable.seconds + report.seconds)
     _retry_queued(job, record.step, agent)
     retention.drop_superseded(job, Tier.DURABLE)
     if job.settings.replication:  # a newer durable checkpoint makes those kept for their replicas unnecessary

@@ -10,8 +10,8 @@ not called `save` for that step, and that
   whole checkpoint interval ahead, measured in its own pings.
 
 A checkpoint is abandoned only when this holds for every rank that has not reported, so that the message names them all.
-It is also abandoned `save_timeout` after its first shard was reported, and when the function has completed and all
-processes have exited.
+It is also abandoned if no rank's write has advanced for `save_timeout` since its first shard was reported, and when the
+function has completed and all processes have exited.
 """
 
 from ....protocol.log_events.checkpoints import SavePassedEvent
@@ -70,7 +70,7 @@ def _may_get_a_shard(round: RoundState, record: CheckpointRecord) -> bool:
 
 
 def expire(job: JobState) -> bool:
-    """Abandon the checkpoints whose first shard was reported more than `save_timeout` ago."""
+    """Abandon the checkpoints that have some shards, and have not advanced for `save_timeout`."""
     limit = job.settings.save_timeout
     waiting = _pending(job) if job.phase in IN_THE_FUNCTION else []
     if not waiting:
@@ -163,6 +163,6 @@ def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str
 
 
 def _since(record: CheckpointRecord) -> float:
-    """Return when the first rank reported on the pending checkpoint `record`."""
+    """Return when the pending checkpoint `record` last advanced."""
     assert record.reported_at is not None
     return record.reported_at

@@ -3,12 +3,12 @@
 Rules:
 1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
-   interrupted, or that `on_busy=skip` has left out, has not failed.
+   interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
 3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer saves by other means.
 4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
 """
 
-from ....protocol.checkpoints import BUSY, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.checkpoints import BUSY, REPLACED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from ....protocol.messages.controller_agent import Stage
@@ -18,7 +18,7 @@ from ..state.roster import ALIVE, SlotRecord
 from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
 
-_BUSY = tuple(SKIPPED + why for why in BUSY)
+_BUSY = (*(SKIPPED + why for why in BUSY), REPLACED)
 _WRITER_GONE = ("the job ended before it was written", "the writer process died")
 """How a shard fails if a fault ends its rank's processes."""
 

@@ -11,7 +11,11 @@ Rules:
    state can cause, a step is not rescued if it was reached before, or if the step before it failed in the same way.
    So a job cannot evade quarantine and the restart budget by advancing one step in each round. In these two cases
    the decision waits for the signal of a dying rank, which distinguishes a crash from a SIGKILL.
+7. A rescue must pay: all ranks idle during it, so it is not begun if computing its steps again is faster. One that has
+   begun continues while it advances. It avoids a full tier.
 """
+
+from math import inf
 
 from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.faults import DEVICE_FAULT, LINK_FLAP, Fault, FaultKind
@@ -24,7 +28,10 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import ALIVE, SlotStatus
 from ..state.saves import CheckpointRecord
-from . import quarantine, retention
+from . import quarantine, resumable, retention, speeds, under_way
+
+ALWAYS_PAYS_S = 5.0
+"""A rescue this short is always made. Restarts vary by as much, and repeated steps also repeat their side effects."""
 
 _WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
 _DEVICE_ERRORS = frozenset({DEVICE_FAULT, "AcceleratorError"})
@@ -50,7 +57,7 @@ def decide(job: JobState, *, may_wait: bool = True) -> bool:
         _refuse_suspect_state(job, newest)
         rescue.order = _order(job, {rank: rescue.offers[rank] for rank in sorted(round.to_settle)})
     except _NoRescue as why:
-        if newest < 0 or _usable_step(job) < newest:
+        if newest < 0 or resumable.usable_step(job) < newest:
             _log_fallback(job, newest, str(why))
     job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
     if rescue.order.step >= 0:
@@ -145,9 +152,9 @@ def _order(job: JobState, offers: dict[int, RescueOffer]) -> RescueOrder:
 
 def _order_for(job: JobState, offers: dict[int, RescueOffer], step: int) -> RescueOrder:
     round, settings = job.round, job.settings
-    is_overdue = _is_overdue(job, step)
+    is_overdue = _is_overdue(job, step) and _durable_copy_pays(job, step)
     needs_durable = settings.save is not None and (is_overdue or _may_lose_local_tier(job))
-    if _usable_step(job, durable=needs_durable) >= step:
+    if resumable.usable_step(job, durable=needs_durable) >= step:
         return RescueOrder(round.index)
     able = {rank: offer for rank, offer in offers.items() if step in (offer.step, offer.next_step)}
     absent = [rank for rank in round.seats if rank not in able]
@@ -158,15 +165,43 @@ def _order_for(job: JobState, offers: dict[int, RescueOffer], step: int) -> Resc
     holders = {rank: holder for holder, offer in reversed(able.items()) for rank, at in offer.capsules if at == step}
     if lost := [rank for rank in unwritten if rank not in holders]:
         raise _NoRescue(f"no surviving replica has the state of {wording.ranks(lost)}")
+    _refuse_unless_it_pays(job, step, tiers[0])
     limit_s = min(settings.barrier_timeout, settings.save_timeout)
+    total_s = settings.save_timeout if settings.save_is_total else inf
     round.rescue.is_periodic = joins or is_overdue
     stand_ins = tuple((rank, holders[rank]) for rank in unwritten)
-    return RescueOrder(round.index, step, tiers, tuple(absent), stand_ins, joins, limit_s)
+    return RescueOrder(round.index, step, tiers, tuple(absent), stand_ins, joins, limit_s, total_s)
+
+
+def _refuse_unless_it_pays(job: JobState, step: int, tier: Tier) -> None:
+    """Raise _NoRescue if the job is back at `step` sooner from another checkpoint, which may still be under way."""
+    write_s, usable = speeds.write_s(job, tier) or 0.0, resumable.usable_step(job)
+    if job.settings.save_is_total and write_s > job.settings.save_timeout:
+        raise _NoRescue(f"writing it takes {write_s:.0f} s, more than save_timeout={job.settings.save_timeout:g}")
+    if write_s <= ALWAYS_PAYS_S or job.stop.holds or _may_lose_local_tier(job) or speeds.has_forgone(job, usable):
+        return
+    again_s = speeds.work_s(job, usable, step)
+    if (other := under_way.best(job)) is not None and other.pays:
+        if other.key[0].step == step:
+            return
+        again_s = min(again_s, other.rest_s + speeds.work_s(job, other.key[0].step, step))
+    if write_s > again_s:
+        speeds.note_forgone(job, usable)
+        raise _NoRescue(f"writing it takes {write_s:.0f} s, and reaching it again only {again_s:.0f} s")
+
+
+def _durable_copy_pays(job: JobState, step: int) -> bool:
+    """Whether a rescue that the local tier can take should also replace a missed durable checkpoint."""
+    write_s = speeds.write_s(job, Tier.DURABLE) or 0.0
+    if job.settings.non_persistent_local_ckpt_dir is None or Tier.LOCAL in job.speeds.full or write_s <= ALWAYS_PAYS_S:
+        return True
+    return write_s <= speeds.DURABLE_SHARE * speeds.work_s(job, resumable.durable_step(job, step), step)
 
 
 def _tiers(job: JobState, record: CheckpointRecord | None, *, durable: bool, joins: bool) -> tuple[Tier, ...]:
     """Return the tiers to write. A checkpoint that the trainer has begun is completed on one tier only."""
-    if job.settings.non_persistent_local_ckpt_dir is None:
+    settings, full = job.settings, job.speeds.full.keys()
+    if settings.non_persistent_local_ckpt_dir is None or (settings.save is not None and full == {Tier.LOCAL}):
         tiers = (Tier.DURABLE,)
     elif not joins:
         return (Tier.LOCAL, Tier.DURABLE) if durable else (Tier.LOCAL,)
@@ -175,23 +210,11 @@ def _tiers(job: JobState, record: CheckpointRecord | None, *, durable: bool, joi
         lacks_node = record is not None and not record.local.held.keys() <= job.depots.reachable()
         if lacks_node and job.settings.save is None:
             raise _NoRescue("its checkpoint has shards on a lost node")
+        durable = durable and (Tier.DURABLE not in full or _may_lose_local_tier(job))
         tiers = (Tier.DURABLE,) if durable or lacks_node else (Tier.LOCAL,)
     if record is not None and (record.on[tiers[0]].failed or record.on[tiers[0]].dropped):
         raise _NoRescue("a rank has failed to write its checkpoint, or has skipped it")
     return tiers
-
-
-def _usable_step(job: JobState, *, durable: bool = False) -> int:
-    """Return the highest step that the round has saved or has resumed from. durable: ignore the local tier."""
-    round, reachable = job.round, job.depots.reachable()
-    resumed = round.resumes_from.resume.save if round.resumes_from is not None else None
-    steps = (
-        record.step
-        for record in job.saves.records.values()
-        if record.save == resumed or (record.ours and record.save.round == round.index)
-        if record.durable.sound or (not durable and record.local_is_good(reachable))
-    )
-    return max(steps, default=-1)
 
 
 def _is_overdue(job: JobState, step: int) -> bool:
@@ -199,7 +222,7 @@ def _is_overdue(job: JobState, step: int) -> bool:
     if job.settings.save is None:
         return False
     records = [record for record in job.saves.records.values() if record.function == job.completed]
-    last = max((record.step for record in records if record.durable.sound and record.step <= step), default=0)
+    last = resumable.durable_step(job, step)
     if isinstance(every := job.settings.save_interval, int):
         return step // every > last // every
     begun = (record for record in records if record.ours and record.save.round == job.round.index)

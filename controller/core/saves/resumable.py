@@ -1,4 +1,4 @@
-"""Finds the checkpoint that a later attempt of the job would resume from, if this attempt ended now."""
+"""Finds the step that the next round, or a later attempt of the job, would resume from if nothing more were saved."""
 
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
 from ..state.job_state import JobState
@@ -15,3 +15,22 @@ def last_step(job: JobState) -> int:
     left = abandoned_by_rollback((record.save for record in good), youngest=job.epoch)
     frameworks = job.script.framework_step if job.script.framework_function == function else -1
     return max([frameworks, *(record.step for record in good if record.save not in left)])
+
+
+def usable_step(job: JobState, *, durable: bool = False) -> int:
+    """Return the highest step that the round has saved or has resumed from. durable: ignore the local tier."""
+    round, reachable = job.round, job.depots.reachable()
+    resumed = round.resumes_from.resume.save if round.resumes_from is not None else None
+    steps = (
+        record.step
+        for record in job.saves.records.values()
+        if record.save == resumed or (record.ours and record.save.round == round.index)
+        if record.durable.sound or (not durable and record.local_is_good(reachable))
+    )
+    return max(steps, default=-1)
+
+
+def durable_step(job: JobState, up_to: int) -> int:
+    """Return the current function's highest step up to `up_to` that is complete on the durable tier, or 0."""
+    records = (record for record in job.saves.records.values() if record.function == job.completed)
+    return max((record.step for record in records if record.durable.sound and record.step <= up_to), default=0)

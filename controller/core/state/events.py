@@ -94,6 +94,12 @@ class StopAsked(msgspec.Struct, frozen=True, tag="stop_asked"):
     drains: bool = False
 
 
+class AllocationEnds(msgspec.Struct, frozen=True, tag="allocation_ends"):
+    """The scheduler kills the job in `left_s` seconds; None if the job no longer has a known time limit."""
+
+    left_s: float | None
+
+
 class SavesReported(msgspec.Struct, frozen=True, tag="saved"):
     """An agent has reported the results of checkpoint operations."""
 
@@ -221,6 +227,7 @@ Event = (
     | Silent
     | Orphaned
     | StopAsked
+    | AllocationEnds
     | SavesReported
     | InventoryReceived
     | DirectoriesUnwritable

@@ -34,6 +34,7 @@ from .saves import Saves
 from .script import ScriptState
 from .storage import SaveOutcomes, TentativeRestart
 from .training import TrainingState
+from .transfers import Speeds
 from .verdicts import Verdicts
 
 STOP_GRACE_S = 10.0
@@ -88,7 +89,17 @@ class StopState:
     reasons: dict[str, float] = field(default_factory=dict[str, float])
     """When each request to end the job first arrived, by its reason."""
     until: float = 0.0
-    """The deadline for the whole stop."""
+    """The deadline for the whole stop; see `policies/stop_deadline.py`."""
+    began: float = 0.0
+    """When that deadline was started."""
+    is_extended: bool = False
+    """Whether the deadline is later than the settings alone would make it."""
+    advancing: set[int] = field(default_factory=set[int])
+    """The steps of the checkpoints that have reported progress since `began`."""
+    advanced_at: float | None = None
+    """When one of them last did."""
+    review_at: float = 0.0
+    """When to check again whether the last checkpoint will meet the deadline."""
     saves_last: bool = False
     """Whether the job ends as soon as the checkpoints in progress are done, without waiting for the ranks."""
     last_saves: set[int] = field(default_factory=set[int])
@@ -166,6 +177,9 @@ class JobState:
     saves: Saves = field(default_factory=Saves)
     outcomes: dict[int, SaveOutcomes] = field(default_factory=dict[int, SaveOutcomes])
     """How the newest checkpoints of each resilient function have ended."""
+    speeds: Speeds = field(default_factory=Speeds)
+    ends_at: float | None = None
+    """When the scheduler kills the job, on the current controller's clock; None if that is unknown."""
     training: TrainingState = field(default_factory=TrainingState)
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
@@ -252,7 +266,9 @@ class JobState:
             worked_s = times.ran_s or self.now - times.runs_since
         retries = self.retries.for_next_attempt(self._reached, budget.restarts_at(-1, worked_s))
         cases = self.verdicts.for_next_attempt()
-        return msgspec.structs.replace(retries, simulated=self.chaos.has_simulated, cases=cases)
+        return msgspec.structs.replace(
+            retries, simulated=self.chaos.has_simulated, cases=cases, stop_s=self.speeds.next_stop_s
+        )
 
     def function_of(self, save: SaveId) -> int:
         """Return the index of the resilient function that saved the checkpoint, or -1 if an earlier job saved it."""

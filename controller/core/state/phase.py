@@ -63,6 +63,8 @@ class Timer(str, Enum):
     """Deadline for the ranks of a hung round to report where they are blocked."""
     BARRIER = "barrier"
     """Deadline for ranks to leave the training function after a fault."""
+    WRITE = "write"
+    """When to review the wait for a checkpoint that was being written at a fault."""
     RESPAWN = "respawn"
     """Deadline for new processes to become ready for the next round."""
     REPLACEMENT = "replacement"

@@ -28,6 +28,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     rolled_back_to: the `ckpt_step` and `rollback_id` since which `step` is counted, if any.
     carried_restarts: the restarts without progress of an attempt that was stopped, as by its time limit. The next
         attempt continues this count, because a slow crash loop may never use up its restarts in one allocation.
+    stop_s: the measured time that a stop needs; 0 if `preempt_time` is enough.
     """
 
     retries: int = 0
@@ -40,6 +41,7 @@ class AttemptCarryover(msgspec.Struct, frozen=True, omit_defaults=True):
     restarts: int = 0
     rolled_back_to: tuple[int, int | None] | None = None
     carried_restarts: int = 0
+    stop_s: float = 0.0
 
 
 class Retries:

@@ -23,6 +23,7 @@ from .round_records import (
     RoundValidation,
     Times,
 )
+from .transfers import RoundTransfers
 
 
 @dataclass(slots=True)
@@ -71,6 +72,7 @@ class RoundState:
     activities: Activities = field(default_factory=Activities)
     validation: RoundValidation = field(default_factory=RoundValidation)
     checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)
+    transfers: RoundTransfers = field(default_factory=RoundTransfers)
     rescue: RoundRescue = field(default_factory=RoundRescue)
     stragglers: RoundStragglers = field(default_factory=RoundStragglers)
 

@@ -106,6 +106,8 @@ class OnTier:
     nbytes: int = 0
     seconds: float = 0.0
     """The time from the call of `save` until the last shard was written."""
+    write_s: float = 0.0
+    """The longest time that a shard took to write, without its wait behind other shards."""
 
     def move_to(self, state: TierState) -> None:
         """Set the checkpoint's state on this tier. Raise IllegalTransition, a bug, if that change is forbidden."""
@@ -183,11 +185,13 @@ class CheckpointRecord:
     is_partial: bool = False
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     is_rescue: bool = False
-    """Whether it was saved at a fault, in addition to the periodic checkpoints; see `saves/rescue.py`."""
+    """Whether it was saved in addition to the periodic checkpoints; see `saves/rescue.py` and `saves/takeover.py`."""
+    is_wanted: bool = False
+    """Whether the trainer has passed `last=True`."""
     alone: Tier | None = None
     """The only tier that the checkpoint goes to, or None for all configured tiers."""
     reported_at: float | None = None
-    """When the first rank reported on its shard."""
+    """When the first rank reported on its shard, or another rank's write last advanced since then."""
     pending_ranks: list[int] = field(default_factory=list[int])
     """Cache of the ranks that may still write their shards, after other ranks went past the step without saving."""
     on: dict[Tier, OnTier] = field(init=False, repr=False)
@@ -340,6 +344,8 @@ class Saves:
     tallies: dict[Tier, StepTally] = field(default_factory=lambda: {tier: StepTally() for tier in Tier})
     lead_time_logged: bool = False
     """Whether the warning that `preempt_time` is too short has been logged."""
+    replacement_logged: bool = False
+    """Whether the warning that the durable tier is slower than `save_interval` has been logged."""
     passed: int = 0
     """The number of checkpoints abandoned because some ranks did not save them."""
     base_age: Age | None = None

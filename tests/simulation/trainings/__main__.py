@@ -2,6 +2,7 @@
 
 python -m tests.simulation.trainings 17
 python -m tests.simulation.trainings 0 1000
+python -m tests.simulation.trainings 2000000 2000300    # slow storage
 """
 
 import sys

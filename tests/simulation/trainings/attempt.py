@@ -28,6 +28,8 @@ class Attempt(World):
 
     write_s = 0.2
     """The longest time that a durable shard takes."""
+    slow_write_s: float | None = None
+    """If set, the same for a disk that writes one shard per rank at a time; see `slow_writer.py`."""
     is_old_release = False
     """Whether the job stores no identity, like the releases before that existed."""
 

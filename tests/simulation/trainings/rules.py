@@ -142,6 +142,9 @@ def _check_stored(attempt: Attempt, code: int, text: str) -> None:
         # Until a script has restored or saved a checkpoint, perdure must assume that it saves by other means.
         is_unknown = last.has_failed and last.resume is None and not attempt.has_written
         require(final or is_stored or is_unknown, Rule.STORED, f"{text}, and step {last.step} is not stored")
+    elif code == ExitCode.REQUEUE and attempt.slow_write_s is not None:
+        may_lose = last.has_failed or attempt.had_storage_fault or last.step == (last.resume and last.resume.step)
+        require(final or is_stored or may_lose, Rule.PLANNED, f"{text}, and step {last.step} is not stored")
     elif code == ExitCode.NOT_STORED and not last.has_failed:
         require(not is_stored, Rule.STORED, f"{text}, although step {last.step} is stored")
         require(attempt.had_storage_fault, Rule.STORED, f"{text}, although the storage works")

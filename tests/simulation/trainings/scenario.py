@@ -21,6 +21,9 @@ from .training import Training
 PAIRS = list(combinations(SITUATIONS, 2))
 """Each seed favors one of these pairs, so that a few hundred seeds reach each of them within one attempt."""
 
+SLOW_SEEDS = range(2_000_000, 3_000_000)
+"""With these seeds, a durable write takes up to ten save intervals, which is longer than `save_timeout`."""
+
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
 END_WITHIN_S = 2000.0
@@ -78,6 +81,8 @@ class Scenario:
             save_timeout=20.0,
             **values,
         )
+        if self._seed in SLOW_SEEDS:
+            settings = msgspec.structs.replace(settings, save_timeout=6.0, save_timeout_mode="stall", preempt_time=60.0)
         steps, marks_updates, saves_after_loop = (
             chance.choice((25, 33, 40)),
             chance.random() < 0.6,
@@ -137,6 +142,8 @@ class Scenario:
         attempt.exit_delay_s = 4.0 if "late exit signal" in self._favored else chance.choice((0.01, 0.5, 4.0))
         attempt.is_old_release = len(self.attempts) == 1 and chance.random() < 0.15
         attempt.write_s = chance.choice((0.05, 0.2, 1.5))
+        if self._seed in SLOW_SEEDS:
+            attempt.slow_write_s = chance.choice((0.0, 0.5, 1.0, 3.0, 10.0, chance.uniform(0.0, 10.0)))
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
         while not (attempt.controller.finished and not attempt.living()) and attempt.clock.step(END_WITHIN_S):

@@ -44,6 +44,7 @@ from perdure.protocol.messages.agent_rank import (
     Passed,
     Returned,
     SaveVerdict,
+    SpillSaves,
     StopAt,
     ToRank,
     TrainOn,
@@ -56,6 +57,7 @@ from ..ranks import Place, SimRank
 from ..saving import BUFFERS
 from ..storage import digest_of
 from .disks import FAILING, Checkpoint
+from .slow_writer import Shard, SlowWriter
 from .training import ScriptFault, Where
 
 if TYPE_CHECKING:
@@ -125,6 +127,8 @@ class Trainer(SimRank):
         self._rescue_order: RescueOrder | None = None
         self._verdict: SaveVerdict | None = None
         self._called_off = 0
+        self._spills: tuple[int, ...] = ()
+        self._slow_writer = SlowWriter(self)
         self._last_save: SaveId | None = None
         """The checkpoint for which the script has passed `last=True`."""
         self._saved: dict[int, list[Tier]] = {}
@@ -158,6 +162,8 @@ class Trainer(SimRank):
                 self._rescue_order = message
             case SaveVerdict(round=self.round):
                 self._verdict = message
+            case SpillSaves(round=self.round):
+                self._spills = message.steps
             case StopAt(round=self.round):
                 self._stop_order = message
             case TrainOn(round=self.round):
@@ -264,7 +270,7 @@ class Trainer(SimRank):
         if stops or last:
             self._save(tiers, last=last)
         elif due := due_tiers(step, settings.non_persistent_save_interval, settings.save_interval):
-            self._save(tiers if Tier.DURABLE in due else due, last=False)
+            self._save(tiers if Tier.DURABLE in due or step in self._spills else due, last=False)
         if stops:
             self._confirm_stop()
         else:
@@ -337,36 +343,47 @@ class Trainer(SimRank):
         save = self.attempt.begin_checkpoint(self, is_rescue=False)
         self._saved[save.step], self._last_save = tiers, save if last else None
         waits = last or (self._stop_order is not None and save.step >= self._stop_order.step)
-        if save in self._cancelled or (len(self._writing) >= BUFFERS and not waits):
+        busy = len(self._writing)
+        if self.attempt.slow_write_s is not None:  # the first tier releases the buffer
+            busy = sum(self._tiers[0] in left for left in self._writing.values())
+        if save in self._cancelled or (busy >= BUFFERS and not waits):
             for tier in tiers:
                 self._report(save, self.rank, tier, GIVEN_UP if save in self._cancelled else SKIPPED + BUSY[0])
         else:
-            self._write(save, self.rank, tiers)
+            self._write(save, self.rank, tiers, is_periodic=not waits)
 
-    def _write(self, save: SaveId, rank: int, tiers: list[Tier]) -> None:
+    def _write(self, save: SaveId, rank: int, tiers: list[Tier], *, is_periodic: bool = False) -> None:
         seconds = 0.0
         for tier in tiers:
             self._writing.setdefault((save, rank), []).append(tier)
+            if tier is Tier.DURABLE and (slow_s := self.attempt.slow_write_s) is not None:
+                needs_s = 0.001 + slow_s * self.clock.chance.uniform(0.7, 1.0)
+                writer = SlowWriter(self) if self._rescue_order else self._slow_writer  # a rescue bypasses the queue
+                self.clock.after(seconds, partial(writer.add, Shard(save, rank, self.clock.now, needs_s, is_periodic)))
+                continue
             seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
-            self.clock.after(seconds, partial(self._written, save, rank, tier))
+            self.clock.after(seconds, partial(self.end_write, save, rank, tier))
 
-    def _written(self, save: SaveId, rank: int, tier: Tier) -> None:
+    def is_writing(self, save: SaveId, rank: int) -> bool:
+        return self.alive and Tier.DURABLE in self._writing.get((save, rank), ())
+
+    def end_write(self, save: SaveId, rank: int, tier: Tier, error: str = "", **times: float) -> None:
         left = self._writing.get((save, rank), [])
         if not self.alive or tier not in left:
             return
         left.remove(tier)
         if not left:
             del self._writing[save, rank]
-        error = self.attempt.write(save, rank, tier, self.agent.node)
+        error = error or self.attempt.write(save, rank, tier, self.agent.node)
         if not error or (rank == self.rank and tier in self._saved.get(save.step, ())):  # a rescue only logs errors
-            self._report(save, rank, tier, error)
+            self._report(save, rank, tier, error, **times)
         self._wake()
 
-    def _report(self, save: SaveId, rank: int, tier: Tier, error: str) -> None:
+    def _report(self, save: SaveId, rank: int, tier: Tier, error: str, **times: float) -> None:
         event, node = SaveEvent.FAILED if error else SaveEvent.WRITTEN, self.agent.node if tier is Tier.LOCAL else ""
         alone, digest = len(self._saved.get(save.step, ())) == 1, digest_of(save, rank)
         report = SaveReport(save, event, tier, rank, node, self.truth.size, 1000, digest, why=error, alone=alone)
-        self.say(SaveReports((replace(report, last=save == self._last_save and not error),)))
+        self.say(SaveReports((replace(report, last=save == self._last_save and not error, **times),)))
 
     def _drop(self, order: CancelSaves) -> None:
         self._cancelled.update(order.saves)
@@ -378,6 +395,9 @@ class Trainer(SimRank):
 
     def _come_back(self, fault: Fault | None) -> None:
         come_back = partial(super()._come_back, fault)
+        if self.attempt.slow_write_s is not None:
+            staged = ((save, tier) for (save, _), tiers in self._writing.items() for tier in tiers)
+            self.say(SaveReports(tuple(SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for save, tier in staged)))
         if not self.training.marks_updates or self.step < 0:
             come_back()
             return

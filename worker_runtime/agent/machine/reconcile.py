@@ -14,6 +14,7 @@ from ....protocol.messages.agent_rank import (
     HoldSteps,
     Interrupt,
     SaveVerdict,
+    SpillSaves,
     StopAt,
     TrainOn,
 )
@@ -54,6 +55,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
             actions += _enter_round(local, directive, terms)
             actions += _stop_round(local, directive)
             actions += _cancel_checkpoints(local, directive)
+            actions += _spill_checkpoints(local, directive)
             actions += _answer_repeated_save(local, directive)
         case Phase.ABORT:
             actions += _leave_round(local, directive.round, directive.cause)
@@ -161,6 +163,13 @@ def _cancel_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
     added = tuple(save for save in directive.cancelled if save not in local.cancelled)
     local.cancelled = directive.cancelled
     return [SendToRank(local.slot, local.generation, CancelSaves(added))] if added else []
+
+
+def _spill_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
+    if not directive.spills or not _runs(local, directive):
+        return []
+    sent, local.spills = local.spills, SpillSaves(directive.round, directive.spills)
+    return [] if sent == local.spills else [SendToRank(local.slot, local.generation, local.spills)]
 
 
 def _answer_repeated_save(local: LocalSlot, directive: Directive) -> list[Action]:

@@ -8,7 +8,7 @@ import msgspec
 
 from ....protocol.checkpoints import SaveId
 from ....protocol.faults import Fault, FaultKind
-from ....protocol.messages.agent_rank import HoldSteps, Recovering, SaveVerdict, StopAt, TrainOn
+from ....protocol.messages.agent_rank import HoldSteps, Recovering, SaveVerdict, SpillSaves, StopAt, TrainOn
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
@@ -69,6 +69,8 @@ class LocalSlot:
     """The last round in which the controller asked where the process is blocked."""
     stacks: str = ""
     """The stack traces collected for that request."""
+    spills: SpillSaves | None = None
+    """The latest such order that the rank has received."""
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""
     rescued: int = NO_ROUND

@@ -6,7 +6,7 @@ from ..harness_with_saves import BOTH, SavingHarness
 
 
 def saved(*seconds_between: float, **settings: object) -> list[str]:
-    """Save every tenth step, taking 0.5 s each, and return the warnings about `preempt_time`."""
+    """Save every tenth step, taking 1 s with the commit, and return the warnings about `preempt_time`."""
     core = SavingHarness(settings=msgspec.structs.replace(BOTH, **settings)).open()
     core.published(10)
     for number, seconds in enumerate(seconds_between, 2):
@@ -17,7 +17,7 @@ def saved(*seconds_between: float, **settings: object) -> list[str]:
 
 def test_a_short_preempt_time_is_logged_once_with_advice() -> None:
     assert saved(200.0, 200.0, 300.0, preempt_time=20.0) == [
-        "a step takes 20.0 s and a checkpoint 0.5 s: with preempt_time=20 a preempted job loses its last steps; "
+        "a step takes 20.0 s and a checkpoint 1.0 s: with preempt_time=20 a preempted job loses its last steps; "
         "set it to 40, if the scheduler allows that"
     ]
 

@@ -1,0 +1,117 @@
+"""Adapts the deadline of an orderly stop to slow storage.
+
+Rules:
+1. While the stop's checkpoints advance, its deadline limits the time without progress.
+2. That never goes beyond the end of the allocation, less the time that the job needs to exit.
+3. A total that the user has set stays one: `save_timeout` for a planned restart, and `preempt_time` for a stop. Only a
+   requeue may use the time up to a known end in any case, because `preempt_time` is then an estimate of that end.
+4. After a scheduler's warning without a known end, `preempt_time` is a total, because a killed job is not requeued.
+5. Older periodic checkpoints are cancelled if the last one can meet the deadline only without them.
+"""
+
+from math import inf
+
+from ....protocol.checkpoints import SaveId
+from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.checkpoints import SaveReplacedEvent
+from ....protocol.log_events.job import StopWaitsEvent
+from ....protocol.settings import KNOBS, LEAVE_SHARE
+from ..saves import cancelled, lead_time, orders, outcomes, progress, speeds
+from ..state.events import AllocationEnds
+from ..state.job_state import JobState
+from ..state.phase import IN_THE_FUNCTION, Timer
+
+TIGHT_SHARE = 0.8
+"""Writes that would use more than this fraction of the remaining time leave too little for the commit."""
+
+
+def on_allocation_end(job: JobState, event: AllocationEnds) -> None:
+    job.ends_at = None if event.left_s is None else job.now + event.left_s
+    if job.stop.request is not None and Timer.GRACE in job.timers:  # a preemption moves the end forward
+        job.stop.until = min(job.stop.until, _latest(job))
+        job.timers[Timer.GRACE] = min(job.timers[Timer.GRACE], job.stop.until)
+
+
+def _uses_allocation(job: JobState) -> bool:
+    request = job.stop.request
+    is_requeue = request is not None and request.code == ExitCode.REQUEUE
+    return is_requeue and job.ends_at is not None and job.settings.preempt_time > 0
+
+
+def _latest(job: JobState) -> float:
+    """Return the time beyond which no progress extends the stop."""
+    settings, stop, request = job.settings, job.stop, job.stop.request
+    if request is None:
+        return stop.began + settings.save_timeout if settings.save_is_total else inf
+    total = stop.began + settings.lead_s
+    is_set = "preempt_time" in job.sources or settings.preempt_time != KNOBS["preempt_time"].default
+    is_signal = bool(request.agent) or request.at is not None
+    if not _uses_allocation(job) and (is_set or (is_signal and request.code == ExitCode.REQUEUE)):
+        return total
+    return inf if job.ends_at is None else max(total, job.ends_at - (1 - LEAVE_SHARE) * settings.preempt_time)
+
+
+def first_limit_s(job: JobState, lead_s: float) -> float:
+    """Return the time that a stop which begins now has before any progress. `lead_s` is that of the settings."""
+    if not _uses_allocation(job):
+        return lead_s
+    return max(lead_s, min(lead_time.needed_s(job), _latest(job) - job.now))
+
+
+def interrupt_after_s(job: JobState, limit_s: float) -> float:
+    """Return how long ranks may continue their step before they are interrupted to save the previous one."""
+    left_s, save_s = _latest(job) - job.now, lead_time.save_s(job)
+    if save_s <= left_s < save_s + job.speeds.step_s.get(job.completed, 0.0):
+        return min(limit_s / 2, max(left_s - lead_time.MARGIN * save_s, 0.0))
+    return limit_s / 2
+
+
+def adapt(job: JobState) -> bool:
+    """Extend an expired deadline, and make room for the last checkpoint. Runs before the rules of a stop."""
+    stop = job.stop
+    if stop.advanced_at is None:
+        return False
+    if job.now >= max(job.timers.get(Timer.GRACE, inf), stop.until):
+        _extend(job, stop.advanced_at)
+    if stop.request is not None and stop.step > 0 and job.phase in IN_THE_FUNCTION:
+        _make_room(job)
+    return False
+
+
+def _extend(job: JobState, advanced_at: float) -> None:
+    settings, stop = job.settings, job.stop
+    usual_s = settings.save_timeout if stop.request is None else max(settings.lead_s, 2 * progress.interval_s(job))
+    is_saving = job.round.transfers.writes or job.saves.copying or orders.is_committing(job)
+    stall_s = max(usual_s, settings.save_timeout) if is_saving and _uses_allocation(job) else usual_s
+    until = min(advanced_at + stall_s, job.now + usual_s, _latest(job))
+    if until <= job.now:
+        return
+    if is_saving and not stop.is_extended:
+        end = "" if _latest(job) == inf else f", for at most {_latest(job) - job.now:.0f} s until the allocation ends"
+        job.log(StopWaitsEvent(f"a checkpoint is still being saved: waiting while it advances{end}"))
+    stop.until, stop.is_extended = until, True
+    job.arm(Timer.GRACE, until - job.now)
+
+
+def _make_room(job: JobState) -> None:
+    round, stop, tier = job.round, job.stop, outcomes.storing_tier(job)
+    writes = {save: write for (save, on), write in round.transfers.writes.items() if on is tier}
+    last = max(writes, default=SaveId(-1, 0, 0))
+    older = [save for save in writes if save < last and writes[save].is_periodic]
+    older = [save for save in older if save not in round.checkpoints.cancelled]
+    if last.step < stop.step or not older or job.now < stop.review_at:
+        return
+    record = job.saves.records.get(last)
+    if len(writes[last].shards) + (len(record.on[tier].digests) if record else 0) < round.size:
+        return
+    stop.review_at = job.now + progress.interval_s(job)
+    left_s = _latest(job) - job.now
+    alone_s, queued_s = speeds.rest_s(job, (last, tier), alone=True), speeds.rest_s(job, (last, tier))
+    if alone_s is None or queued_s is None or alone_s > left_s or queued_s <= TIGHT_SHARE * left_s:
+        return
+    if queued_s <= left_s and queued_s - alone_s < (1 - TIGHT_SHARE) * left_s:
+        return  # the older ones are nearly done, and are the fallback if the last one is late
+    for save in older:
+        text = f"cancelling {save}, so that the last checkpoint, {last}, fits into the remaining {left_s:.0f} s"
+        job.log(SaveReplacedEvent(text, step=save.step))
+        cancelled.cancel(job, save)

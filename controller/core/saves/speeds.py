@@ -1,0 +1,104 @@
+"""Measures how long checkpoints take on each tier and how long steps take, and estimates what is still to come.
+
+Decisions compare the time to save work with the time to compute it again. Without a measurement they keep the work.
+"""
+
+from math import inf
+
+from ....protocol.checkpoints import SaveReport, Tier
+from ..state.job_state import JobState
+from ..state.transfers import Write, WriteKey
+
+SAMPLES = 3
+"""The number of checkpoints that an estimate is based on. Shared storage changes its speed within hours."""
+DURABLE_SHARE = 0.25
+"""Work that is safe on the local tier is worth a wait for the durable tier of this fraction of its duration."""
+
+
+def note_written(job: JobState, tier: Tier, seconds: float) -> None:
+    job.speeds.write_s[tier] = [*job.speeds.write_s[tier], seconds][-SAMPLES:]
+
+
+def note_stored(job: JobState, seconds: float) -> None:
+    job.speeds.stored_s = [*job.speeds.stored_s, seconds][-SAMPLES:]
+    job.speeds.projected_s = job.speeds.inherited_stop_s = 0.0
+
+
+def note_call(job: JobState, report: SaveReport) -> None:
+    """Derive the step time from the first report on each checkpoint of a running round."""
+    transfers, step, at = job.round.transfers, report.save.step, job.now - report.seconds
+    last = transfers.last_call
+    if job.round.times.untimed or job.round.rescue.step >= 0 or (last is not None and step <= last[0]):
+        return
+    if last is not None and at > last[1]:
+        job.speeds.step_s[job.function_of(report.save)] = (at - last[1]) / (step - last[0])
+    transfers.last_call = step, at
+
+
+def write_s(job: JobState, tier: Tier) -> float | None:
+    """Return how long a checkpoint takes on `tier`, or None if that is unknown."""
+    if samples := sorted(job.speeds.write_s[tier]):
+        return samples[(len(samples) - 1) // 2]
+    writes = (write for (_, on), write in job.round.transfers.writes.items() if on is tier)
+    return max((each for write in writes if (each := projected_s(write)) is not None), default=None)
+
+
+def projected_s(write: Write) -> float | None:
+    """Return how long the slowest shard of a write takes at its rate so far, or None before the first byte."""
+    return max((each for shard in write.shards.values() if (each := shard.projected_s) is not None), default=None)
+
+
+def rest_s(job: JobState, key: WriteKey, *, alone: bool = False) -> float | None:
+    """Return how long a write still needs, or None if that is unknown. alone: ignore the older writes ahead of it."""
+    save, tier = key
+    if (whole_s := write_s(job, tier)) is None:
+        return None
+    by_rank: dict[int, float] = {}
+    for (other, on), write in job.round.transfers.writes.items():
+        if on is tier and (other == save or (other < save and not alone)):
+            for rank, shard in write.shards.items():
+                by_rank[rank] = by_rank.get(rank, 0.0) + max((shard.projected_s or whole_s) - shard.write_s, 0.0)
+    return max(by_rank.values(), default=0.0)
+
+
+def work_s(job: JobState, since_step: int, step: int) -> float:
+    """Return how long a failed round's steps after `since_step` up to `step` take, or infinity if that is unknown."""
+    if step <= since_step:
+        return 0.0
+    round, last = job.round, job.round.transfers.last_call
+    known_s, at = job.speeds.step_s.get(job.completed), round.times.fault or job.now
+    if round.times.untimed:
+        step_s = known_s or inf
+    elif last is not None and step > last[0]:  # these steps may have been slower than earlier ones
+        step_s = max((at - last[1]) / (step - last[0]), known_s or 0.0)
+    else:
+        step_s = known_s or _mean_step_s(job, *(last or (step, at))) or inf
+    return step_s * max(step - max(since_step, 0), 1)
+
+
+def step_s(job: JobState) -> float | None:
+    """Return the duration of a step. Before a round's second checkpoint, this includes a share of its setup."""
+    last = job.round.transfers.last_call
+    return job.speeds.step_s.get(job.completed) or (_mean_step_s(job, *last) if last else None)
+
+
+def _mean_step_s(job: JobState, step: int, at: float) -> float | None:
+    round = job.round
+    first = round.resumes_from.resume.step if round.resumes_from is not None else 0
+    if round.times.runs_since is None or round.transfers.has_failed_over or step <= first:
+        return None
+    return max(at - round.times.runs_since, 0.0) / (step - first)
+
+
+def has_forgone(job: JobState, fallback_step: int) -> bool:
+    """Whether an earlier round gave up its work and fell back to the same step.
+
+    Such work is saved the second time. Otherwise a job whose faults come faster than a write would never advance.
+    """
+    function, step, round = job.speeds.forgone
+    return (function, step) == (job.completed, fallback_step) and round < job.round.index
+
+
+def note_forgone(job: JobState, fallback_step: int) -> None:
+    if not has_forgone(job, fallback_step):
+        job.speeds.forgone = job.completed, fallback_step, job.round.index

@@ -1,0 +1,76 @@
+"""Lets the durable tier take over from a full local tier, as far as its measured speed allows.
+
+Rules:
+1. A tier is full from a shard that fails for lack of space until a later checkpoint is complete there. Ranks keep
+   trying it. Rescues avoid it (`rescue.py`).
+2. After each local checkpoint that fails so, the controller names a later one that also goes to the durable tier: a
+   *spill*. Spills keep that tier busy for at most half of the time, and stay clear of its periodic checkpoints.
+3. A spill is kept like a rescue, until there is a newer checkpoint. So it neither displaces one nor accumulates.
+4. A rank that receives the order too late saves only locally, and the spill then counts as skipped.
+
+A full durable tier needs no order, because every checkpoint goes to the local tier first.
+"""
+
+import math
+
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import REPLACED, SaveEvent, SaveReport, Tier
+from ....protocol.log_events.checkpoints import TierTakeoverEvent
+from ..state.job_state import JobState
+from ..state.phase import JobPhase
+from ..state.saves import CheckpointRecord
+from . import speeds
+
+SPACING = 2.0
+"""The least distance between a spill and other durable checkpoints, in write times."""
+NOTICE_S = 1.0
+"""The time that the order has to reach all ranks."""
+LISTED = 8
+_NO_SPACE = ("ENOSPC", "EDQUOT")
+
+
+def note_failed(job: JobState, report: SaveReport) -> None:
+    """Handle a rank's failure to write its own shard."""
+    if not any(name in report.why for name in _NO_SPACE) or job.speeds.full.get(report.tier) == report.save:
+        return
+    job.speeds.full[report.tier] = report.save
+    transfers = job.round.transfers
+    if report.tier is Tier.LOCAL and (step := _next_spill(job, report.save.step)):
+        text = f"the local tier of {report.node} is full: step {step} also goes to the durable tier"
+        job.log(TierTakeoverEvent(text, level="debug" if transfers.spills else "warning"))
+        transfers.spills = (*transfers.spills, step)[-LISTED:]
+        job.touch_all()
+
+
+def _next_spill(job: JobState, step: int) -> int:
+    """Return the local checkpoint after `step` that the durable tier has time for, or 0."""
+    settings, transfers = job.settings, job.round.transfers
+    every, durable_every = settings.non_persistent_save_interval, settings.save_interval
+    # Automatic intervals use the tier as far as that pays, and a framework decides by itself what its directory holds.
+    if settings.save is None or every is None or isinstance(durable_every, str) or settings.trainer_save_dir:
+        return 0
+    if job.phase is not JobPhase.RUNNING or not settings.async_save or Tier.DURABLE in job.speeds.full:
+        return 0
+    step_s, write_s = speeds.step_s(job), speeds.write_s(job, Tier.DURABLE)
+    if not step_s or step < max(transfers.spills, default=0) or (write_s is None and step in transfers.spills):
+        return 0
+    distance = SPACING * (write_s or 0.0) / step_s
+    spill = math.ceil((step + max(distance, NOTICE_S / step_s)) / every) * every
+    return 0 if durable_every and spill + distance >= (step // durable_every + 1) * durable_every else spill
+
+
+def missed_spill(job: JobState, report: SaveReport) -> SaveReport | None:
+    """If a rank's report shows that it has saved a spill only locally, return the skip of its durable shard."""
+    if not (report.alone and report.tier is Tier.LOCAL and report.save.step in job.round.transfers.spills):
+        return None
+    return replace(report, event=SaveEvent.FAILED, tier=Tier.DURABLE, node="", why=REPLACED, alone=False)
+
+
+def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """Handle a checkpoint of the current round that is complete on `tier`."""
+    full = job.speeds.full.get(tier)
+    if full is not None and (record.save.round, record.step) >= (full.round, full.step):
+        del job.speeds.full[tier]
+    if tier is Tier.DURABLE and record.step in job.round.transfers.spills and not record.is_wanted:
+        record.is_rescue = True

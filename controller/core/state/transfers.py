@@ -1,0 +1,75 @@
+"""The checkpoint writes that are under way, and the measured speeds of storage and training; see `saves/speeds.py`."""
+
+from dataclasses import dataclass, field
+
+from ....protocol.checkpoints import SaveId, Tier
+
+WriteKey = tuple[SaveId, Tier]
+
+
+@dataclass(slots=True)
+class ShardProgress:
+    """The latest progress report of a shard that is staged but not written."""
+
+    nbytes: int = 0
+    total_bytes: int = 0
+    write_s: float = 0.0
+
+    @property
+    def projected_s(self) -> float | None:
+        """The duration of the whole write at its rate so far; None before the first byte."""
+        return self.write_s * self.total_bytes / self.nbytes if self.nbytes and self.total_bytes else None
+
+
+@dataclass(slots=True)
+class Write:
+    """The unfinished shards of one checkpoint on one tier."""
+
+    shards: dict[int, ShardProgress] = field(default_factory=dict[int, ShardProgress])
+    is_periodic: bool = False
+    logged_s: float = 0.0
+    """The checkpoint's age when its progress was last logged."""
+
+
+@dataclass(slots=True)
+class RoundTransfers:
+    """The writes of one round. Times are on the controller's clock."""
+
+    writes: dict[WriteKey, Write] = field(default_factory=dict[WriteKey, Write])
+    """Only writes that have reported progress, which fast ones never do."""
+    advanced_at: float = 0.0
+    """When any of them last advanced."""
+    review_at: float = 0.0
+    """When their estimates may be computed again, which scans all ranks."""
+    last_call: tuple[int, float] | None = None
+    """The highest step for which a rank has called `save`, and when."""
+    has_failed_over: bool = False
+    """Whether the round began on another controller's clock."""
+    awaited: WriteKey | None = None
+    """The write that the restart waits for; see `saves/under_way.py`."""
+    awaited_until: float = 0.0
+    is_wait_over: bool = False
+    spills: tuple[int, ...] = ()
+    """The latest steps whose local checkpoints also go to the durable tier; see `saves/takeover.py`."""
+
+
+@dataclass(slots=True)
+class Speeds:
+    """What the job has measured, in seconds."""
+
+    write_s: dict[Tier, list[float]] = field(default_factory=lambda: {tier: list[float]() for tier in Tier})
+    """How long the slowest shard took in each of the latest checkpoints."""
+    stored_s: list[float] = field(default_factory=list[float])
+    """The time from the call of `save` until each of the latest checkpoints was stored."""
+    projected_s: float = 0.0
+    """The same time, projected for a checkpoint that has not been stored; 0 if one has been stored since."""
+    inherited_stop_s: float = 0.0
+    """The time that a stop needed according to the previous attempt."""
+    next_stop_s: float = 0.0
+    """The same for the next attempt; 0 if `preempt_time` is enough."""
+    step_s: dict[int, float] = field(default_factory=dict[int, float])
+    """The mean duration of a step between the last two checkpoints, by resilient function."""
+    full: dict[Tier, SaveId] = field(default_factory=dict[Tier, SaveId])
+    """The checkpoint that found a tier full, until a later one is complete there."""
+    forgone: tuple[int, int, int] = (-1, -1, -1)
+    """When saving work last cost too much: the resilient function, the step that the job fell back to, the round."""
