@@ -114,6 +114,7 @@ class RankRuntime:
             self.page.note_checkpoint_wait,
         )
         self.link.on_drop = self.checkpoints.drop
+        self.link.on_spill = self.checkpoints.spill
         self.rescues = RescueServices(self.link.send, self.link.note, self.link.warn_once, self.checkpoints)
         self.results = Results(self.link.send, self.link.note, self.link.send)
         self.link.on_question = self.results.answer
@@ -251,6 +252,7 @@ class RoundRun:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
+            with round.pause(max=limit_s):
                 await_drop_ins(limit_s)
         return value
 
@@ -259,6 +261,7 @@ class RoundRun:
         around.link.interrupter.ensure()
         around.page.begin_round(enter.round, enter.settings, enter.world_size)
         RESUME_WATCH.begin(enter.resume, around.page.note_before_restore)
+        RESUME_WATCH.follow(enter.rank, enter.world_size, around.page.note_progress, around.link.note)
         _LeftoverGroups.clear()
         if torch := _torch():
             self._had_gradients = torch.is_grad_enabled()
@@ -386,6 +389,7 @@ class RoundRun:
         self._abort.run()
         timings["abort"] = self._abort.seconds
         if rescues:
+            around.checkpoints.report_pending()
             self.rescuing.save(has_raised=self.fault is not None and not self.fault.peer_error)
         self.rescuing.release()
         around.checkpoints.end_round()
