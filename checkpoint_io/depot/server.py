@@ -33,7 +33,7 @@ from ...protocol.transport.wire import Disconnected, Received
 from ..format.names import data_name, local_name, local_save, sidecar_name
 
 READERS = 4
-"""The number of threads that read, and of those that encrypt. One thread encrypts less than 1 GB/s."""
+"""The number of reader threads."""
 
 READ_S = 15.0
 """Timeout for reading one piece, including the wait for a thread."""
@@ -64,7 +64,6 @@ class DepotServer:
             advertise=host,
             heartbeat_timeout_s=HEARTBEAT_S,
             expected_agents=CLIENTS,
-            io_threads=READERS,
             log=lambda level, text: log(level, f"checkpoint daemon: {text}"),
         )
         self._folder = folder

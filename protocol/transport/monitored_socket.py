@@ -25,15 +25,14 @@ EventT = TypeVar("EventT")
 class MonitoredSocket(ABC, Generic[EventT]):
     """A socket with connection events. Use it inside `async with socket.running():`, or while a task runs `run`."""
 
-    def __init__(self, kind: int, context: "zmq.Context[Any] | None" = None, io_threads: int = 1) -> None:
+    def __init__(self, kind: int, context: "zmq.Context[Any] | None" = None) -> None:
         """
         Args:
             kind: `zmq.DEALER` or `zmq.ROUTER`.
             context: A shared context, which the caller must terminate. By default the socket creates its own.
-            io_threads: The threads of its own context. Each connection is served and encrypted by one of them.
         """
         self._own_context = context is None
-        self._context = context or new_context(io_threads)
+        self._context = context or new_context()
         self._socket = Socket(self._context, kind)
         self._monitor = Socket(self._context, zmq.PAIR)
         set_common_options(self._socket.raw)

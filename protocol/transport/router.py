@@ -61,7 +61,6 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
         heartbeat_timeout_s: float,
         expected_agents: int,
         log: Callable[[str, str], None] = lambda level, text: None,
-        io_threads: int = 1,
     ) -> None:
         """
         Args:
@@ -72,12 +71,11 @@ class AuthenticatedRouter(MonitoredSocket[ControllerEvent]):
             heartbeat_timeout_s: See `probe_peers`.
             expected_agents: Raise WireError unless the open-file limit allows this many connections.
             log: Called with the level and text of each log message.
-            io_threads: How many connections can be encrypted in parallel.
         """
         if not 0 <= port < 65_536:
             raise WireError(f"port {port}: it must be from 0 (any free port) to 65535")
         ensure_descriptors(expected_agents + SPARE_DESCRIPTORS)
-        super().__init__(zmq.ROUTER, io_threads=io_threads)
+        super().__init__(zmq.ROUTER)
         self.address = ""
         """The address that agents connect to, as `tcp://host:port` with the actual port. Set by `bind`."""
         self._host, self._port, self._advertise = host, port, advertise

@@ -72,8 +72,8 @@ def parse_monitor_event(message: list[bytes]) -> MonitorEvent:
     return MonitorEvent(*struct.unpack("=Hi", message[0]))
 
 
-def new_context(io_threads: int = 1) -> "zmq.Context[zmq.Socket[bytes]]":
-    context = zmq.Context(io_threads)
+def new_context() -> "zmq.Context[zmq.Socket[bytes]]":
+    context = zmq.Context()
     context.set(zmq.MAX_SOCKETS, 16_384)  # the default, 1,023, is too few for hundreds of agents in one process
     return context
 

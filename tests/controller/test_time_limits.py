@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from perdure.controller.core.state.events import StopAsked
-from perdure.controller.time_limits import CLOCK, enforce_time_limits
+from perdure.controller.time_limits import CLOCK, StopTiming, enforce_time_limits
 from perdure.protocol.settings import Settings
 
 SETTINGS = Settings(preempt_time=1.0)
@@ -72,3 +72,12 @@ def test_exit_duration_in_mins_stops_the_job_with_code_0(monkeypatch: pytest.Mon
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     (request,), _ = run_time_limits(Settings(exit_duration_in_mins=2), time.time() - 119.5)
     assert (request.code, request.reason) == (0, "the job has run for 2 min (exit_duration_in_mins)")
+
+
+def test_a_slow_checkpoint_moves_the_stop_forward(slurm: Path) -> None:
+    slurm.write_text(stamp(time.time() + 300))
+    requests, ends = [], []
+    timing = StopTiming(needed_s=lambda: 400.0, report_end=ends.append)
+    trio.run(enforce_time_limits, Settings(), time.time() - 1000, requests.append, pytest.fail, timing)
+    assert requests[0].reason.endswith("a step and a checkpoint need up to 400 s")
+    assert 60 < ends[-1].left_s <= 300

@@ -50,7 +50,7 @@ class SlowJob(SavingHarness):
     def offers(self, step: int) -> RescueOrder:
         self.fault("n1/0", error=f"Error{self.index}")
         for slot in self.seats:
-            self.report(slot, offer=RescueOffer(self.index, step))
+            self.report(slot, rescue=RescueOffer(self.index, step))
         return self.order("n0").rescue
 
 

@@ -1,0 +1,87 @@
+"""Transfers that advance outlast their timeouts, and report their progress."""
+
+import threading
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+
+from perdure.checkpoint_io.depot import orders
+from perdure.checkpoint_io.fetch import process as fetch
+from perdure.checkpoint_io.format.names import local_name
+from perdure.checkpoint_io.restore import fetch_client, read_watch
+from perdure.checkpoint_io.settings import CheckpointSettings
+from perdure.checkpoint_io.state.round_context import RoundContext
+from perdure.protocol.checkpoints import DepotOrders, Replicate, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from perdure.protocol.messages.agent_depot import READ_LIMIT, Begin
+
+from ..depots import DepotProcess
+from ..sample_checkpoints import write_shard
+
+SAVE = SaveId(150, 0xAB, 2)
+NBYTES = 8 * READ_LIMIT
+
+
+@pytest.fixture
+def address(tmp_path: Path):
+    write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], bytes(NBYTES - 1), b"v")
+    with DepotProcess("n0", None, local=tmp_path / "a") as depot:
+        yield depot.address
+
+
+def test_progress_restarts_the_deadline_of_a_fetch(address: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(fetch, "time", SimpleNamespace(monotonic=count(0, 100).__next__))
+    monkeypatch.setattr(fetch, "WINDOW", 1)
+    with pytest.raises(fetch.FetchError, match="timed out"):
+        fetch.fetch_shard(address, None, SAVE, 0, tmp_path, 600.0)
+    pieces: list[int] = []
+    assert fetch.fetch_shard(address, None, SAVE, 0, tmp_path, 600.0, on_progress=pieces.append) == NBYTES
+    assert sum(pieces) == NBYTES
+
+
+def test_a_long_fetch_is_logged_and_is_no_hang(address: str, tmp_path: Path, monkeypatch) -> None:
+    eager = "from perdure.checkpoint_io.fetch import process; process.FIRST_S = 0; process.main()"
+    monkeypatch.setattr(fetch_client, "COMMAND", (*fetch_client.COMMAND[:2], "-c", eager))
+    monkeypatch.setattr(read_watch, "monotonic", count(0, 5).__next__)
+    monkeypatch.setattr(read_watch, "RESUME_WATCH", read_watch.ReadWatch())
+    stamps, lines, reports = [], [], []
+    read_watch.RESUME_WATCH.follow(0, 1, lambda: stamps.append(1), lambda level, text: lines.append(text))
+    fetching = fetch_client.Fetching(CheckpointSettings("n1", str(tmp_path)), RoundContext(0, 1, 0, 0), reports.append)
+    try:
+        fetching.fetch(SAVE, ShardPlace(0, "n0", address))
+    finally:
+        fetching.close()
+    assert ([report.nbytes for report in reports], len(stamps), len(lines)) == ([NBYTES], 9, 3)
+    assert lines[0].startswith("restore: rank 0 has fetched")
+
+
+def test_a_replication_that_advances_outlasts_save_timeout(monkeypatch) -> None:
+    clock, pieces = trio.testing.MockClock(), threading.Semaphore(0)
+
+    def replicate(order, begin, over, on_progress):
+        for _ in range(3):
+            assert pieces.acquire(timeout=60)
+            on_progress(1)
+        assert pieces.acquire(timeout=60)
+        return (SaveReport(SAVE, SaveEvent.WRITTEN, Tier.LOCAL),)
+
+    async def run() -> list[SaveEvent]:
+        send, receive = trio.open_memory_channel(10)
+        events = []
+        async with trio.open_nursery() as nursery:
+            begin = Begin("n1", "127.0.0.1", None, "/local", 600.0, None, False)
+            work = orders.Work(begin, nursery, send.send_nowait, lambda level, text: None)
+            work.order(1, DepotOrders(replicate=(Replicate(SAVE, ShardPlace(0, "n0", "")),)))
+            for _ in range(4):
+                await trio.testing.wait_all_tasks_blocked()
+                clock.jump(400)
+                pieces.release()
+                events += [report.event for report in await receive.receive()]
+        return events
+
+    monkeypatch.setattr(orders, "_replicate", replicate)
+    monkeypatch.setattr(orders, "LONGEST_S", 0.0)
+    assert trio.run(run, clock=clock) == [SaveEvent.PROGRESS] * 3 + [SaveEvent.WRITTEN]
