@@ -8,7 +8,7 @@ FIRST_S = 0.5
 LONGEST_S = 10.0
 """The interval grows with the duration of the transfer up to this, which keeps the controller's estimates current."""
 PER_RANK_S = 0.001
-"""In a large job, the interval is long enough that the controller receives at most 1,000 reports per second."""
+"""In a large job, later intervals are so long that the controller receives at most 1,000 reports per second."""
 REPORTS_PER_LIMIT = 4
 """Whatever the job's size, this many reports fit into the time that is allowed without progress."""
 FIRST_LOG_S = 10.0
@@ -28,7 +28,7 @@ class ProgressPacer:
     def __init__(self, now: float, world_size: int, limit_s: float) -> None:
         """limit_s: the time that is allowed without progress."""
         self._began, self._world_size, self._limit_s = now, world_size, limit_s
-        self._due = now + report_interval_s(0.0, world_size, limit_s)
+        self._due = now + min(report_interval_s(0.0, world_size, limit_s), LONGEST_S)  # a stop must learn of it in time
 
     def is_due(self, now: float) -> bool:
         """Return whether to report now. Call this whenever bytes have moved."""

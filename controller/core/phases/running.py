@@ -22,7 +22,8 @@ def abort_on_fault(job: JobState) -> bool:
     round = job.round
     if not round.faults.findings:
         return False
-    if job.stop.request is not None and not stopping.can_save_after_fault(job):
+    is_decided = round.times.fault is not None and round.transfers.writes  # avoids a scan for each rank's position
+    if job.stop.request is not None and not is_decided and not stopping.can_save_after_fault(job):
         return stopping.after_a_fault(job)
     round.times.fault = job.now if round.times.fault is None else round.times.fault
     if not round.faults.has_failure:

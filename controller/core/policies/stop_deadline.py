@@ -27,8 +27,8 @@ TIGHT_SHARE = 0.8
 
 def on_allocation_end(job: JobState, event: AllocationEnds) -> None:
     job.ends_at = None if event.left_s is None else job.now + event.left_s
-    if job.stop.request is not None and Timer.GRACE in job.timers:  # a preemption moves the end forward
-        job.stop.until = min(job.stop.until, _latest(job))
+    if Timer.GRACE in job.timers and _latest(job) < job.stop.until:  # a preemption has moved the end forward
+        job.stop.until = _latest(job)
         job.timers[Timer.GRACE] = min(job.timers[Timer.GRACE], job.stop.until)
 
 

@@ -84,7 +84,8 @@ def _restart_deadlines(job: JobState, step: int) -> None:
 
 def _restart_end_deadlines(job: JobState, step: int) -> None:
     stop = job.stop
-    if stop.holds and (step in stop.advancing or len(stop.advancing) < STOP_STEPS):
+    is_last = step in (stop.step, job.round.rescue.step)
+    if stop.holds and (is_last or step in stop.advancing or len(stop.advancing) < STOP_STEPS):
         stop.advancing.add(step)
         stop.advanced_at = job.now
     if Timer.PUBLISH in job.timers and not job.settings.save_is_total:

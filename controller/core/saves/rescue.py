@@ -59,7 +59,8 @@ def decide(job: JobState, *, may_wait: bool = True) -> bool:
     except _NoRescue as why:
         if newest < 0 or resumable.usable_step(job) < newest:
             _log_fallback(job, newest, str(why))
-    job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
+    if job.speeds.forgone[-1] != round.index:  # a step that was only too costly to save may be rescued next time
+        job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
     if rescue.order.step >= 0:
         job.arm(Timer.BARRIER, rescue.order.limit_s + job.settings.barrier_timeout)
         _log_order(job, rescue.order)

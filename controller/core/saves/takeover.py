@@ -32,7 +32,9 @@ _NO_SPACE = ("ENOSPC", "EDQUOT")
 
 def note_failed(job: JobState, report: SaveReport) -> None:
     """Handle a rank's failure to write its own shard."""
-    if not any(name in report.why for name in _NO_SPACE) or job.speeds.full.get(report.tier) == report.save:
+    known = job.speeds.full.get(report.tier)
+    is_known = known is not None and (known.round, known.step) >= (report.save.round, report.save.step)
+    if is_known or not any(name in report.why for name in _NO_SPACE):
         return
     job.speeds.full[report.tier] = report.save
     transfers = job.round.transfers

@@ -75,6 +75,7 @@ def is_awaited(job: JobState) -> bool:
         return True
     job.timers.pop(Timer.WRITE, None)
     if transfers.is_wait_over or (found := best(job)) is None:
+        transfers.is_wait_over = True
         return False
     save = found.key[0]
     is_new, transfers.awaited = transfers.awaited != found.key, found.key

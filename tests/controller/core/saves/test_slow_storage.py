@@ -48,6 +48,7 @@ class SlowJob(SavingHarness):
             self.passed(slot, step - 1)
 
     def offers(self, step: int) -> RescueOrder:
+        self.states = {slot: msgspec.structs.replace(state, rescue=None) for slot, state in self.states.items()}
         self.fault("n1/0", error=f"Error{self.index}")
         for slot in self.seats:
             self.report(slot, rescue=RescueOffer(self.index, step))
@@ -149,7 +150,7 @@ def test_a_rescue_that_does_not_pay_is_left_out_once() -> None:
     assert job.offers(202).step == -1
     assert job.logged("no_rescue")[-1].endswith("writing it takes 100 s, and reaching it again only 20 s")
     job.settle()
-    assert job.offers(204).step == 204
+    assert job.offers(202).step == 202
 
 
 def test_a_nearly_finished_checkpoint_is_preferred_to_a_rescue() -> None:
