@@ -91,12 +91,12 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
     if not stock or job.round.transfers.writes:
         progress.take(job, report)
+    if skip := takeover.missed_spill(job, report):
+        _failed(job, skip, stock=stock)
     if report.event is SaveEvent.WRITTEN:
         _written(job, report, agent, stock=stock)
     elif report.event is SaveEvent.FAILED:
         _failed(job, report, stock=stock)
-    if skip := takeover.missed_spill(job, report):
-        _failed(job, skip, stock=stock)
 
 
 def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
