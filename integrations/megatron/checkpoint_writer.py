@@ -183,8 +183,8 @@ class PerdureWriter:
             outcome = self._agree(commit)
             if outcome is _CommitState.PENDING and not blocking:
                 return
-            with self._round.pause(max=2 * self._round.settings.save_timeout):
-                while outcome is _CommitState.PENDING:
+            while outcome is _CommitState.PENDING:  # a write that advances has no total limit
+                with self._round.pause(max=2 * self._round.settings.save_timeout):
                     time.sleep(POLL_S)
                     outcome = self._agree(commit)
             self._awaited.popleft()
