@@ -71,15 +71,15 @@ KNOBS: dict[str, object] = {
 """Default settings. Requeuing is off, so the exit code shows how the job ended."""
 
 UNEXAMINED: dict[str, object] = {
-    "soft_timeout": 45,
-    "hard_timeout": 50,
-    "heartbeat_timeout": 10,  # not longer, because it postpones the timers that are set during a controller failover
-    "barrier_timeout": 100,
-    "completion_timeout": 45,
-    "forming_timeout": 100,
-    "startup_timeout": 120,
+    "soft_timeout": 300,
+    "hard_timeout": 310,
+    "heartbeat_timeout": 300,
+    "barrier_timeout": 400,
+    "completion_timeout": 300,
+    "forming_timeout": 300,
+    "startup_timeout": 400,
 }
-"""Replaces the timeouts of `KNOBS` in a test that sets none of them, to leave more room for a busy machine."""
+"""Switches off the timeouts in a test that sets none of them: all are longer than the test's own `DEADLINE_S`."""
 
 HANGS: dict[str, object] = {"soft_timeout": 2, "hard_timeout": 4}
 """Timeouts for hang tests."""
