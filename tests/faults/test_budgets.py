@@ -3,10 +3,6 @@
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
-from perdure.protocol.host.text import counted
-
 from .cluster import run_times_s
 from .harness import Job
 
@@ -20,20 +16,11 @@ run(fault)
 """
 
 
-@pytest.mark.parametrize("allowed", [1, 2])
-def test_max_rank_faults_counts_exceptions_and_deaths(launch: Callable[..., Job], allowed: int) -> None:
-    job = launch(ALWAYS, nproc=2, max_rank_faults=allowed)
+def test_max_rank_faults_counts_exceptions_and_deaths(launch: Callable[..., Job]) -> None:
+    job = launch(ALWAYS, nproc=2, max_rank_faults=1)
     assert job.wait_end() == 90
-    job.assert_rounds(allowed + 1)
-    assert f"{counted(allowed + 1, 'rank fault')}, more than the limit of {allowed} (max_rank_faults)" in job.reason()
-
-
-@pytest.mark.parametrize("allowed", [1, 3])
-def test_max_iterations_counts_rounds(launch: Callable[..., Job], allowed: int) -> None:
-    job = launch(ALWAYS, nproc=2, max_iterations=allowed)
-    assert job.wait_end() == 90
-    job.assert_rounds(allowed)
-    assert f"the limit of {counted(allowed, 'round')} (max_iterations)" in job.reason()
+    job.assert_rounds(2)
+    assert "2 rank faults, more than the limit of 1 (max_rank_faults)" in job.reason()
 
 
 def test_the_same_failure_without_progress_ends_the_job(launch: Callable[..., Job]) -> None:

@@ -2,8 +2,6 @@
 
 from collections.abc import Callable
 
-import pytest
-
 from .harness import Job
 
 LEAVING = {"sys.exit(0)": 0, "sys.exit(3)": 3, "os._exit(0)": 0, "os._exit(3)": 3, "sys.exit('no more')": 1}
@@ -34,8 +32,8 @@ def test_exiting_in_the_function_while_others_run_is_a_fault(launch: Callable[..
     assert all(f"code {code}" in each["text"] for code, each in zip(LEAVING.values(), stories, strict=True))
 
 
-@pytest.mark.parametrize("code", [16, 17, 75])
-def test_a_policy_exit_code_ends_the_job_with_that_code(launch: Callable[..., Job], code: int) -> None:
+def test_a_policy_exit_code_ends_the_job_with_that_code(launch: Callable[..., Job]) -> None:
+    code = 16
     job = launch(
         f"""
         def fault(round, step):

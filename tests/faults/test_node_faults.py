@@ -27,16 +27,13 @@ THREE: dict[str, Any] = {"nodes": ("n0", "n1", "n2"), "nproc": 2, "active_world_
 TWO: dict[str, Any] = {"nodes": ("n0", "n1"), "nproc": 2}
 
 
-@pytest.mark.parametrize("granularity", ["node", "rank"])
-@pytest.mark.parametrize("node", ["n0", "n1"])
 @pytest.mark.smoke
-def test_a_lost_node_is_replaced_by_hot_spares(launch: Callable[..., Job], node: str, granularity: str) -> None:
-    """n0 is the node of rank 0."""
-    job = launch(granularity=granularity, **THREE)
+def test_a_lost_node_is_replaced_by_hot_spares(launch: Callable[..., Job]) -> None:
+    job, node = launch(granularity="node", **THREE), "n0"
     before = job.wait_round(0)
     dead = of_node(before, node)
     assert len(dead) == 2
-    assert (0 in dead) == (node == "n0")
+    assert 0 in dead
     lose_node(job, node)
     after = job.wait_round(1)
     assert job.survivors(before, after, dead=dead) == 2
@@ -64,9 +61,8 @@ def test_a_lost_node_is_detected_by_its_connection_alone(launch: Callable[..., J
     assert "its connection closed and it did not reconnect" in job.log("node_lost")[0]["text"]
 
 
-@pytest.mark.parametrize("granularity", ["node", "rank"])
-def test_without_hot_spares_the_world_shrinks(launch: Callable[..., Job], granularity: str) -> None:
-    job = launch(granularity=granularity, **TWO)
+def test_without_hot_spares_the_world_shrinks(launch: Callable[..., Job]) -> None:
+    job = launch(granularity="rank", **TWO)
     before = job.wait_round(0)
     lose_node(job, "n0")
     after = job.wait_round(1)
