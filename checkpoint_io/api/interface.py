@@ -133,6 +133,22 @@ class Checkpointer(Protocol):
         """
         ...
 
+    def check(self, state: Mapping[str, Any]) -> None:
+        """Raise the error that `save` would raise for `state`, and otherwise `prepare` it. Call this on all ranks.
+
+        `due` does this for the state that was passed to `restore`. For another state, call it after the first step.
+
+        Args:
+            state: The state that will be saved.
+
+        Raises:
+            UnsavableState: `state` has an entry that no checkpoint can hold.
+
+        Example:
+            round.checkpointer.check({"model": model, "optimizer": optimizer})
+        """
+        ...
+
     def finish(self, timeout_s: float | None = None) -> list[str]:
         """Wait until this round's checkpoints are durable. perdure does this when the training function returns.
 

@@ -75,9 +75,6 @@ class MarkedUpdates:
         self._block.enter_context(self._round.update(step, self))
         self._step = step
 
-    def note_long_work(self) -> None:
-        """Long work needs no treatment: the state is recorded after it."""
-
     def end(self, step: int) -> None:
         """Leave the block at the boundary of `step`."""
         if step != self._step:
