@@ -19,6 +19,7 @@ import torch
 
 from ... import Round, resilient
 from ...protocol.patching.patches import Patches
+from ..pytorch.random_state import preserved_random
 from .files import FrameworkSaves
 from .phases import TrainingPhases
 from .reuse import InitialWeights
@@ -61,6 +62,8 @@ class FrameworkRound:
         self._framework, self._call, self._initial = framework, call, initial
         self.has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
+        self._is_checked = self.resumes
+        """Whether the state is known to be savable."""
         self._rescues, self._updates = rescue, MarkedUpdates(round)
         self.patches.callback(self._updates.abandon)
 
@@ -121,7 +124,6 @@ class FrameworkRound:
 
     def _report_early(self, step: int) -> None:
         """Report a step before its boundary, so that a fault in its evaluation or save does not hide the progress."""
-        self._updates.note_long_work()
         if step > self.step:
             self.round.ping(step)
 
@@ -147,6 +149,9 @@ class FrameworkRound:
         if self.saves:
             if stops or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
                 self._save(source)
+            elif not self._is_checked:
+                self._check(source)
+            self._is_checked = True
         elif stops and not self.framework_saved:
             source.save_natively()
         if round.should_stop(step):  # a planned restart is called off if its checkpoint fails
@@ -171,6 +176,13 @@ class FrameworkRound:
             self._stored_step = step
             self._save(source, last=True)
         self.phases.end_training()
+
+    def _check(self, source: StepSource) -> None:
+        """Fail after the first step, and not hours later at the first checkpoint, if the state cannot be saved."""
+        with preserved_random():
+            with self.phases.saving():
+                state = source.state()
+            self.round.checkpointer.check(state)
 
     def _save(self, source: StepSource, *, last: bool = False) -> None:
         with self.phases.saving():  # collecting the state runs the framework's and the user's hooks

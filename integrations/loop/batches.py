@@ -32,7 +32,7 @@ class StepBatches:
         while self._epochs is None or loader.epoch < self._epochs:
             epoch, starts = loader.epoch, not loader.running
             if self._running is None:
-                loader.set_sampler_epoch()
+                self._set_epoch()
                 self._running = iter(loader)
             batches = list(islice(self._running, count))
             if len(batches) < count:
@@ -47,9 +47,12 @@ class StepBatches:
                 )
         return []
 
+    def _set_epoch(self) -> None:
+        """Include the dataset, because the trainer has no place before an epoch's first batch to do that."""
+        self.loader.set_sampler_epoch()
+        for each in (self.loader, getattr(self.loader, "dataset", None)):
+            if callable(set_epoch := getattr(each, "set_epoch", None)):
+                set_epoch(self.loader.epoch)
+
     def ends_epoch(self) -> bool:
         return self._running is None or not self.loader.has_next()
-
-    def close(self) -> None:
-        """Drop the running epoch's iterator, which ends its workers."""
-        self._running = None

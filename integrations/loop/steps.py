@@ -26,6 +26,7 @@ from ... import Round, forbid_restart
 from ...protocol.patching.patches import Patches
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
+from ..pytorch.resizing import GlobalBatch
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
@@ -199,9 +200,10 @@ class TrainingLoop:
         loader = None if self._batches is None else self._batches.loader
         self._contents = StateContents(self._entries)
         self._observer = observer = StepObserver(self._contents)
+        self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=self._accumulate is not None)
         entries = self._entries if loader is None else {**self._entries, "loader": loader}
         carryover = Carryover(self._contents, lambda: observer.applied)
-        self._state = LoopState(entries, progress, carryover)
+        self._state = LoopState(entries, progress, self._global_batch, carryover)
         if training.saves:
             self.step = self._resumed = self._state.restore(round.checkpointer)
         if round.supervised and round.rank == 0 and not (training.saves and training.has_interval):
@@ -231,7 +233,7 @@ class TrainingLoop:
         batches: list[Any] = [None]
         self._reported_at = monotonic()
         if self._batches is not None:
-            if not (batches := self._batches.take(self._accumulate or 1)):
+            if not (batches := self._batches.take(self._global_batch.accumulation)):
                 self._training.log(f"the loop ends after step {self.step}, because its loader has no more batches")
                 return []
             self._progress.epoch, self._progress.ended_last_epoch = self._batches.epoch, False
@@ -273,11 +275,13 @@ class TrainingLoop:
         self._stage = _Stage.BETWEEN_STEPS
         self._hooks.close()
         if self._training.saves and self.step not in (self._resumed, self._total):
+            self._training.phases.end_step()
+            self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
         self._training.end_last_step(self.step, self._state)
         self._stage = _Stage.ENDED
         if self._batches is not None:
-            self._batches.close()
+            self._batches.loader.close()
 
     def _at_exit(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Remove the hooks when the training function exits, and fail if it hides that the loop has not ended."""

@@ -101,6 +101,34 @@ def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
     assert {each for samples in steps.values() for each in samples} == set(range(24))
 
 
+def test_the_loop_resumes_from_a_hand_written_one_and_restores_plain_values_in_place(launch, tmp_path):
+    source = """
+        import torch, types
+
+        @perdure.resilient
+        def train(round):
+            state = {"stats": {"sum": 0.0}, "steps": [], "best": types.SimpleNamespace(step=0), "seen": set()}
+            for step, _ in round.steps(2, **state) if round.resume else [(1, None)]:
+                state["stats"]["sum"] += torch.ones(())
+                state["stats"][f"weights{step}"] = {"bias": torch.ones(2)}
+                state["steps"].append(step)
+                state["seen"].add(step)
+                state["best"].step += 1
+            if not round.resume:
+                round.checkpointer.save(1, perdure.exact_state(**state))
+                wait_flag("committed")
+                raise OSError("injected")
+            stats, steps, best, seen = state.values()
+            emit("result", round, values=[len(stats), stats["sum"].item(), steps, best.step, sorted(seen)])
+
+        train()
+        """
+    job = launch(source, nproc=1, save=tmp_path / "saves")
+    job.wait_log("checkpoint", "step 1 ")
+    job.set_flag("committed")
+    assert results(job) == {0: [3, 2, [1, 2], 2, [1, 2]]}
+
+
 def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, tmp_path):
     source = """
         import torch.distributed as dist

@@ -193,7 +193,7 @@ def temporary_optimizer(round):
 )
 def test_every_checkpoint_resumes_exactly(train, steps):
     calm = Run(train)
-    assert (list(calm.saved), calm.last, calm.checks) == (list(steps), [steps[-1]], 0)
+    assert (list(calm.saved), calm.last) == (list(steps), [steps[-1]])
     assert sorted([*steps, *calm.postponed]) == list(range(1, steps[-1] + 1))
     for step in steps:
         assert Run(train, calm.saved, step).result == calm.result, step
@@ -230,6 +230,26 @@ def test_a_completed_training_continues_with_more_epochs_in_their_order():
     second = Run(train(2), first.saved, 6)
     assert sampler.epoch == 1
     assert first.result != second.result == list(sampler)
+
+
+def test_the_dataset_receives_the_epoch():
+    class Shifted(torch.utils.data.IterableDataset):
+        def set_epoch(self, epoch):
+            self.first = 10 * epoch
+
+        def __iter__(self):
+            yield from (self.first, self.first + 1)
+
+    def train(round):
+        return [each for _, each in round.steps(4, loader=DataLoader(Shifted(), None))]
+
+    calm = Run(train)
+    assert (calm.result, Run(train, calm.saved, 3).result) == ([0, 1, 10, 11], [11])
+
+
+def test_the_state_is_checked_once_if_no_checkpoint_is_due():
+    with patch.object(Run, "due", return_value=False):
+        assert Run(epochs).checks == 1
 
 
 def test_a_training_continues_after_a_break_on_request():
