@@ -45,6 +45,7 @@ __all__ = [
     "Steps",
     "StepsDiffer",
     "UnknownSection",
+    "UnsavableState",
     "UnsupportedVersion",
     "Untrusted",
     "ValuesDiffer",
@@ -89,6 +90,7 @@ _MODULES = {
     "Steps": "worker_runtime.rank.steps",
     "StepsDiffer": "worker_runtime.results.agreement",
     "UnknownSection": "worker_runtime.rank.round",
+    "UnsavableState": "checkpoint_io.state.kinds",
     "UnsupportedVersion": "protocol.patching.internals",
     "Untrusted": "checkpoint_io.restore.restore",
     "ValuesDiffer": "worker_runtime.results.agreement",
@@ -114,6 +116,7 @@ if TYPE_CHECKING:
     from perdure.checkpoint_io.restore.plan import StateMismatch
     from perdure.checkpoint_io.restore.restore import Untrusted
     from perdure.checkpoint_io.saving.handle import Saving
+    from perdure.checkpoint_io.state.kinds import UnsavableState
     from perdure.integrations.pytorch.loader import ResumableLoader
     from perdure.integrations.pytorch.random_state import RandomState
     from perdure.integrations.pytorch.state import exact_state

@@ -15,7 +15,9 @@ DETAIL_LIMIT = 16_384
 WORLD_SIZE_MISMATCH = "WorldSizeMismatch"
 """The exception of a loader that could continue only in a world of the checkpoint's size."""
 
-NO_RESTORE = frozenset({"StateMismatch", "Untrusted", "RepeatedSample", "DataMismatch", WORLD_SIZE_MISMATCH})
+NO_RESTORE = frozenset(
+    {"StateMismatch", "Untrusted", "RepeatedSample", "DataMismatch", "UnsavableState", WORLD_SIZE_MISMATCH}
+)
 """Exceptions that mean that the trainer and the checkpoint are incompatible. Neither a restart nor an older checkpoint
 would help."""
 DYING = "the process has died; its signal or exit code is not known yet"

@@ -20,7 +20,15 @@ CHECKPOINTS = Internals(
     {
         "torch": ("_foreach_copy_", "_C._DisableTorchDispatch", "_C.DisableTorchFunction", "_C.PyTorchFileReader"),
         "torch._weights_only_unpickler": (),
-        "torch.nn.modules.module": members("Module", "_load_from_state_dict _load_state_dict_pre_hooks _modules"),
+        "torch.nn.modules.module": members(
+            "Module",
+            "_load_from_state_dict _load_state_dict_pre_hooks _modules _state_dict_hooks _state_dict_pre_hooks",
+        ),
+        "torch.optim.optimizer": members(
+            "Optimizer",
+            "_optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks _optimizer_step_post_hooks "
+            "_optimizer_state_dict_post_hooks _optimizer_state_dict_pre_hooks _optimizer_step_pre_hooks",
+        ),
         "torch.serialization": ("_get_layout",),
         "torch.storage": ("TypedStorage._pickle_storage_type",),
     },
@@ -42,6 +50,8 @@ DDP_BUCKETS = Internals(
             *members("Reducer", "_remove_autograd_hooks _set_static_graph"),
             "Logger._set_static_graph",
         ),
+        "torch.utils._python_dispatch": ("TorchDispatchMode",),
+        "torch.utils._pytree": ("tree_map_only",),
     },
     _USE_TESTED,
 )

@@ -185,6 +185,11 @@ class Checkpoints:
             self._cancelled.discard(save)
         return repeats
 
+    def check_optimizers(self) -> None:
+        """Raise UnsavableState if the first steps have given an optimizer a state that no checkpoint can hold."""
+        if self._checkpointer is not None:
+            self._checkpointer.check_optimizers()
+
     def has_saved(self, step: int) -> bool:
         return step == self._saved_step >= 0
 

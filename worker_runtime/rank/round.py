@@ -361,10 +361,12 @@ class Round:
             words[W_STEP] = STEP_MAX
         except TypeError:
             raise TypeError(f"round.ping(step) takes an integer, not {type(step).__name__}: {step!r:.80}") from None
-        if not words[W_STRIDE]:
+        if is_early := not words[W_STRIDE]:
             note_early_ping(words, now)
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
+        if is_early and get_ident() == self._thread:
+            self._checkpoints.check_optimizers()
 
     def log(self, text: str, level: Literal["info", "warning", "error"] = "info") -> None:
         """Write a line to the job's log, or to stderr without `perdure run`. Not meant for every step.
