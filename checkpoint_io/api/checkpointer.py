@@ -5,7 +5,7 @@
 """
 
 from collections.abc import Iterable, Mapping, MutableMapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from operator import index
 from pathlib import Path
 from typing import Any, SupportsIndex, cast
@@ -18,6 +18,7 @@ from ..restore.restore import ShardLocations, fill
 from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat, Uninitialized
+from ..state.options import INITIAL, Attribute, InitialValues, possible_options
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import without_side_effects
@@ -38,6 +39,7 @@ class Checkpointer(Saver):
         self.restored_entries: tuple[str, ...] = ()
         """For perdure's own use: the top-level keys of the state of this round's latest `restore`."""
         self._early = EarlyCheck()
+        self._initial = InitialValues()
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
         self.differing_values: tuple[str, ...] = ()
@@ -66,7 +68,7 @@ class Checkpointer(Saver):
             try:
                 self.check(state)
             except (RuntimeError, AssertionError, AttributeError, LookupError) as error:
-                # An object may need preparation that the trainer does only before a save, as ZeRO's consolidation.
+                # An object may need preparation that the trainer does only before a save.
                 if type(error).__module__ != "builtins":
                     raise
         return is_due
@@ -107,16 +109,38 @@ class Checkpointer(Saver):
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         resume = context.resume
         self.restored_entries = tuple(state) if isinstance(cast("object", state), Mapping) else ()
+        options = dict(possible_options(state))
         if resume is None:
+            self._initial.keep_options(options, same_job=True)
             if self._keeps:
                 self._prepare_checked(self._early.watch(state))
             return None
-        flat = self._read(state, trust=trust, wrappers=self._wrappers)
+        flat = self._read_with_options(state, options, trust=trust)
         if self._wrappers or flat.wrappers:
             self.prepare(state)
         elif self._keeps:
             self._buffers.prepare(flat, context)
         return resume.step
+
+    def _read_with_options(
+        self, state: MutableMapping[str, Any], options: Mapping[str, Attribute], *, trust: bool
+    ) -> Flat:
+        context = self._current_context()
+        assert context.resume is not None
+        with ExitStack() as added:
+            if options:
+                state[INITIAL] = self._initial
+                added.callback(state.pop, INITIAL)
+            flat = self._read(state, trust=trust, wrappers=self._wrappers)
+        same_job = (context.resume.save.epoch, context.resume.world_size) == (context.epoch, context.world_size)
+        for text in self._initial.keep_options(options, same_job=same_job):
+            if context.rank == 0:
+                self._log("warning", f"restore: {text}")
+        return flat
+
+    def _flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
+        added = {INITIAL: self._initial.state_dict()} if self._initial.digests else None
+        return ShardedState(state, self._wrappers).flatten(rank, added)
 
     def _read(
         self,
@@ -183,7 +207,7 @@ class Checkpointer(Saver):
     def _prepare_checked(self, state: Mapping[str, Any]) -> None:
         context = self._current_context()
         with suppress(Uninitialized):  # the first save lays out the buffers instead
-            flat = ShardedState(state, self._wrappers).flatten(context.rank)
+            flat = self._flatten(state, context.rank)
             check_savable(flat)
             self._buffers.prepare(flat, context)
 
@@ -195,7 +219,7 @@ class Checkpointer(Saver):
         self._end_fetching()
         self._has_restored = self._warned_rollback = False
         self.restored_entries = self.differing_values = ()
-        self._early, self._unrestored = EarlyCheck(), None
+        self._early, self._initial, self._unrestored = EarlyCheck(), InitialValues(), None
         super().begin(context)
 
     def end_round(self) -> None:

@@ -17,7 +17,6 @@ Other values may differ, and are only listed. Data loaders and samplers are not 
 may start an epoch.
 """
 
-from argparse import Namespace
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from ..collective_errors import check_collectives
 from ..format.names import named
 from ..format.structure import TensorNode
 from ..state.comparing import memory_of, overlaps_itself, same_bits, same_value, sample_of
@@ -86,8 +86,14 @@ class Loading:
         is_sampler = issubclass(self.stateful.__class__, Iterable) and not has_model
         if is_sampler or any(issubclass(kind, DataLoader) and hasattr(kind, "state_dict") for kind in kinds):
             return None
-        with without_side_effects():
-            return _leaves(self.stateful.state_dict(), self.name, {})
+        try:
+            with without_side_effects():
+                return _leaves(self.stateful.state_dict(), self.name, {})
+        except (*_STATE_ERRORS, AttributeError) as error:
+            check_collectives()
+            if type(error).__module__ != "builtins":
+                raise
+            return None  # the object needs a step, or a preparation that the trainer does only before a save
 
 
 class Loader:
@@ -96,14 +102,13 @@ class Loader:
     differing: the names of values other than tensors that an object reports differently than it saved them.
     """
 
-    def __init__(self, *, same_world: bool, same_job: bool, keep_objects: bool) -> None:
-        """For the arguments, see `SavedState` and `Target`."""
-        self._keep_objects = keep_objects
+    def __init__(self, *, same_world: bool, same_job: bool, kept: tuple[type, ...]) -> None:
+        """kept: the classes of plain objects that are replaced instead of updated. For the rest, see `SavedState`."""
+        self._kept = kept
         self._updated: dict[int, Any] = {}
         self.differing: list[str] = []
         self._same_world, self._same_job = same_world, same_job
         self._converted: list[str] = []
-        self._options: list[str] = []
         self._saved_dtypes: dict[int, torch.dtype] = {}
         self._fresh: dict[str, tuple[torch.Size, torch.dtype]] = {}
         self._watched: Mapping[str, Tensor] = {}
@@ -111,12 +116,8 @@ class Loader:
         """Objects with tensors that differ, and a sample of what each has reported instead."""
 
     def notes(self) -> tuple[str, ...]:
-        """Return log lines about what is not as it was saved, or not as the trainer has set it."""
-        texts = (
-            (self._converted, "converted or dropped by load_state_dict"),
-            (self._options, "set to the saved values; leave the options out of the state to change them in a new job"),
-        )
-        return tuple(f"{named(names)}: {text}" for names, text in texts if names)
+        """Return log lines about what is not as it was saved."""
+        return (f"{named(self._converted)}: converted or dropped by load_state_dict",) if self._converted else ()
 
     def note_fresh(self, name: str, fresh: Tensor, saved: TensorNode) -> None:
         """Record how the trainer has built a saved tensor, which shows whether a conversion is deliberate."""
@@ -125,13 +126,10 @@ class Loader:
             if address := address_of(fresh):
                 self._saved_dtypes.setdefault(address, dtype_of(saved.dtype))
 
-    def update_value(self, name: str, given: object, saved: object) -> object:
+    def update_value(self, given: object, saved: object) -> object:
         """Return the pickled value `saved`, if possible as the trainer's object `given`."""
-        if self._keep_objects and is_plain_object(given):
+        if isinstance(given, self._kept) and is_plain_object(given):
             return saved
-        if isinstance(given, Namespace) and isinstance(saved, Namespace) and not self._same_job:
-            changed = (key for key, each in vars(saved).items() if not same_value(vars(given).get(key, each), each))
-            self._options += [f"{name}.{key}" for key in changed]
         return reused(given, saved, self._updated)
 
     @contextmanager

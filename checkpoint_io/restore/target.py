@@ -16,6 +16,7 @@ wherever they fit. The restore fills that tree, and `deliver` then updates the c
    the names that it asks for, and leaves the tensors that only some of the saving ranks had to the other ranks.
 """
 
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -30,9 +31,11 @@ from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
 from ..state.kinds import OptionalState, entries_of, has_default_loading, is_plain_object, is_stateful
+from ..state.options import INITIAL
 from ..state.plain_objects import CLASS, PlainObject, References, needs_adapter
 from ..state.statefuls import refuse_hidden_state
 from ..state.subclasses import address_of, is_wrapper
+from ..state.zero import PARTITION, ZeroPartition, is_zero
 from .allocate import CannotCreate, TensorFactory, new_key, new_mapping, with_saved_flags
 from .loading import Loader, Loading
 from .pickled import contains_tensors, merged
@@ -114,7 +117,9 @@ class Target:
         self._pickled: dict[str, Any] = {}
         """The caller's values that may contain tensors."""
         self._parameters: dict[int, list[Tensor]] = {}
-        self.loader = Loader(same_world=saved.same_world, same_job=saved.same_job, keep_objects=keep_objects)
+        # Without their initial values, command-line options look like progress; see `options.py`.
+        kept = (object,) if keep_objects else () if INITIAL in state and INITIAL in saved.root.entries else (Namespace,)
+        self.loader = Loader(same_world=saved.same_world, same_job=saved.same_job, kept=kept)
         self._loading = Loading("", None)
         """The stateful object that is being matched."""
         self._references = References(state)
@@ -168,7 +173,8 @@ class Target:
             container[key] = {}
             return True
         if place.owner is None and is_stateful(given):
-            self._stateful(container, key, given, node, place)
+            is_partition = is_zero(given) and isinstance(node, MappingNode) and PARTITION in node.entries
+            self._stateful(container, key, ZeroPartition(given) if is_partition else given, node, place)
             return True
         if place.owner is None and _is_object(given, node):
             adapter = PlainObject(given if is_plain_object(given) else None, place.name, self._references)
@@ -456,7 +462,7 @@ def _hand_over(loader: Loader, given: Any, made: Any, key: Any, place: _Place) -
     """Put a restored entry into the caller's container, in place if possible: the trainer may hold the old value."""
     restored: Any = made[key]
     old = entries_of(given).get(key) if isinstance(made, dict) else given[key]
-    given[key] = loader.update_value(place.name, old, restored) if place.owner is None else restored
+    given[key] = loader.update_value(old, restored) if place.owner is None else restored
 
 
 def _is_object(given: Any, node: Node | None) -> bool:

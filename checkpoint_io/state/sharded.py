@@ -114,11 +114,11 @@ class ShardedState:
 
     # ---- saving -------------------------------------------------------------------------------------------------
 
-    def flatten(self, rank: int) -> Flat:
-        """Return the whole state, flattened as `rank` saves it. Raises TypeError or ValueError, as `flatten` does."""
+    def flatten(self, rank: int, added: Mapping[str, Any] | None = None) -> Flat:
+        """Return the whole state, flattened as `rank` saves it. added: further entries. Raises UnsavableState."""
         rest = unwrapped(self.rest)
         if not self.entries:
-            return flatten(rest)
+            return flatten({**rest, **added} if added else rest)
         pieces: dict[str, dict[str, Tensor]] = {}
         for piece, *_ in self.pieces.values():
             if piece.data is None:

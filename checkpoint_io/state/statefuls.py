@@ -21,6 +21,7 @@ from .flatten import is_one_value
 from .in_place import with_entries
 from .kinds import SCALARS, UnsavableState, all_scalars, is_stateful, nested_entries
 from .plain_objects import PlainObject, References, needs_adapter
+from .zero import ZeroPartition, is_partitioned
 
 _COUNTER_ELEMENTS = 4096
 """A larger tensor of an optimizer is taken for weights or gradients, which a step with zero gradients leaves alone."""
@@ -104,7 +105,7 @@ def _restore_entries(entries: dict[Any, Any], before: dict[Any, Any]) -> None:
 
 def _mapped(value: Any, name: str, replace: Callable[[str, Any], Any], references: References) -> Any:
     if is_stateful(value):
-        return replace(name, value)
+        return replace(name, ZeroPartition(value) if is_partitioned(value) else value)
     is_list = issubclass(value.__class__, list)
     if not is_list and not issubclass(value.__class__, Mapping):
         if needs_adapter(value):

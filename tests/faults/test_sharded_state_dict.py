@@ -134,6 +134,11 @@ def train(round):
     for state in (without_norm, lazy, {"model": training.model.sharded_state_dict()}):
         emit("lost", round, why=refusal(lambda: checkpoint_io.load(theirs, state, trust=True)))
         dist.barrier()
+    without_norm = training.state()
+    del without_norm["model"]["decoder.final_layernorm.bias"], without_norm["optimizer"]
+    for state in (without_norm, {"model": training.model.sharded_state_dict()}):
+        emit("dropped", round, why=refusal(lambda: round.checkpointer.restore(state)))
+        dist.barrier()
     lazy = training.state()
     lazy["optimizer"]["state"] = {}
     emit("refused", round, why=[
@@ -173,6 +178,8 @@ def test_layouts_and_both_directions(launch, tmp_path):
     bias, moments = sorted(why for each in job.events("lost") if (why := each.more["why"]) != "not refused")
     assert '"decoder.final_layernorm.bias": in the checkpoint but in no rank\'s state' in bias
     assert '"optimizer.state.exp_avg.' in moments
+    (bias,) = (why for each in job.events("dropped") if (why := each.more["why"]) != "not refused")
+    assert '"decoder.final_layernorm.bias": in the checkpoint, but in the state of no rank' in bias
 
     def perdure(*words):
         return subprocess.run([sys.executable, "-m", "perdure", *words], cwd=tmp_path, capture_output=True, text=True)

@@ -35,9 +35,8 @@ def local_class():
     return Local
 
 
-@pytest.mark.filterwarnings("ignore:.*set to the saved values")
 @pytest.mark.parametrize("extra", [(0, 1), (None, torch.ones(1)), (torch.ones(1), 2.0)], ids=str)
-@pytest.mark.parametrize("kind", [Bundle, Slotted, local_class(), types.SimpleNamespace, argparse.Namespace])
+@pytest.mark.parametrize("kind", [Bundle, Slotted, local_class(), types.SimpleNamespace])
 def test_the_trainers_references_see_the_saved_values(saved, kind, extra):
     def contents(n):
         data = [[n] * n, {n}, collections.deque([n]), collections.Counter({n: 2}), np.full(2, n), Bundle(n)]
@@ -107,3 +106,9 @@ def test_a_slice_of_other_data_is_not_overwritten(saved):
 def test_a_model_that_does_not_exist_yet_is_refused(saved):
     with pytest.raises(StateMismatch, match=r"'best\.inside'.*create it before the restore"):
         checkpoint_io.load(saved({"best": Bundle(nn.Linear(1, 1))}), {"best": Bundle(None)})
+
+
+def test_options_of_unknown_origin_do_not_override_the_command_line(saved):
+    state = {"args": (args := argparse.Namespace(steps=20))}
+    checkpoint_io.load(saved({"args": argparse.Namespace(steps=10)}), state)
+    assert (args.steps, state["args"].steps) == (20, 10)
