@@ -148,7 +148,7 @@ class Saver:
         if self._keeps:
             context = self._current_context()
             with fresh_optimizers_kept():
-                flat = ShardedState(state, self._wrappers).flatten(context.rank)
+                flat = self._flatten(state, context.rank)
             self._buffers.prepare(flat, context)
 
     def save(
@@ -204,7 +204,7 @@ class Saver:
                 self._log_repeated(asked)
                 return None
             asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
-        flat = ShardedState(state, self._wrappers).flatten(context.rank)
+        flat = self._flatten(state, context.rank)
         context.compare(step, state)
         limit_s = self._settings.save_timeout
         try:
@@ -424,7 +424,7 @@ class Saver:
         for rank in ranks:
             covered = begun.tiers if begun is not None and rank == failed.rank else ()
             if tiers := [tier for tier in order.tiers if tier not in covered]:
-                writer.write(rank, ShardedState(state_of(rank), self._wrappers).flatten(rank), tiers)
+                writer.write(rank, self._flatten(state_of(rank), rank), tiers)
         left_s = began + order.total_s - monotonic()
         if begun is not None and not self._await_writer(partial(begun.wait_for, order.tiers[0]), order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
@@ -537,6 +537,9 @@ class Saver:
     def _report(self, saving: Saving, event: SaveEvent, tier: Tier, context: RoundContext, why: str = "") -> SaveReport:
         node, alone = self._settings.node if tier is Tier.LOCAL else "", len(saving.tiers) == 1
         return SaveReport(saving.save, event, tier, context.rank, node, context.world_size, why=why, alone=alone)
+
+    def _flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
+        return ShardedState(state, self._wrappers).flatten(rank)
 
     def _current_context(self) -> RoundContext:
         if self.context is None:
