@@ -2,22 +2,30 @@
 
 Both are built in a background thread when `prepare` or `save` first sees a state. The buffers are reused while the
 layout stays the same, even across rounds. The layout is rebuilt in each round, because the rank may have changed.
+
+If the ranks of a node divide the state (`sharing.py`), the buffers follow their prediction, and then each save's
+agreement. Nothing is allocated before either.
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import torch
 
 from ...protocol.host.forking import no_fork
 from ...protocol.host.versions import untested_torch
+from ..memory_budget import NodeDemand
 from ..state.flatten import Flat
 from ..state.layout import Layout, build_layout
 from ..state.round_context import RoundContext
 from ..state.store_threads import StoreThreads
 from ..writer.messages import UseLayout
+from .image import StagingError
+from .sharing import NodeSharing
 from .staging import Staging
 from .writer_client import Writer
 
@@ -44,13 +52,17 @@ class _LayoutRequest:
     """A layout that is being built in a background thread.
 
     signature: the signature of the states that it serves.
-    number: the id under which the writer will know it.
-    done: set when `prepared` or `error` is set.
+    omitted: the tensors that other ranks are expected to stage; None while that is unknown.
+    done: set when `layout` or `error` is set.
+    layout: the layout with all tensors.
+    is_claimed: a save has used the request, so a late prediction must not change the buffers.
     """
 
     signature: object
-    number: int
+    omitted: Set[str] | None
     done: threading.Event = field(default_factory=threading.Event)
+    layout: Layout | None = None
+    is_claimed: bool = False
     prepared: Prepared | None = None
     error: BaseException | None = None
 
@@ -90,9 +102,15 @@ class Buffers:
         self._using = threading.Lock()
         self._threads = StoreThreads()
         self._checked = False
+        self.sharing: NodeSharing | None = None
+        """Replaced in each round; None if this rank always stages all its plain tensors."""
+        self._demand = NodeDemand()
+        self._device: torch.device | None = None
+        """The state's GPU, if it has one."""
 
-    def begin(self) -> None:
+    def begin(self, demand: NodeDemand) -> None:
         self.end_round()
+        self._demand = demand
         self._threads = StoreThreads()
         self._request = None
         if self.staging is not None:
@@ -107,38 +125,67 @@ class Buffers:
         if self.staging is not None:
             self.staging.close()
 
-    def wait(self, flat: Flat, context: RoundContext, limit_s: float) -> Prepared:
-        """Return staging buffers for the flattened state, waiting up to `limit_s` seconds for them to be built.
+    def wait(self, flat: Flat, context: RoundContext, limit_s: float) -> Layout:
+        """Return the layout of all tensors of the flattened state, waiting up to `limit_s` seconds for it to be built.
 
         Raises:
-            Unavailable: There are no buffers now. The next save tries again.
+            Unavailable: There is no layout now. The next save tries again.
             TypeError, ValueError: The state cannot be saved.
         """
-        request = self.prepare(flat, context)
+        request = self._request_layout(flat, context)
         if not request.done.is_set():
             with context.pause(limit_s):
                 request.done.wait(limit_s)
         if not request.done.is_set():
             raise Unavailable(f"its buffers were not ready within {limit_s:g} s (save_timeout)")
-        if request.prepared is not None:
-            return request.prepared
+        if request.layout is not None:
+            return request.layout
         # The next save tries again. Drop the error, because its traceback would keep the state alive.
         error, request.error = request.error, None
         if isinstance(error, TypeError | ValueError):
             raise error
         raise Unavailable(f"{type(error).__name__}: {error}")
 
-    def prepare(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
-        """Start building the layout and staging buffers for a flattened state in the background, unless they exist."""
+    def claim(self, omitted: Set[str]) -> Prepared:
+        """Return staging buffers for the layout that `wait` has returned, without `omitted`. Raises StagingError."""
         request = self._request
-        if request and request.signature == flat.signature and (request.prepared or not request.done.is_set()):
+        assert request is not None
+        assert request.layout is not None
+        with self._using:
+            request.is_claimed = True
+            if request.prepared is None or request.omitted != omitted:
+                request.prepared, request.omitted = None, omitted
+                request.prepared = self._use(request.layout.without(omitted))
+            return request.prepared
+
+    def pin(self, context: RoundContext, limit_s: float) -> None:
+        """Pin the next staging buffer if it has become ready, so that a save does not have to."""
+        staging, device = self.staging, self._device
+        if staging is None or device is None or threading.current_thread() is not threading.main_thread():
+            return
+        if (image := staging.take_unpinned()) is not None:
+            with context.pause(limit_s), context.atomic(), torch.cuda.device(device):
+                if not torch.cuda.is_current_stream_capturing():
+                    image.pin(device)
+                staging.release(image.index)
+
+    def prepare(self, flat: Flat, context: RoundContext) -> None:
+        """Start building the layout and staging buffers for a flattened state in the background, unless they exist."""
+        before, request = self._request, self._request_layout(flat, context)
+        if request is not before and request.omitted is None and self.sharing is not None:
+            self.sharing.predict(flat, partial(self._allocate, request, self._threads.over))
+
+    def _request_layout(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
+        request = self._request
+        if request and request.signature == flat.signature and (request.layout or not request.done.is_set()):
             return request
         with context.atomic():
             # Start the writer in this thread. Otherwise a concurrent fork, such as a DataLoader's, could inherit the
             # pipe that `subprocess` waits on for EOF.
             self._writer.start()
-        self._layouts += 1
-        request = self._request = _LayoutRequest(flat.signature, self._layouts)
+        self._device = next((each.device for each in (flat.tensors | flat.local).values() if each.is_cuda), None)
+        is_divided = self.sharing is not None and self.sharing.applies_to(flat)
+        request = self._request = _LayoutRequest(flat.signature, None if is_divided else frozenset())
         arguments = request, flat, context, self._threads.over
         self._threads.start(threading.Thread(target=self._make, args=arguments, name="perdure-layout", daemon=True))
         return request
@@ -152,16 +199,24 @@ class Buffers:
                 if context.rank == 0:
                     self._check_torch()
             with no_fork():
-                layout = build_layout(
+                request.layout = build_layout(
                     flat, context.rank, context.world_size, atomic=self.is_atomic, group=context.group
                 )
-            with self._using:
-                if request is self._request and not over.is_set():
-                    request.prepared = self._use(layout, request.number)
+            self._allocate(request, over)
         except BaseException as error:
             request.error = error
         finally:
             request.done.set()
+
+    def _allocate(self, request: _LayoutRequest, over: threading.Event, omitted: Set[str] | None = None) -> None:
+        """Start allocating once both the layout and the omitted tensors are known. `claim` reports any failure."""
+        with self._using, suppress(StagingError):
+            if request is not self._request or request.is_claimed or over.is_set():
+                return
+            request.omitted = request.omitted if omitted is None else omitted
+            if request.layout is not None and request.omitted is not None:
+                request.prepared = None
+                request.prepared = self._use(request.layout.without(request.omitted))
 
     def _check_torch(self) -> None:
         """Warn once, early, if an untested torch cannot read perdure's checkpoints. The check takes a second."""
@@ -179,14 +234,18 @@ class Buffers:
                 f"perdure can: {error}",
             )
 
-    def _use(self, layout: Layout, number: int) -> Prepared:
+    def _use(self, layout: Layout) -> Prepared:
         """Lay out the staging buffers for `layout`, unless they already have it."""
         if self.staging is not None and self._used is not None and self._used[1] == layout:
             return Prepared(layout, self._used[0], self.staging)
         self._used = None  # cleared first, because the writer remembers only the last few layouts
+        number = self._layouts = self._layouts + 1
         self._writer.use_layout(describe_layout(layout, number, atomic=self.is_atomic))
         if self.staging is None:
-            self.staging = Staging(layout)
+            try:
+                self.staging = Staging(layout, demand=self._demand)
+            except OSError as error:
+                raise StagingError(f"cannot create staging buffers: {error}") from error
         else:
             self.staging.resize(layout)
         self.staging.start()

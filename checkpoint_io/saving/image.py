@@ -11,7 +11,7 @@ import ctypes
 import errno
 import mmap
 import os
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
@@ -21,15 +21,15 @@ from torch import Tensor
 from ...protocol.host.forking import no_fork
 from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
+from ..memory_budget import LEAST_FREE, STRIDE, headroom
 from ..state.layout import PAGE, Layout
 from .copying import as_plain_data, copy_all, copying
 from .pinning import Pinning
 
 _MADV_POPULATE_WRITE = 23
-_STRIDE = 64 << 20
+_SLACK = 1.05
+_STRIDE = STRIDE
 """Bytes allocated or touched at a time. Cancellation and free memory are checked in between."""
-_SPARED = 128 << 20
-"""Bytes of memory to leave free, because the kernel kills a process before the last byte is allocated."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -42,7 +42,7 @@ class StagingError(RuntimeError):
 class StagingBuffer:
     """A staging buffer. Not thread-safe: `Staging` gives it to one thread at a time.
 
-    size: its size in bytes once it is laid out, which the writer maps. It only grows.
+    size: its size in bytes once it is laid out, which the writer maps. It shrinks only if other ranks take over.
     known_size: the size last sent to the writer; 0 if the writer does not know this buffer.
     allocated: the number of bytes that it has now.
     """
@@ -62,13 +62,14 @@ class StagingBuffer:
 
     def reserve(self, layout: Layout) -> None:
         """Set the staging buffer's next size. It is at least one page, because an empty file cannot be mapped."""
-        self.size = max(self.allocated, layout.image_bytes, PAGE)
+        shrinks = layout.is_divided and self.allocated > _SLACK * layout.image_bytes
+        self.size = max(0 if shrinks else self.allocated, layout.image_bytes, PAGE)
 
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
         self._views, self._shapes, self._dtypes = [], [], []
-        if self.size > self.allocated:
+        if self.size != self.allocated:
             self._unmap()
             self._grow(self.size, stopped)
             self._populate(stopped)
@@ -108,7 +109,7 @@ class StagingBuffer:
     def _check_room(self, at: int, nbytes: int) -> None:
         """Raise StagingError unless `nbytes` more fit in memory, which the node's other ranks allocate concurrently."""
         found = room()
-        if found.nbytes < nbytes + _SPARED:
+        if found.nbytes < nbytes + max(LEAST_FREE, headroom(found, self.size)):
             os.ftruncate(self.fd, 0)
             raise StagingError(
                 f"staging stopped at {at:,} of {self.size:,} bytes of a buffer: only {found.nbytes:,} bytes are left "
@@ -138,28 +139,33 @@ class StagingBuffer:
         self._views, self._shapes, self._dtypes = [], [], []
         self._bytes = None
         if self._map is not None and self.pinning.memory is None:
-            with suppress(BufferError):  # a thread that is stuck on a disk still has `memory`
+            with suppress(BufferError):
                 self._map.close()
         self._map = None
         self.allocated = 0
 
-    def memory(self) -> memoryview:
-        assert self._map is not None
-        return memoryview(self._map)
+    def free(self) -> None:
+        """Give the memory back. The buffer can be laid out again."""
+        self.layout = None
+        self._unmap()
+        os.ftruncate(self.fd, 0)
 
-    def fill(self, sources: Sequence[Tensor], *, skip: Container[int] = ()) -> None:
-        """Copy a state's tensors into this staging buffer, and wait. The first copy from a GPU pins the buffer.
+    @property
+    def needs_pinning(self) -> bool:
+        return self._bytes is not None and self.pinning.memory is not self._bytes
 
-        skip: the indices of sources that the buffer has already.
-        """
+    def pin(self, device: torch.device) -> None:
+        if self._bytes is not None:
+            self.pinning.pin(self._bytes, device)
+
+    def fill(self, sources: Sequence[Tensor]) -> None:
+        """Copy a state's tensors into this staging buffer, and wait. A copy from a GPU pins the buffer if necessary."""
         # Without this check, the copy would silently broadcast or convert.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
         on_cpu: tuple[list[Tensor], list[Tensor]] = ([], [])
-        for number, (view, source) in enumerate(zip(self._views, sources, strict=True)):
-            if number in skip:
-                continue
+        for view, source in zip(self._views, sources, strict=True):
             views, origins = on_cpu if source.is_cpu else by_device.setdefault(source.device, ([], []))
             views.append(view)
             origins.append(source)
@@ -172,8 +178,7 @@ class StagingBuffer:
             if device.type != "cuda":
                 copy_all(views, sources)
                 continue
-            if self._bytes is not None:
-                self.pinning.pin(self._bytes, device)
+            self.pin(device)
             if device not in self._streams:
                 self._streams[device] = torch.cuda.Stream(device)
             stream: Any = self._streams[device]

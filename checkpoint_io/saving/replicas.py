@@ -6,7 +6,7 @@ rank compares the checksums with those of the other ranks through the round's st
 
 The protocol for one save:
 1. Each rank stores its list of checksums under the list's own digest, adds itself to the members, and increments a
-   counter. Ranks with equal lists share one entry, so a data-parallel job stores one list at any world size.
+   counter. Ranks with equal lists share one entry, so a data-parallel job stores one list per local rank.
 2. The rank that completes the count becomes the planner. If some rank is late, the first rank that tires of waiting
    does. The planner assigns each distinct checksum to one member that holds it, and stores the result for each list.
 3. Each rank reads the result for its list. A late rank uses that result too, if another rank had the same list.
@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any
 
@@ -45,8 +45,9 @@ READERS_S = 2.0
 KEPT_PLANS = 4
 """A planner deletes the keys of a save once it has planned this many later ones."""
 
+Answer = Callable[[SaveId, tuple[int, ...]], None]
 ChecksumList = tuple[tuple[bytes, ...], tuple[int, ...]]
-"""The checksums of a rank's shareable tensors, and their sizes in bytes."""
+"""The checksums of a rank's shareable tensors, and their sizes in bytes, or 0 for those that it has not staged."""
 _LISTS = msgspec.msgpack.Decoder(tuple[tuple[bytes, ...], tuple[int, ...]])
 
 
@@ -55,8 +56,9 @@ def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) 
     holders: dict[bytes, list[str]] = {}
     sizes: dict[bytes, int] = {}
     for name, (checksums, lengths) in lists.items():
-        sizes.update(zip(checksums, lengths, strict=True))
-        for checksum in checksums:
+        staged = {checksum: length for checksum, length in zip(checksums, lengths, strict=True) if length}
+        sizes.update(staged)
+        for checksum in staged:
             holders.setdefault(checksum, []).append(name)
     ranks: dict[tuple[str, ...], tuple[int, ...]] = {}
     held: dict[bytes, tuple[tuple[int, ...], int]] = {}
@@ -66,15 +68,13 @@ def assign(lists: Mapping[str, ChecksumList], members: Mapping[str, list[int]]) 
             ranks[key] = tuple(sorted(chain.from_iterable(members[name] for name in names)))
         held[checksum] = ranks[key], sizes[checksum]
     writers = writers_of(held)
-    return {name: [writers[checksum] for checksum in checksums] for name, (checksums, _) in lists.items()}
+    return {name: [writers.get(checksum, -1) for checksum in checksums] for name, (checksums, _) in lists.items()}
 
 
 class ReplicaFinder:
     """Agrees with the other ranks of a round on who writes each identical tensor. Its thread starts on first use."""
 
-    def __init__(
-        self, context: RoundContext, connect: Callable[[], Store], answer: Callable[[SaveId, tuple[int, ...]], None]
-    ) -> None:
+    def __init__(self, context: RoundContext, connect: Callable[[], Store], answer: Answer) -> None:
         """answer: called with the writer of each shareable tensor, or with no writers if this rank writes them all."""
         self._context = context
         self._connect = connect
@@ -82,7 +82,7 @@ class ReplicaFinder:
         self._threads = StoreThreads()
         self._lock = threading.Lock()
         self._requests: SimpleQueue[Hashed | threading.Event | None] = SimpleQueue()
-        self._unanswered: set[SaveId] = set()
+        self._unanswered: dict[SaveId, Answer] = {}
         self._started = False
         self.repeated: SaveId | None = None
         """A save that is written a second time. It gets new keys, because the first plan may no longer hold."""
@@ -92,19 +92,29 @@ class ReplicaFinder:
         self._planned: deque[list[str]] = deque()
         """The keys of the saves that this rank planned."""
 
-    def compare(self, hashed: Hashed) -> bool:
+    def compare(self, hashed: Hashed, answer: Answer | None = None) -> bool:
         """Start comparing a shard's checksums with other ranks'. Return False and never answer if its round is over."""
         save = hashed.save
         with self._lock:
             if self._threads.over.is_set() or (save.epoch, save.round) != (self._context.epoch, self._context.round):
                 return False
             if hashed.checksums:
-                self._unanswered.add(save)
+                self._unanswered[save] = answer or self._answer
             self._requests.put(hashed)
             if not self._started:
                 self._threads.start(threading.Thread(target=self._run, name="perdure-replicas", daemon=True))
                 self._started = True
         return True
+
+    def await_writers(self, hashed: Hashed) -> tuple[int, ...]:
+        """Like `compare`, but wait for the answer and return it. For a shard that the training thread streams."""
+        answers = SimpleQueue[tuple[int, ...]]()
+        with self._context.atomic():
+            is_compared = self.compare(hashed, lambda _, writers: answers.put(writers))
+        if is_compared and hashed.checksums:
+            with self._context.pause(3 * hashed.wait_s), suppress(Empty):
+                return answers.get(timeout=3 * hashed.wait_s)
+        return ()
 
     def abstain(self, save: SaveId) -> None:
         """Join a checkpoint's checksum comparison without any checksums, so that other ranks do not wait."""
@@ -122,9 +132,9 @@ class ReplicaFinder:
         """Stop the comparing thread; shards without assigned writers are written in full. False if it is stuck."""
         with self._lock:
             self._threads.over.set()
-            unanswered, self._unanswered = self._unanswered, set()
-        for save in unanswered:
-            self._answer(save, ())
+            unanswered, self._unanswered = self._unanswered, {}
+        for save, answer in unanswered.items():
+            answer(save, ())
         self._requests.put(None)
         return self._threads.end()
 
@@ -151,10 +161,9 @@ class ReplicaFinder:
         except RuntimeError:  # the base class of all store errors
             self._store = self._last = None
         with self._lock:
-            wanted = hashed.save in self._unanswered
-            self._unanswered.discard(hashed.save)
-        if wanted:
-            self._answer(hashed.save, writers)
+            answer = self._unanswered.pop(hashed.save, None)
+        if answer is not None:
+            answer(hashed.save, writers)
 
     def _exchange(self, hashed: Hashed) -> tuple[int, ...]:
         store, save = self._store, hashed.save

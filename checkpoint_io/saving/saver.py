@@ -1,9 +1,10 @@
 """The rank's side of saving: one copy in the training thread, then a message to the writer process.
 
 Rules:
-1. `save` waits for the disk only if `async_save` is off or `on_busy` is `wait`, and then only while it advances. A
-   disk error never raises: the failure is reported, and training continues.
-2. The training thread never waits for another rank. A background thread compares checksums with them (`replicas`).
+1. `save` waits for the disk only if `async_save` is off, `on_busy` is `wait` or no staging buffer fits in memory, and
+   then only while it advances. A disk error never raises: the failure is reported, and training continues.
+2. The training thread waits only for the ranks of its node, briefly, to divide a large state among them (`sharing`). A
+   background thread compares checksums with all other ranks (`replicas`).
 3. Checkpoints belong to a round, and `begin` drops those that an earlier round left unfinished. The buffers and the
    writer process are kept across rounds.
 4. A checkpoint that another rank skipped can never be complete, so this rank cancels it too, and all ranks have a free
@@ -27,14 +28,16 @@ from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveEvent, SaveId, 
 from ...protocol.reports.rescue import RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
+from ..memory_budget import NodeDemand
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat
+from ..state.layout import Layout
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import fresh_optimizers_kept
 from ..state.store_threads import join_connecting_threads
 from ..state.values import dump_each
-from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, WriteSave, Written
+from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, Omitted, WriteSave, Written
 from ..writer.transfer import Transfer
 from .buffers import Buffers, Unavailable
 from .cadence import Cadence
@@ -43,6 +46,8 @@ from .handle import Saving
 from .image import StagingBuffer, StagingError
 from .replicas import ReplicaFinder
 from .rescue import RescueWriter
+from .sharing import NodeSharing, PeerSkipped
+from .streaming import StreamedShard
 from .writer_client import Outcome, Writer
 
 T = TypeVar("T")
@@ -65,7 +70,7 @@ class _SaveRequest:
 
     began: monotonic time of the call.
     folders: the directory of each tier, in write order.
-    home: see `WriteSave`.
+    home, omitted, queued_s: see `WriteSave`.
     last: see `Saver.save`.
     periodic: see `SaveReport`.
     """
@@ -77,6 +82,8 @@ class _SaveRequest:
     home: str | None
     last: bool
     periodic: bool
+    omitted: tuple[Omitted, ...] = ()
+    queued_s: float = 0.0
 
 
 class Saver:
@@ -127,6 +134,7 @@ class Saver:
         number = _number(step)
         if self.context is not None:
             self.context.compare(number, None)
+            self._buffers.pin(self.context, self._settings.save_timeout)
             if self.context.must_save(number):
                 return True
         if self._due_steps is not None and self._due_steps.due(number):
@@ -206,43 +214,79 @@ class Saver:
             asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
         flat = self._flatten(state, context.rank)
         context.compare(step, state)
-        limit_s = self._settings.save_timeout
         try:
-            prepared = self._buffers.wait(flat, context, limit_s)
+            layout = self._buffers.wait(flat, context, self._settings.save_timeout)
             if asked.save in context.cancelled:
-                self._report_not_saved(asked, GIVEN_UP)
-                return None
-            sources = prepared.layout.sources(flat)
-            waits, queued_at = self._make_way(asked), monotonic()
-            image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
-            queued_s = monotonic() - queued_at
-        except (Unavailable, StagingError) as error:
+                raise PeerSkipped
+            waits, staging, sharing = self._make_way(asked), self._buffers.staging, self._buffers.sharing
+            if sharing is not None and sharing.applies_to(flat):
+                if not waits and staging is not None and staging.is_busy:
+                    raise Unavailable(BUSY[bool(staging.shortage)])
+                asked = replace(asked, omitted=sharing.agree(self._topic(asked), flat, layout))
+            return self._stage(asked, flat, layout, waits=waits)
+        except PeerSkipped:
+            self._report_not_saved(asked, GIVEN_UP)
+        except Unavailable as error:
             self._skip(asked, str(error))
-            return None
+        return None
+
+    def _topic(self, asked: _SaveRequest) -> str:
+        return f"{asked.save.step}{'-again' if asked.save == self._repeated else ''}"
+
+    def _stage(self, asked: _SaveRequest, flat: Flat, layout: Layout, *, waits: bool) -> Saving:
+        """Copy the state into a staging buffer, and pass that to the writer. Raises Unavailable if all are busy."""
+        context, limit_s, queued_at = asked.context, self._settings.save_timeout, monotonic()
+        omitted = {name for name, _, _ in asked.omitted}
+        try:
+            with context.atomic():
+                prepared = self._buffers.claim(omitted)
+            image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
+        except StagingError as error:
+            self._warn_once("streaming", f"training waits while checkpoints are written, because {error}")
+            return self._stream(asked, flat, layout.without(omitted))
         if image is None:
             busy = BUSY[bool(prepared.staging.shortage)]
-            self._skip(asked, f"after {limit_s:g} s, {busy}" if waits else busy)
-            return None
+            raise Unavailable(f"after {limit_s:g} s, {busy}" if waits else busy)
+        asked = replace(asked, queued_s=monotonic() - queued_at)
         with context.atomic():
             prepared.staging.hold(image)
             try:
                 if image.known_size != image.size:
                     self._writer.use_image(image.index, image.fd, image.size)
                     image.known_size = image.size
-                image.fill(sources)
-                values, foreign = dump_each(flat.values)
+                image.fill(prepared.layout.sources(flat))
+                order = self._order(asked, flat, prepared.number, image.index)
                 check_collectives()
-                self._log_foreign(foreign)
-                order = self._order(asked, flat, prepared.number, image, values, seal=bool(foreign))
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
             saving = self._track(asked)
-            self._writer.write(msgspec.structs.replace(order, queued_s=queued_s))
+            self._writer.write(order)
         self._warn_about_buffers(image, prepared.staging.shortage)
-        if not prepared.layout.shareable:
+        if not layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
+
+    def _stream(self, asked: _SaveRequest, flat: Flat, layout: Layout) -> Saving:
+        """Write the state without a staging buffer, after the checkpoints that are pending."""
+        limit_s, queued_at, replicas = self._settings.save_timeout, monotonic(), self._replicas
+        for earlier, _ in self._unfinished().values():
+            self._await_writer(earlier.wait, limit_s)
+        order = self._order(replace(asked, queued_s=monotonic() - queued_at, periodic=False), flat, 0, 0)
+        shard = StreamedShard(
+            order, layout, flat, Transfer.of(order), self._send_report, atomic=self._buffers.is_atomic
+        )
+        shard.pause = partial(asked.context.pause, limit_s)
+        outcomes: list[Written | Failed] = []
+        try:
+            outcomes += shard.save(replicas.await_writers if replicas is not None else lambda _: ())
+        finally:
+            shard.close()
+            if outcomes:  # also after an interrupt, because a rescue must not write a reported tier again
+                self._track(replace(asked, folders={each.tier: asked.folders[each.tier] for each in outcomes}))
+                for outcome in outcomes:
+                    self._settle(outcome)
+        return self._savings[asked.save][0]
 
     def _make_way(self, asked: _SaveRequest) -> bool:
         """Let a last checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
@@ -332,6 +376,8 @@ class Saver:
 
     def _report_not_saved(self, asked: _SaveRequest, why: str) -> None:
         self._steps[asked.save.step] = None
+        if self._buffers.sharing is not None:
+            self._buffers.sharing.skip(self._topic(asked))
         self._abstain(asked.save)
         saving = Saving(asked.save, asked.folders)
         for tier in asked.folders:
@@ -344,34 +390,30 @@ class Saver:
         if self._replicas is not None:
             self._replicas.abstain(save)
 
-    def _order(
-        self,
-        asked: _SaveRequest,
-        flat: Flat,
-        layout: int,
-        image: StagingBuffer,
-        values: Mapping[str, bytes],
-        *,
-        seal: bool,
-    ) -> WriteSave:
+    def _order(self, asked: _SaveRequest, flat: Flat, layout: int, image: int) -> WriteSave:
         """Build the request to the writer process, which carries everything that is not in the staging buffer."""
+        values, foreign = dump_each(flat.values)
+        self._log_foreign(foreign)
         return WriteSave(
             save=asked.save,
             rank=asked.context.rank,
             world_size=asked.context.world_size,
             layout=layout,
-            image=image.index,
+            image=image,
             began=asked.began,
             deadline_s=self._settings.save_timeout,
             values=tuple((fqn, flat.paths[fqn], data) for fqn, data in values.items()),
             local_dir=asked.folders.get(Tier.LOCAL),
             durable_dir=asked.folders.get(Tier.DURABLE),
             home=asked.home,
-            seal=seal,
+            seal=bool(foreign),
             node=self._settings.node,
             function=asked.context.function,
             last=asked.last,
             periodic=asked.periodic,
+            omitted=asked.omitted,
+            queued_s=asked.queued_s,
+            has_durable=self._settings.save is not None,
             is_total=self._settings.save_is_total,
             max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
         )
@@ -396,8 +438,10 @@ class Saver:
         self._steps.clear()
         self._postponed = {}
         self._writer.abandon(context.epoch, context.round)
-        self._buffers.begin()
+        self._buffers.begin(NodeDemand(context.node_ranks, self._settings.local))
         self._end_store_threads()
+        if not self._buffers.is_atomic:  # with that algorithm, each rank's local shard must have all its tensors
+            self._buffers.sharing = NodeSharing.of(context, self._settings.node)
         if context.world_size > 1 and context.store is not None:
             self._replicas = ReplicaFinder(context, context.store, self._writer.assign)
         if isinstance(self._settings.save_interval, str):
@@ -479,8 +523,8 @@ class Saver:
         self._end_store_threads()
 
     def _end_store_threads(self) -> None:
-        users = self._replicas, self._due_steps
-        self._replicas = self._due_steps = None
+        users = self._replicas, self._due_steps, self._buffers.sharing
+        self._replicas = self._due_steps = self._buffers.sharing = None
         for user in users:
             if user is not None and not user.end():
                 self._log("warning", STUCK)

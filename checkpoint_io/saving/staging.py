@@ -9,6 +9,7 @@ from enum import Enum
 from time import monotonic
 
 from ...protocol.host.memory import room
+from ..memory_budget import NodeDemand, headroom
 from ..state.layout import Layout
 from .image import StagingBuffer, StagingError
 
@@ -34,17 +35,21 @@ _IN_USE = (_State.TAKEN, _State.BUSY)
 _OBTAINABLE = (_State.FREE, _State.PENDING)
 
 
-def _check_room(layout: Layout, sizes: list[int]) -> None:
+def _check_room(layout: Layout, sizes: list[int], demand: NodeDemand | None = None) -> None:
     """Check that a staging buffer fits in memory: the kernel would grant too much, and kill a process later.
 
     sizes: the current sizes of the buffers.
+    demand: for a second buffer, what takes precedence over it.
     """
     more, found = layout.image_bytes - max(sizes), room()
-    if more > found.nbytes:
+    if more <= 0:
+        return
+    kept = headroom(found, layout.image_bytes) + (demand.beside(layout.image_bytes, more) if demand else 0)
+    if more + kept > found.nbytes:
         raise StagingError(
             f"staging needs {more:,} more bytes of memory (a buffer of {layout.image_bytes:,} bytes), and only "
-            f"{found.nbytes:,} are left according to {found.where}; save less on this rank, put fewer ranks on the "
-            "node, or raise the limit"
+            f"{found.nbytes:,} are left according to {found.where}, of which {kept:,} are kept for other uses; "
+            "save less on this rank, put fewer ranks on the node, or raise the limit"
         )
 
 
@@ -54,9 +59,10 @@ class Staging:
     `release`, `resize` and `start` are thread-safe; the other methods are for the training thread.
     """
 
-    def __init__(self, layout: Layout, images: int = 2) -> None:
+    def __init__(self, layout: Layout, images: int = 2, demand: NodeDemand | None = None) -> None:
         _check_room(layout, [0] * images)
         self._layout = layout
+        self._demand = demand
         self._changed = threading.Condition()
         self.images = tuple(StagingBuffer(index) for index in range(images))
         for image in self.images:
@@ -86,7 +92,8 @@ class Staging:
                 image, layout = max(pending, key=lambda each: each.allocated), self._layout  # the likeliest to fit
             error: StagingError | None = None
             try:
-                _check_room(layout, [image.allocated])
+                is_second = any(other.layout is layout for other in self.images)
+                _check_room(layout, [image.allocated], self._demand if is_second else None)
                 image.lay_out(layout, lambda: self._closing)
             except Exception as other:
                 # `acquire` raises the error in the training thread.
@@ -100,6 +107,7 @@ class Staging:
     def _laid_out(self, image: StagingBuffer, error: StagingError | None) -> None:
         if error is not None and any(other.layout is self._layout for other in self.images):
             self._states[image.index], self.shortage = _State.UNAVAILABLE, str(error)
+            image.free()
         else:
             self._states[image.index], self._error = _State.PENDING if error else _State.FREE, error
 
@@ -140,6 +148,12 @@ class Staging:
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states), timeout
             )
 
+    def take_unpinned(self) -> StagingBuffer | None:
+        """Like `acquire`, but only if a buffer is ready now and has yet to be pinned."""
+        with self._changed:
+            free = [image for image in self.images if self._states[image.index] is _State.FREE]
+            return self._take() if free and free[0].needs_pinning and self._error is None else None
+
     def hold(self, image: StagingBuffer) -> None:
         """Mark an acquired staging buffer as busy. From now on the caller must make sure that it is released."""
         with self._changed:
@@ -164,7 +178,11 @@ class Staging:
 
     def resize(self, layout: Layout) -> None:
         """Switch the staging buffers to `layout`: free ones in the background, busy ones after their release."""
-        _check_room(layout, [image.allocated for image in self.images])
+        try:
+            _check_room(layout, [image.allocated for image in self.images])
+        except StagingError:
+            self._free_idle()  # one large buffer may fit in place of two small ones
+            _check_room(layout, [image.allocated for image in self.images])
         with self._changed:
             self._layout = layout
             for image in self.images:
@@ -175,6 +193,18 @@ class Staging:
                     self._states[index] = _State.PENDING
             self.start()
             self._changed.notify_all()
+
+    def _free_idle(self) -> None:
+        with self._changed:
+            for image in self.images:
+                if self._states[image.index] is _State.FREE:
+                    self._states[image.index] = _State.UNAVAILABLE
+                    image.free()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a checkpoint would have to wait for an earlier one to release a buffer."""
+        return not self.wait_free(0.0) and _State.BUSY in self._states
 
     def close(self) -> None:
         """Free all staging buffers. The writer's own descriptors and mappings keep alive what it still reads."""

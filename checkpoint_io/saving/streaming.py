@@ -9,20 +9,23 @@ import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import TypeVar
 
 from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
-from ..format.folder_key import make_key
+from ...protocol.host.text import clip
+from ..collective_errors import check_collectives
+from ..format.folder_key import NoKey, make_key
 from ..format.sidecar import CHUNK
 from ..state.flatten import Flat
 from ..state.layout import PAGE, Layout
 from ..state.round_context import Around
-from ..writer.messages import WriteSave
+from ..writer.messages import WHY_LIMIT, Failed, Hashed, WriteSave, Written
 from ..writer.shard_contents import ShardContents, Span
-from ..writer.shard_file import ByteMemory, ByteSource, WrittenShard, write_shard
+from ..writer.shard_file import ByteMemory, ByteSource, ShardUnwritable, WrittenShard, write_shard
 from ..writer.transfer import Transfer
 from .buffers import describe_layout
 from .tensor_reader import TensorReader
@@ -61,7 +64,7 @@ class _TensorFile:
 
 
 class StreamedShard:
-    """One shard. Call `hash`, optionally `contents.assign`, `write` for each tier, and `close`.
+    """One shard. Call `save`, or `hash` and then `write` for each tier. Call `close` afterwards.
 
     pause: wraps each short wait for the writing thread.
     """
@@ -72,17 +75,38 @@ class StreamedShard:
         layout: Layout,
         flat: Flat,
         transfer: Transfer,
-        on_progress: Callable[[SaveReport], None],
+        send_report: Callable[[SaveReport], None],
         *,
         atomic: bool,
     ) -> None:
         self.contents = ShardContents(order, describe_layout(layout, 0, atomic=atomic))
         self.pause: Around = nullcontext
-        self._order, self._layout, self._transfer, self._on_progress = order, layout, transfer, on_progress
+        self._order, self._layout, self._transfer, self._send_report = order, layout, transfer, send_report
         self._reader = TensorReader(flat.tensors | flat.local)
 
     def close(self) -> None:
         self._reader.close()
+
+    def save(self, assign: Callable[[Hashed], Sequence[int]]) -> Iterator[Written | Failed]:
+        """Do what the writer process does for a staged shard, without retries, and yield the outcome for each tier.
+
+        assign: compares the checksums with those of the other ranks; see `AssignWriters` for its result.
+        """
+        order, began = self._order, monotonic()
+        self._reader.synchronize()
+        check_collectives()
+        for tier in order.tiers:
+            try:
+                if tier is order.tiers[0]:
+                    hashed = Hashed(order.save, *self.hash(tier, {}), order.gather_s(monotonic() - began))
+                    if writers := assign(hashed):
+                        self.contents.assign(writers)
+                report = self.write(tier)
+            except (ShardUnwritable, OSError) as error:  # after a WriteTimeout, the other tier fails too
+                yield Failed(order.save, tier, clip(str(error), WHY_LIMIT))
+            else:
+                self._send_report(report)
+                yield Written(order.save, tier, report.nbytes, report.digest, report.seconds, reported=True)
 
     def hash(self, tier: Tier, known: Mapping[str, bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
         """See `ShardContents.hash`. tier: the one that is written first. known: checksums that exist, by name."""
@@ -97,7 +121,7 @@ class StreamedShard:
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
 
     def _run(self, work: Callable[[], T], tier: Tier) -> T:
-        wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._on_progress)
+        wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._send_report)
 
         def wait_paused(thread: threading.Thread) -> None:
             with self.pause():
@@ -108,10 +132,12 @@ class StreamedShard:
     def _write(self, tier: Tier) -> WrittenShard:
         order, contents, transfer, key = self._order, self.contents, self._transfer, None
         if order.seal and order.home is not None:
-            os.makedirs(order.home, exist_ok=True)
-            key = make_key(Path(order.home))
+            with suppress(NoKey):  # a later job then needs `trust=True`
+                os.makedirs(order.home, exist_ok=True)
+                key = make_key(Path(order.home))
         sources: list[ByteSource] = [_TensorFile(self._layout, self._reader, contents.spans(tier))]
         sources += [ByteMemory(contents.values)] if contents.values else []
         transfer.begin_tier(sum(source.size for source in sources))
         folder, sidecar = os.path.abspath(order.folder(tier)), partial(contents.sidecar, tier, key)
-        return write_shard(folder, order.rank, sources, sidecar, transfer.check, transfer.advance)
+        optional = order.is_optional(tier)
+        return write_shard(folder, order.rank, sources, sidecar, transfer.check, transfer.advance, is_optional=optional)

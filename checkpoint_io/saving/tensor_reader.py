@@ -31,6 +31,11 @@ class TensorReader:
         """The trainer's streams, so that copies follow the work that it has queued."""
         self._thread = threading.local()
 
+    def synchronize(self) -> None:
+        """Wait for the work that the trainer has queued on its GPUs."""
+        for stream in self._streams.values():
+            stream.synchronize()
+
     def close(self) -> None:
         """Drop the tensors, which a thread that is stuck on a disk would keep alive. Further reads raise KeyError."""
         self._tensors.clear()

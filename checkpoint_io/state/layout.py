@@ -4,14 +4,16 @@ A layout is built for the first save of a state and again when the state's signa
 
 - The rank's share comes first: every plain tensor, and the DTensor chunks that are assigned to this rank. The writer
   leaves out large plain tensors that another rank writes with the same checksum (`writer/shard_contents.py`).
+- Plain tensors that another rank of the node stages are omitted (`saving/sharing.py`).
 - With `atomic`, the DTensor chunks that are assigned to other replicas follow. Only the local tier stores those.
 - Each item starts at a multiple of 4 KiB and is a complete `torch.save` archive (see `framing`). Gaps are zero.
 - Python values go into a second file, because their size changes from checkpoint to checkpoint.
 """
 
-from collections.abc import Hashable
-from dataclasses import dataclass
+from collections.abc import Hashable, Set
+from dataclasses import dataclass, replace
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -37,6 +39,7 @@ class Layout:
     hashed: indices of the items that get a checksum of their own, because another rank may save the same name.
     shareable: indices of the hashed items that are written once if several ranks have the same checksum.
     structure: the encoded nesting of the state; see `format/structure.py`.
+    is_divided: other ranks of the node stage some of the plain tensors.
     """
 
     rank: int
@@ -53,6 +56,35 @@ class Layout:
     hashed: tuple[int, ...]
     shareable: tuple[int, ...]
     structure: bytes
+    is_divided: bool = False
+
+    def without(self, names: Set[str]) -> "Layout":
+        """Return this layout without the shareable items called `names`."""
+        if not names:
+            return self
+        numbers: dict[int, int] = {}
+        items: list[Item] = []
+        frames: list[tuple[int, bytes]] = []
+        removed = 0
+        for number, item in enumerate(self.items):
+            if item.fqn in names:
+                removed += -(-item.length // PAGE) * PAGE
+                continue
+            numbers[number] = len(items)
+            items.append(msgspec.structs.replace(item, at=item.at - removed, data_at=item.data_at - removed))
+            frames += [(at - removed, data) for at, data in self.frames[2 * number : 2 * number + 2]]
+        return replace(
+            self,
+            items=tuple(items),
+            share=self.share - (len(self.items) - len(items)),
+            share_bytes=self.share_bytes - removed,
+            image_bytes=self.image_bytes - removed,
+            frames=tuple(frames),
+            dtypes=tuple(self.dtypes[number] for number in numbers),
+            hashed=tuple(numbers[number] for number in self.hashed if number in numbers),
+            shareable=tuple(numbers[number] for number in self.shareable if number in numbers),
+            is_divided=True,
+        )
 
     def sources(self, flat: Flat) -> list[Tensor]:
         """Return the non-empty tensors to copy into the staging buffer, in the order of `items`."""

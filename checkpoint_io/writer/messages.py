@@ -26,11 +26,17 @@ MESSAGE_LIMIT = 1 << 30
 """The maximum message size in bytes."""
 WHY_LIMIT = 4_000
 """The maximum length of an error message in characters."""
+GATHER_S = 5.0
+"""How long a rank waits for the checksums of slower ranks, in addition to the time that its own hashing took."""
+GATHER_SHARE = 0.1
+"""The wait is also limited to this fraction of `save_timeout`."""
 
 T = TypeVar("T")
 
 Value = tuple[str, tuple[str | int, ...], bytes]
 """A non-tensor value: its flattened name, the keys that lead to it, and its torch.save bytes."""
+Omitted = tuple[str, bytes, int]
+"""A tensor that is not in the staging buffer: its name, its checksum, and a rank that stages the same bytes."""
 
 
 class BadWriterPacket(ValueError):
@@ -80,6 +86,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     deadline_s: the time allowed without progress.
     is_total: `deadline_s` also limits the time from `began` for all tiers, apart from waits behind other shards.
     queued_s: how long the rank has waited for the staging buffer, which is such a wait.
+    has_durable: the job has a durable tier, even if this checkpoint does not go there.
     local_dir, durable_dir: the directory of each tier; at least one is given.
     home: the directory with the key for sealing.
     seal: whether any value needs the reader's trust.
@@ -108,6 +115,16 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     periodic: bool = False
     is_total: bool = True
     queued_s: float = 0.0
+    omitted: tuple[Omitted, ...] = ()
+    has_durable: bool = False
+
+    def gather_s(self, hashing_s: float) -> float:
+        """Return how long to wait for the checksums of the other ranks."""
+        return min(GATHER_S + hashing_s, GATHER_SHARE * self.deadline_s)
+
+    def is_optional(self, tier: Tier) -> bool:
+        """Whether the job can store its work without `tier`."""
+        return tier is Tier.LOCAL and self.has_durable
 
     def folder(self, tier: Tier) -> str:
         """Return the checkpoint's directory on `tier`."""
@@ -147,7 +164,7 @@ class Supersede(msgspec.Struct, frozen=True, tag="supersede"):
 class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
     """Tells the writer process which rank writes each tensor whose checksum it sent in `Hashed`.
 
-    writers: the rank that writes each shareable item. Empty: this rank writes all of them.
+    writers: the rank that writes each of them, or -1 if unknown. Empty: this rank writes all that it has staged.
     """
 
     save: SaveId
@@ -219,6 +236,7 @@ class ImageReleased(msgspec.Struct, frozen=True, tag="released"):
 class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
     """The checksums and sizes of a shard's tensors that other ranks may hold too. The writer awaits `AssignWriters`.
 
+    sizes: 0 for an omitted tensor, which this rank cannot write.
     wait_s: how long the rank may wait for the checksums of the other ranks.
     """
 

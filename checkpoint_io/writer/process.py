@@ -86,10 +86,6 @@ STOP_LIMIT_S = 5.0
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
 """Bounds of the pause between retries of a durable write."""
-GATHER_S = 5.0
-"""How long a rank waits for the checksums of slower ranks, in addition to the time that its own hashing took."""
-GATHER_SHARE = 0.1
-"""The wait is also limited to this fraction of `save_timeout`."""
 TICK_S = 0.25
 SLOW_S = 1.0
 """Checkpoints are replaced only behind a write that has taken this long. A cancellation reaches all ranks much sooner,
@@ -294,7 +290,7 @@ class ShardWriter:
         checksums, sizes = task.hash()
         if not checksums or task.dropped:
             return
-        wait_s = min(GATHER_S + monotonic() - began, GATHER_SHARE * task.order.deadline_s)
+        wait_s = task.order.gather_s(monotonic() - began)
         self._reply(Hashed(task.order.save, checksums, sizes, wait_s))
         with self._changed:
             self._changed.wait_for(lambda: task.writers is not None or task.dropped, 3 * wait_s)
@@ -363,9 +359,8 @@ class ShardWriter:
             sources = task.sources(tier)
             sidecar = partial(task.contents.sidecar, tier, task.key)
             task.transfer.begin_tier(sum(source.size for source in sources))
-            shard = write_shard(
-                task.order.folder(tier), order.rank, sources, sidecar, task.check, task.transfer.advance
-            )
+            folder, advance, optional = order.folder(tier), task.transfer.advance, order.is_optional(tier)
+            shard = write_shard(folder, order.rank, sources, sidecar, task.check, advance, is_optional=optional)
         except ShardUnwritable as error:
             return error
         except WriteTimeout as late:

@@ -1,6 +1,6 @@
 """What one shard contains: the parts of the staging image that are written, the values, and the sidecar.
 
-The image holds every plain tensor of the rank. Once the checksums have shown which of them another rank writes, the
+Once the checksums have shown which of the image's plain tensors another rank writes, the
 durable tier gets the image without those. The local tier gets the same, or with the `atomic` algorithm the same bytes
 followed by everything else. The durable file is therefore always a prefix of the local one, and can be copied from it.
 """
@@ -47,25 +47,30 @@ class ShardContents:
         self._share_spans: list[Span] = [(0, layout.share_bytes)]
         self._extra_spans: list[Span] = [(layout.share_bytes, layout.size)]
         self._writers = dict.fromkeys(layout.held, -1) | dict(zip(layout.held, layout.writers, strict=False))
-        self._checks: dict[str, bytes] = {}
+        self._writers |= {name: rank for name, _, rank in order.omitted}
+        self._checks = {name: checksum for name, checksum, _ in order.omitted}
 
     def hash(self, checksum: Callable[[Item], bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
         """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once."""
         items = self._share
         for number in self._layout.hashed:
             items[number] = replace(items[number], digest=checksum(items[number]))
-        shareable = [items[number] for number in self._layout.shareable]
-        return tuple(item.digest for item in shareable), tuple(item.length for item in shareable)
+        found = [(items[number].digest, items[number].length) for number in self._layout.shareable]
+        found += [(checksum, 0) for _, checksum, _ in self._order.omitted]
+        return tuple(checksum for checksum, _ in found), tuple(size for _, size in found)
 
     def assign(self, writers: Sequence[int]) -> None:
         """Leave out the identical tensors that other ranks write. writers: one rank for each result of `hash`."""
         layout, rank = self._layout, self._order.rank
+        writers, of_omitted = writers[: len(layout.shareable)], writers[len(layout.shareable) :]
+        omitted = zip(self._order.omitted, of_omitted, strict=True)
+        self._writers |= {name: writer for (name, _, _), writer in omitted if writer >= 0}
         others = {number: writer for number, writer in zip(layout.shareable, writers, strict=True) if writer != rank}
         items = self._share + self._extra
         for number, writer in others.items():
             item = items[number]
             self._writers[item.fqn], self._checks[item.fqn] = writer, item.digest
-        ends = [item.at for item in items[1:]] + [layout.size]
+        ends = [*(item.at for item in items), layout.size][1:]
         placed = [(item, (item.at, end)) for item, end in zip(items, ends, strict=True)]
         share = [placed[number] for number in range(layout.share) if number not in others]
         extra = [placed[number] for number in others] + placed[layout.share :] if layout.atomic else []

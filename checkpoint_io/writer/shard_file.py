@@ -1,7 +1,7 @@
 """Writes one shard to one directory atomically.
 
 Rules:
-- Space is reserved before the first write, so a full disk fails at once.
+- Space is reserved before the first write, so a full disk fails at once. On tmpfs, the memory budget applies too.
 - A file has a temporary name until it is synced. The sidecar is renamed last; without it the files are not a shard.
 - Files of an earlier attempt are deleted rather than overwritten, because a process that is stuck in the kernel may
   still have them open.
@@ -26,6 +26,7 @@ from ...protocol.host.files import FULL, reserve, start_writing, sync_directory
 from ...protocol.host.mounts import mount_of
 from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
+from ..memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
 
 PIECE = 256 << 10
 """Bytes hashed and written at a time. This fits in the L2 cache of any server core."""
@@ -135,13 +136,15 @@ def write_shard(
     sidecar: Callable[[tuple[DataFile, ...]], bytes],
     check: Callable[[], None],
     advance: Callable[[int], None] = lambda nbytes: None,
+    *,
+    is_optional: bool = False,
 ) -> WrittenShard:
     """Write one data file per source into `folder`, and then the sidecar that `sidecar` builds for those files.
 
     `check` is called between chunks, and may raise to end the attempt. `advance` receives the size of each write.
-    Raises ShardUnwritable, DamagedCopy.
+    See `tmpfs_shortage` for `is_optional`. Raises ShardUnwritable, DamagedCopy.
     """
-    attempt = _Attempt(folder, check, advance)
+    attempt = _Attempt(folder, check, advance, is_optional)
     try:
         return attempt.write(rank, sources, sidecar)
     except OSError as error:
@@ -153,7 +156,9 @@ def write_shard(
 
 
 class _Attempt:
-    def __init__(self, folder: str, check: Callable[[], None], advance: Callable[[int], None]) -> None:
+    def __init__(
+        self, folder: str, check: Callable[[], None], advance: Callable[[int], None], is_optional: bool
+    ) -> None:
         self.at = folder
         """The path that is being worked on."""
         self.free: int | None = None
@@ -161,6 +166,7 @@ class _Attempt:
         self._folder = folder
         self._check = check
         self._advance = advance
+        self._is_optional = is_optional
         self._kind = ""
         """The type of the file system."""
         self._files: list[str] = []
@@ -258,12 +264,22 @@ class _Attempt:
         """Write and sync a file under its temporary name."""
         file = self._create(name)
         try:
-            reserve(file, 0, source.size, grow=True)
+            self._reserve(file, source.size)
             digests = self._copy(file, source)
             os.fsync(file)
         finally:
             os.close(file)  # NFS reports an exceeded quota here
         return DataFile(source.size, digests)
+
+    def _reserve(self, file: int, size: int) -> None:
+        if self._kind not in MEMORY_KINDS or size <= PIECE:
+            reserve(file, 0, size, grow=True)
+            return
+        for at in range(0, size, STRIDE):
+            if why := tmpfs_shortage(file, size, size - at, is_optional=self._is_optional):
+                raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}: {why}")
+            reserve(file, at, min(STRIDE, size - at), grow=True)
+            self._advance(0)
 
     def _copy(self, file: int, source: ByteSource) -> tuple[int, ...]:
         digests: list[int] = []

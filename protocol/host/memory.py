@@ -4,17 +4,19 @@ Staging buffers are anonymous shared memory. Allocating too much raises no error
 process, possibly the trainer. Callers therefore check before they allocate.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 _UNLIMITED = 1 << 60
 """cgroup v1 reports a number near 2^63 if there is no limit."""
 
-_CGROUP_FILES = {
-    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
-    2: ("memory.max", "memory.current", "inactive_file"),
+_CGROUP_FILES = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
+"""For each cgroup version: the limit file and the usage file."""
+_CACHE_KEYS = {
+    1: ("total_inactive_file", "total_active_file", "total_dirty", "total_writeback"),
+    2: ("inactive_file", "active_file", "file_dirty", "file_writeback"),
 }
-"""For each cgroup version: the limit file, the usage file, and the memory.stat key for reclaimable bytes."""
+"""The keys of memory.stat that describe the page cache. They do not include tmpfs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,8 @@ class AvailableMemory:
     nbytes: int
     where: str
     """The machine or cgroup that imposes the limit, as text for messages."""
+    total: int = field(default=0, compare=False)
+    """That limit in bytes, or 0 if it is unknown."""
 
 
 def room(root: Path = Path("/")) -> AvailableMemory:
@@ -70,15 +74,15 @@ def room(root: Path = Path("/")) -> AvailableMemory:
 
 
 def _free_on_machine(root: Path) -> AvailableMemory:
-    for line in (root / "proc/meminfo").read_text().splitlines():
-        name, _, rest = line.partition(":")
-        if name == "MemAvailable":
-            return AvailableMemory(int(rest.split()[0]) << 10, "the machine (MemAvailable)")
+    rows = (line.partition(":") for line in (root / "proc/meminfo").read_text().splitlines())
+    sizes = {name: int(rest.split()[0]) << 10 for name, _, rest in rows if name in ("MemAvailable", "MemTotal")}
+    if "MemAvailable" in sizes:
+        return AvailableMemory(sizes["MemAvailable"], "the machine (MemAvailable)", sizes.get("MemTotal", 0))
     return AvailableMemory(_UNLIMITED, "the machine (MemAvailable not reported)")
 
 
 def _free_in_cgroup(folder: Path, version: int) -> AvailableMemory | None:
-    limit_file, used_file, reclaimable = _CGROUP_FILES[version]
+    limit_file, used_file = _CGROUP_FILES[version]
     try:
         limit = int((folder / limit_file).read_text())
         used = int((folder / used_file).read_text())
@@ -87,6 +91,8 @@ def _free_in_cgroup(folder: Path, version: int) -> AvailableMemory | None:
         return None  # the root cgroup has no such file, and "max" means no limit
     if limit >= _UNLIMITED:
         return None
-    # Inactive file pages count as free, because the kernel reclaims them before it kills a process.
-    free = dict(zip(stat[::2], stat[1::2], strict=False)).get(reclaimable, "0")
-    return AvailableMemory(max(limit - used + int(free), 0), f"the control group {folder} (limit {limit:,} bytes)")
+    # The kernel reclaims the page cache of both lists before it kills a process. Active pages count only if clean.
+    sizes = dict(zip(stat[::2], stat[1::2], strict=False))
+    inactive, active, dirty, writeback = (int(sizes.get(key, "0")) for key in _CACHE_KEYS[version])
+    free = limit - used + inactive + max(active - dirty - writeback, 0)
+    return AvailableMemory(max(free, 0), f"the control group {folder} (limit {limit:,} bytes)", limit)

@@ -191,17 +191,19 @@ def test_the_last_checkpoint_waits_for_a_buffer_and_goes_to_the_durable_tier(tmp
     assert "step 5 was already saved" in saved
 
 
-def test_a_memory_shortage_is_reported_at_each_save_until_it_ends(
+def test_the_state_is_streamed_until_a_memory_shortage_ends(
     tmp_path: Path, ranks: Callable[..., Rank], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = ranks(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(staging, "room", lambda: AvailableMemory(5000, "the control group /x"))
         for step in (1, 2):
-            assert rank.saver.save(step, state_of(step)) is None
-            assert rank.reports[-1].save.step == step
-            assert rank.reports[-1].why.startswith("skipped: StagingError: staging needs")
-    rank.saved(3, state_of(3))
+            rank.saved(step, state_of(step))
+            assert (read_back(tmp_path, step=step)["model"]["layer.4"] == step).all()
+    [warning] = rank.notes
+    assert "training waits while checkpoints are written, because staging needs" in warning
+    with stopped(rank.writer_pid()):
+        assert not rank.saver.save(3, state_of(3)).done
 
 
 def test_a_layout_is_sent_again_after_layouts_that_lacked_memory(
@@ -213,7 +215,7 @@ def test_a_layout_is_sent_again_after_layouts_that_lacked_memory(
     with monkeypatch.context() as patch:
         patch.setattr(staging, "room", lambda: AvailableMemory(0, "the control group /x"))
         for step in range(2, 8):
-            assert rank.saver.save(step, state_of(step, 5 + step)) is None
+            assert rank.saver.save(step, state_of(step, 5 + step)).done
     rank.saved(9, state_of(9))
 
 
@@ -226,7 +228,8 @@ def test_ranks_that_lacked_memory_write_their_share_of_what_was_agreed_on(
     with monkeypatch.context() as patch:
         patch.setattr(staging, "room", lambda: AvailableMemory(0, "the control group /x"))
         with ThreadPoolExecutor(2) as threads:
-            assert list(threads.map(lambda rank: rank.saver.save(1, state_of(1)), both)) == [None, None]
+            assert list(threads.map(lambda rank: rank.saver.save(1, state_of(1)).done, both)) == [True, True]
+    assert sorted(len(decode_sidecar(path.read_bytes()).held) for path in tmp_path.glob("*/*.shard")) == [2, 3]
     began = monotonic()
     assert both[0].saver.save(2, state_of(2)) is not None
     assert monotonic() - began < 4, "nobody was waited for"

@@ -63,3 +63,10 @@ def test_a_container_sees_its_own_part_of_the_hierarchy(tmp_path: Path) -> None:
     write_cgroup(top / "rank")
     assert memory_group(root=root) == MemoryGroup(2, top / "rank", top)
     assert memory_group(1, root) is None, "there is no such process"
+
+
+def test_active_page_cache_counts_as_free_if_it_is_clean(tmp_path: Path) -> None:
+    root = write_proc(tmp_path, "0::/job\n")
+    stat = "shmem 50\ninactive_file 10\nactive_file 700\nfile_dirty 30\nfile_writeback 5"
+    write_cgroup(root / "sys/fs/cgroup/job", memory__max=900, memory__current=899, memory__stat=stat)
+    assert (room(root).nbytes, room(root).total) == (676, 900)

@@ -1,0 +1,74 @@
+"""The memory budget of a node's checkpoints, which covers staging buffers and files on tmpfs.
+
+Both are charged to the job's cgroup, and the kernel cannot reclaim them. Memory is granted in this order:
+
+1. Headroom for the trainer and its data loaders.
+2. One staging buffer per rank. Without it, the state is streamed while training waits.
+3. A local tier on tmpfs. Without room, it fails like a full disk.
+4. A second staging buffer per rank. Without it, saves cannot overlap.
+
+The ranks keep no common account. Each measures the free memory again while it allocates, and so sees the others' use.
+"""
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ..protocol.host.memory import AvailableMemory, room
+from ..protocol.host.mounts import mount_of
+
+MEMORY_KINDS = ("tmpfs", "ramfs")
+STRIDE = 64 << 20
+"""Bytes allocated between two measurements."""
+LEAST_FREE = 128 << 20
+"""Bytes that always stay free, because the kernel kills a process before the last byte is allocated."""
+TIER_COPIES = 3
+"""The local tier keeps two checkpoints while it receives a third."""
+SHARED_MEMORY = "/dev/shm"
+LOADER_BYTES = 16 << 30
+"""DataLoader workers pass batches through SHARED_MEMORY. Half of it is left to them, up to this many bytes."""
+
+
+def headroom(found: AvailableMemory, nbytes: int) -> int:
+    """Return what an allocation of `nbytes` must leave free: a tenth of the limit, or less for a small one."""
+    return min(found.total // 10, 8 * nbytes)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDemand:
+    """What else competes with a rank's second staging buffer: the node's `ranks`, and its `local` tier's directory."""
+
+    ranks: int = 1
+    local: str | None = None
+
+    def beside(self, nbytes: int, growth: int) -> int:
+        """Return the bytes to leave for these if each rank's buffer grows by `growth` to `nbytes`."""
+        tier = 0
+        with suppress(OSError):
+            mount = mount_of(Path(self.local).resolve()) if self.local is not None else None
+            if mount is not None and mount.kind in MEMORY_KINDS:
+                space = os.statvfs(mount.at)
+                used = (space.f_blocks - space.f_bfree) * space.f_frsize
+                tier = min(max(TIER_COPIES * self.ranks * nbytes - used, 0), space.f_bavail * space.f_frsize)
+        return (self.ranks - 1) * growth + tier
+
+
+def tmpfs_shortage(file: int, size: int, missing: int, *, is_optional: bool) -> str:
+    """Return why a file of `size` bytes on tmpfs may not allocate its `missing` bytes, or an empty string.
+
+    is_optional: the job also has a durable tier. Otherwise the file may use the headroom, or no work would be stored.
+    """
+    found = room()
+    kept = max(LEAST_FREE, headroom(found, size) if is_optional else 0)
+    if found.nbytes < missing + kept:
+        return (
+            f"tmpfs uses memory, of which {found.nbytes:,} bytes are left according to {found.where}, and {kept:,} are "
+            "kept for training; use a directory on a disk, or give the job more memory"
+        )
+    if is_optional and os.path.isdir(SHARED_MEMORY) and os.stat(SHARED_MEMORY).st_dev == os.fstat(file).st_dev:
+        space = os.fstatvfs(file)
+        kept = min(space.f_blocks * space.f_frsize // 2, LOADER_BYTES)
+        if space.f_blocks and space.f_bavail * space.f_frsize < missing + kept:
+            return f"{kept:,} bytes of {SHARED_MEMORY} are kept for data loaders; enlarge it, or use another directory"
+    return ""

@@ -1,0 +1,154 @@
+"""Exchanges checksums between the ranks of one node, through the round's store.
+
+Each rank stores its checksums under their own digest, and adds itself to the arrivals. The rank that completes them, or
+the first one whose wait expires, fixes the *members* with `compare_set`. All ranks therefore see the same members, also
+a rank that arrives later and is not one of them.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Set
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from time import monotonic
+from typing import Any, NamedTuple
+
+import msgspec
+from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
+
+from ..format.sidecar import digest_of
+from ..state.round_context import RoundContext
+from ..state.store_threads import StoreThreads
+from .replicas import FIRST_PAUSE_S, PAUSE_S_PER_RANK
+
+STORE_S = 5.0
+"""The time allowed for the store's replies, in addition to the wait for other ranks."""
+KEPT = 8
+"""The keys of an exchange are deleted after this many later ones."""
+_SKIPS = "skips"
+
+
+class NodeChecksums(NamedTuple):
+    """The outcome of an exchange.
+
+    members: the checksums of each member. Empty if the store has failed.
+    is_complete: all expected ranks are members.
+    is_skipped: a member skips the checkpoint.
+    """
+
+    members: dict[int, frozenset[bytes]]
+    is_complete: bool = False
+    is_skipped: bool = False
+
+
+class Contribution(NamedTuple):
+    """One rank's part in the exchange called `topic`.
+
+    checksums: None if the rank skips the checkpoint.
+    expected: the ranks to wait for, up to `wait_s` seconds; None for all that take part on this node.
+    """
+
+    topic: str
+    checksums: Iterable[bytes] | None
+    wait_s: float
+    expected: Set[int] | None = None
+
+
+OnChecksums = Callable[[NodeChecksums], object]
+
+
+class NodeExchange:
+    """The exchanges of one rank in one round. Its thread starts on first use."""
+
+    def __init__(self, context: RoundContext, connect: Callable[[], Store], node: str) -> None:
+        self._context, self._connect = context, connect
+        self._prefix = f"perdure/node/{context.epoch:x}-{context.round}/{node}"
+        self._threads = StoreThreads()
+        self._requests: SimpleQueue[tuple[Contribution, OnChecksums] | None] = SimpleQueue()
+        self.is_used = False
+        self._store: Any = None
+        self._is_enrolled = self._has_missed_ranks = False
+        self._keys: deque[list[str]] = deque()
+
+    def start(self, own: Contribution, then: OnChecksums = lambda _: None) -> None:
+        """Begin an exchange, and stop waiting for the previous one. `then` is called in a background thread."""
+        with self._context.atomic():
+            self._requests.put((own, then))
+            if not self.is_used:
+                self.is_used = True
+                self._threads.start(threading.Thread(target=self._run, name="perdure-node", daemon=True))
+
+    def gather(self, own: Contribution) -> NodeChecksums:
+        """Run an exchange and wait for it. The end of the round can interrupt the wait."""
+        answers = SimpleQueue[NodeChecksums]()
+        self.start(own, answers.put)
+        with self._context.pause(own.wait_s + STORE_S), suppress(Empty):
+            return answers.get(timeout=own.wait_s + STORE_S)
+        return NodeChecksums({})
+
+    def end(self) -> bool:
+        """Stop the thread. Return False if it is stuck."""
+        self._requests.put(None)
+        return self._threads.end()
+
+    # ---- in the thread ----------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while (request := self._requests.get()) is not None and not self._threads.over.is_set():
+            (own, then), found = request, NodeChecksums({})
+            until = monotonic() + own.wait_s
+            try:
+                self._store = self._store or self._threads.connect(self._connect, until)
+                if self._store is not None:
+                    found = self._exchange(own, until)
+            except RuntimeError:  # the base class of all store errors
+                self._store = None
+            then(found)
+        self._store = None
+
+    def _exchange(self, own: Contribution, until: float) -> NodeChecksums:
+        store, key, name = self._store, f"{self._prefix}/{own.topic}", _SKIPS
+        while len(self._keys) >= KEPT:
+            for old in self._keys.popleft():
+                store.delete_key(old)
+        lists = {_SKIPS: frozenset[bytes]()}
+        if own.checksums is not None:
+            checksums = sorted(own.checksums)
+            name = digest_of(data := msgspec.msgpack.encode(checksums)).hex()
+            lists[name] = frozenset(checksums)
+            if not store.check([f"{key}/{name}"]):
+                store.set(f"{key}/{name}", data)
+        self._keys.append([f"{key}/arrivals", f"{key}/members", f"{key}/{name}"])
+        count = self._expected_count()
+
+        def is_complete(ranks: Set[int]) -> bool:
+            return len(ranks) >= count if own.expected is None else own.expected <= ranks
+
+        store.append(f"{key}/arrivals", f"{self._context.rank}:{name} ")
+        if not is_complete(_parse(store.get(f"{key}/arrivals")).keys()) and not self._await(f"{key}/members", until):
+            return NodeChecksums({})
+        names = _parse(store.compare_set(f"{key}/members", "", store.get(f"{key}/arrivals").decode()))
+        if _SKIPS in names.values():
+            return NodeChecksums({}, is_skipped=True)
+        for other in set(names.values()) - lists.keys():
+            lists[other] = msgspec.msgpack.decode(store.get(f"{key}/{other}"), type=frozenset[bytes])
+        self._has_missed_ranks |= not is_complete(names.keys())
+        return NodeChecksums({rank: lists[each] for rank, each in names.items()}, is_complete(names.keys()))
+
+    def _expected_count(self) -> int:
+        """Return how many ranks to wait for. A rank with a small state never takes part, and is awaited only once."""
+        enrolled = self._store.add(f"{self._prefix}/enrolled", int(not self._is_enrolled))
+        self._is_enrolled = True
+        return enrolled if self._has_missed_ranks else self._context.node_ranks
+
+    def _await(self, key: str, until: float) -> bool:
+        """Wait until `key` exists or the time `until`. Return False if the exchange is no longer wanted."""
+        began, least_s = monotonic(), max(FIRST_PAUSE_S, PAUSE_S_PER_RANK * self._context.world_size)
+        while monotonic() < until and not self._store.check([key]):
+            if self._threads.over.wait(max(least_s, min((monotonic() - began) / 16, 0.1))) or self._requests.qsize():
+                return False
+        return True
+
+
+def _parse(entries: bytes) -> dict[int, str]:
+    return {int(rank): name for rank, _, name in (entry.partition(":") for entry in entries.decode().split())}

@@ -1,0 +1,158 @@
+"""Divides the staging of identical plain tensors among the ranks of a node, so that each is in host memory once.
+
+A rank may omit a tensor only with proof that another rank stages the same bytes, and it needs that proof before `save`
+returns and the tensor changes. Every save therefore starts afresh, and replicas may diverge at any step:
+
+1. The ranks exchange a small sample of each tensor. This only selects what is worth hashing.
+2. They hash all bytes of the tensors whose samples match, and exchange the checksums.
+3. Each distinct tensor goes to one of the members that hold it. That depends on names and sizes but not on values, so
+   the layout of the staging buffers stays the same from save to save.
+
+Why this is safe: all ranks see the same members (`node_exchange.py`), and a member either follows the assignment or,
+after any failure, stages everything. If a member skips the save or dies, its shard is missing, so there is no commit
+unless a rescue writes that shard in full. The writer hashes the staged bytes again, and the commit and the restore both
+require every omitted tensor under its checksum.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Set
+from time import monotonic
+
+import torch
+from torch import Tensor
+from xxhash import xxh3_64_digest
+
+from ..format.sidecar import SMALL_BYTES
+from ..state.flatten import Flat
+from ..state.layout import Layout
+from ..state.memory import view_of
+from ..state.ownership import writers_of
+from ..state.round_context import RoundContext
+from ..writer.messages import Omitted
+from .copying import as_plain_data
+from .node_exchange import Contribution, NodeChecksums, NodeExchange
+from .tensor_reader import TensorReader
+
+LEAST_BYTES = 16 << 20
+"""Smaller states are staged by every rank, because the exchanges would take longer than the copy."""
+MAX_WORLD_SIZE = 2048
+"""In larger jobs the exchanges, of about 25 requests per rank and save, would keep the store busy for seconds."""
+WAIT_S = 5.0
+"""How long a save waits for the node's other ranks. Those that have arrived then divide the state among themselves."""
+PREDICTION_S = 60.0
+"""How long the allocation of staging buffers waits for them, in the background."""
+_SAMPLE = 64
+"""Elements per tensor."""
+
+
+class PeerSkipped(Exception):
+    """Another rank of the node skips this checkpoint."""
+
+
+class NodeSharing:
+    """Decides which tensors this rank leaves to the node's other ranks, in one round. For the training thread."""
+
+    def __init__(self, context: RoundContext, exchange: NodeExchange) -> None:
+        self._rank, self._exchange = context.rank, exchange
+        self._predictions = 0
+        self._predicted: dict[str, int] = {}
+        """The sizes of the tensors in the latest prediction."""
+        self._omitted: Set[str] | None = None
+        """The latest prediction or agreement about those tensors."""
+        self._on_prediction: Callable[[Set[str]], None] = lambda _: None
+
+    @classmethod
+    def of(cls, context: RoundContext, node: str) -> "NodeSharing | None":
+        if context.store is None or context.node_ranks < 2 or context.world_size > MAX_WORLD_SIZE:
+            return None
+        return cls(context, NodeExchange(context, context.store, node))
+
+    def end(self) -> bool:
+        return self._exchange.end()
+
+    def applies_to(self, flat: Flat) -> bool:
+        return sum(_sizes(flat).values()) >= LEAST_BYTES
+
+    def predict(self, flat: Flat, then: Callable[[Set[str]], None]) -> None:
+        """Call `then`, in any thread, with the tensors that a save will probably omit. Waits for no other rank."""
+        sizes, self._on_prediction = _sizes(flat), then
+        if sizes == self._predicted:  # only small entries have changed, which other ranks may not have noticed
+            if self._omitted is not None:
+                then(self._omitted)
+            return
+        self._predicted, self._omitted, self._predictions = sizes, None, self._predictions + 1
+        samples = _samples({name: flat.tensors[name] for name in sizes})
+
+        def conclude(found: NodeChecksums) -> None:
+            if found.members and sizes is self._predicted:
+                self._omitted = omitted = self._left_to_others(samples, sizes, found).keys()
+                self._on_prediction(omitted)
+
+        self._exchange.start(Contribution(f"layout-{self._predictions}", samples.values(), PREDICTION_S), conclude)
+
+    def skip(self, topic: str) -> None:
+        """Report that this rank skips a checkpoint, so that the others neither wait for it nor stage its part."""
+        if self._exchange.is_used:
+            self._exchange.start(Contribution(f"{topic}/samples", None, 0.0))
+
+    def agree(self, topic: str, flat: Flat, layout: Layout) -> tuple[Omitted, ...]:
+        """Return the tensors that another rank stages with the same bytes. Raises PeerSkipped.
+
+        topic: identifies the call of `save` on all ranks.
+        """
+        sizes = _sizes(flat)
+        tensors = {name: flat.tensors[name] for name in sizes}
+        samples = _samples(tensors)
+        found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), WAIT_S))
+        if found.is_skipped:
+            raise PeerSkipped
+        counts = Counter(sample for each in found.members.values() for sample in each)
+        # If ranks are missing, the members hash everything, so that those ranks can omit it later.
+        common = {sample for sample, count in counts.items() if count > 1 or not found.is_complete}
+        items = [item for item in layout.items if samples.get(item.fqn) in common]
+        if not items:
+            return ()
+        began = monotonic()
+        checksums = TensorReader(tensors).checksums(items)
+        expected = {rank for rank, each in found.members.items() if not common.isdisjoint(each)}
+        wait_s = WAIT_S + monotonic() - began
+        found = self._exchange.gather(Contribution(f"{topic}/checksums", checksums.values(), wait_s, expected))
+        others = self._left_to_others(checksums, sizes, found)
+        self._omitted = others.keys()
+        return tuple((name, checksums[name], rank) for name, rank in others.items())
+
+    def _left_to_others(
+        self, own: Mapping[str, bytes], sizes: Mapping[str, int], found: NodeChecksums
+    ) -> dict[str, int]:
+        """Return the other member that stages each tensor, for the tensors that this rank does not stage."""
+        members = sorted(found.members.items())
+        holders = {name: tuple(rank for rank, each in members if checksum in each) for name, checksum in own.items()}
+        assigned = writers_of({name: (ranks, sizes[name]) for name, ranks in holders.items() if ranks})
+        return {name: rank for name, rank in assigned.items() if rank != self._rank}
+
+
+def _sizes(flat: Flat) -> dict[str, int]:
+    """Return the size of each large plain tensor. DTensors are divided by their mesh instead."""
+    sizes = ((name, tensor.nbytes) for name, tensor in flat.tensors.items() if name not in flat.local)
+    return {name: nbytes for name, nbytes in sizes if nbytes > SMALL_BYTES}
+
+
+def _samples(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """Return a checksum of each tensor's name and a few of its elements, with one transfer per device."""
+    by_device: dict[torch.device, dict[str, Tensor]] = {}
+    for name, tensor in tensors.items():
+        by_device.setdefault(tensor.device, {})[name] = tensor
+    samples: dict[str, bytes] = {}
+    for group in by_device.values():
+        with as_plain_data():
+            parts = [_sample(tensor) for tensor in group.values()]
+            joined = torch.cat(parts)
+            host = torch.empty(len(joined), dtype=torch.uint8, device="cpu").copy_(joined)
+            for name, part in zip(group, host.split_with_sizes([len(part) for part in parts]), strict=True):
+                samples[name] = xxh3_64_digest(ascii(name).encode() + view_of(part))
+    return samples
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    row = tensor[tuple(size // 2 for size in tensor.shape[:-1])]
+    return row[:: max(len(row) // _SAMPLE, 1)].clone(memory_format=torch.contiguous_format).view(torch.uint8)

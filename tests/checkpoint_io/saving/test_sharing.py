@@ -1,0 +1,165 @@
+"""The ranks of a node stage each distinct tensor once, and every rank gets its own bytes back."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+import torch
+from torch.distributed import HashStore
+
+from perdure.checkpoint_io.api.load import read_back
+from perdure.checkpoint_io.format.names import committed_name
+from perdure.checkpoint_io.format.sidecar import decode_sidecar
+from perdure.checkpoint_io.saving import node_exchange, sharing, staging
+from perdure.checkpoint_io.saving.image import StagingBuffer
+from perdure.protocol.checkpoints import GIVEN_UP, SaveId, Tier
+from perdure.protocol.host.memory import AvailableMemory
+from perdure.protocol.reports.rescue import RescueOrder
+
+from .test_saver import DEADLINE_S, stopped
+from .test_saver import ranks as ranks
+
+TENSOR = 1 << 18
+STATE = 12 * TENSOR
+
+
+def state_of(seed, tensors=12):
+    generator = torch.Generator().manual_seed(seed)
+    return {f"w{number}": torch.rand(256, 256, generator=generator).t() for number in range(tensors)}
+
+
+@pytest.fixture
+def world(ranks, tmp_path, monkeypatch):
+    monkeypatch.setattr(sharing, "LEAST_BYTES", TENSOR)
+    monkeypatch.setattr(sharing, "WAIT_S", DEADLINE_S)
+    store = HashStore()
+
+    def make(nodes):
+        made = [ranks(tmp_path, rank, len(nodes), lambda: store, node=node) for rank, node in enumerate(nodes)]
+        for rank, node in zip(made, nodes, strict=True):
+            rank.context = replace(rank.context, node_ranks=nodes.count(node))
+            rank.saver.begin(rank.context)
+        return made
+
+    return make
+
+
+def check(root, step, states):
+    for rank, state in enumerate(states):
+        torch.testing.assert_close(read_back(root, step=step, rank=rank), state, rtol=0, atol=0)
+
+
+def save(group, step, states, at_once=8):
+    with ThreadPoolExecutor(at_once) as threads:
+        for future in list(threads.map(lambda rank, state: rank.publish(step, state), group, states)):
+            future.result(DEADLINE_S)
+    check(group[0].root, step, states)
+
+
+def staged_bytes(group):
+    """Return the shared memory of these ranks, once both buffers of each are laid out."""
+    pools = [rank.saver._buffers.staging for rank in group]
+    images = [pool.acquire(DEADLINE_S) for pool in pools for _ in range(2)]
+    for pool in pools:
+        pool.take_back()
+    return sum(os.fstat(image.fd).st_blocks * 512 for image in images)
+
+
+def test_memory_follows_the_distinct_state_while_replicas_diverge_and_agree_again(world):
+    group = world("aaa")
+    for step, differing in enumerate((0, 3, 12, 0), 1):
+        states = [state_of(step) for _ in group]
+        for number in range(differing):
+            states[step % 3][f"w{number}"][3, 5] += 1  # in no sample
+        save(group, step, states)
+        assert 2 <= staged_bytes(group) / (STATE + differing * TENSOR) <= 2.2
+
+
+def test_sidecars_name_the_one_writer_among_all_nodes(world, tmp_path):
+    save(world("aabb"), 1, [state_of(1)] * 4)
+    sidecars = [decode_sidecar(path.read_bytes()) for path in (tmp_path / committed_name(1)).glob("*.shard")]
+    written = {(item.fqn, each.rank) for each in sidecars for item in each.items}
+    assert len(written) == 12
+    assert {pair for each in sidecars for pair in zip(each.held, each.writers, strict=True)} == written
+
+
+@pytest.mark.parametrize("seeds", [(1, 1), (1, 2)], ids=["replicas", "shards"])
+def test_the_first_save_finds_its_buffers_ready(world, monkeypatch, seeds):
+    group, grown, grow = world("aa"), threading.Semaphore(0), StagingBuffer._grow
+    monkeypatch.setattr(StagingBuffer, "_grow", lambda *args: (grow(*args), grown.release()))
+    for tensors in (4, 12):  # the optimizer creates its state
+        for rank, seed in zip(group, seeds, strict=True):
+            rank.saver.prepare(state_of(seed, tensors))
+        assert all(grown.acquire(timeout=DEADLINE_S) for _ in range(4))
+    if seeds[0] != seeds[1]:
+        monkeypatch.delattr(sharing, "TensorReader")  # shards are not hashed while training waits
+    save(group, 1, [state_of(seed + 10) for seed in seeds])
+    assert staged_bytes(group) <= 2.2 * STATE * len(set(seeds))
+    assert not grown.acquire(blocking=False)
+
+
+def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
+    monkeypatch.setattr(sharing, "WAIT_S", 0.0)
+    group = world("aa")
+    save(group, 1, [state_of(1)] * 2, at_once=1)
+    assert staged_bytes(group[1:]) < TENSOR
+    save(group, 2, [state_of(2), state_of(2) | state_of(3, 1)], at_once=1)
+
+
+def test_a_rank_that_misses_the_agreement_stages_everything(world, monkeypatch):
+    group = world("aa")
+    exchange = group[1].saver._buffers.sharing._exchange
+    real = exchange._exchange
+
+    def lose_the_reply(own, until):
+        found = real(own, until)
+        if own.topic.endswith("checksums"):
+            raise RuntimeError("Connection reset by peer")
+        return found
+
+    monkeypatch.setattr(exchange, "_exchange", lose_the_reply)
+    save(group, 1, [state_of(1)] * 2)
+    assert staged_bytes(group[1:]) >= 2 * STATE
+
+
+def test_a_skip_costs_the_other_ranks_neither_a_wait_nor_memory(world):
+    group = busy, other = world("aa")
+    save(group, 1, [state_of(1)] * 2)
+    pool = busy.saver._buffers.staging
+    for _ in range(2):
+        pool.hold(pool.acquire(DEADLINE_S))
+    assert [rank.saver.save(2, state_of(2)) for rank in group] == [None, None]
+    assert other.reports[-1].why == GIVEN_UP
+    assert staged_bytes([other]) <= 1.1 * STATE
+
+
+def test_a_rescue_writes_the_part_that_a_dead_rank_had_staged(world, tmp_path):
+    group = survivor, dead = world("aa")
+    save(group, 1, [state_of(1)] * 2)
+    state = state_of(2)
+    with stopped(dead.saver._writer._children[-1].pid), ThreadPoolExecutor(2) as threads:
+        committed, _ = threads.map(lambda rank: rank.publish(2, state), group)
+        survivor.saver._send_report = lambda report: group[report.rank].committer.on_report(report)
+        order = RescueOrder(0, 2, (Tier.DURABLE,), joins=True, limit_s=DEADLINE_S)
+        survivor.saver.rescue(order, [0, 1], lambda rank: state, [])
+        assert committed.result(DEADLINE_S).save == SaveId(2, 7, 0)
+        check(tmp_path, 2, [state] * 2)
+    assert staged_bytes([survivor]) <= 1.1 * STATE
+
+
+def test_ranks_without_memory_stream_their_parts(world, monkeypatch):
+    monkeypatch.setattr(staging, "room", lambda: AvailableMemory(0, "the machine"))
+    group = world("aa")
+    save(group, 1, [state_of(1)] * 2)
+    assert [rank.saver._buffers.staging for rank in group] == [None, None]
+    assert sum(rank.reports[-1].nbytes for rank in group) <= 1.1 * STATE
+
+
+def test_a_rank_that_never_takes_part_is_awaited_once_and_the_store_stays_small(world):
+    rank, _ = world("aa")
+    exchange = rank.saver._buffers.sharing._exchange
+    found = [exchange.gather(node_exchange.Contribution(str(step), [b"x"], 0.0)) for step in range(50)]
+    assert [each.is_complete for each in found] == [False] + [True] * 49
+    assert rank.context.store().num_keys() <= 3 * node_exchange.KEPT + 1
