@@ -67,7 +67,7 @@ class NodeExchange:
         self._requests: SimpleQueue[tuple[Contribution, OnChecksums] | None] = SimpleQueue()
         self.is_used = False
         self._store: Any = None
-        self._is_enrolled = self._has_missed_ranks = False
+        self._is_enrolled = self._has_missed_ranks = self._has_failed = False
         self._keys: deque[list[str]] = deque()
 
     def start(self, own: Contribution, then: OnChecksums = lambda _: None) -> None:
@@ -102,7 +102,9 @@ class NodeExchange:
                 if self._store is not None:
                     found = self._exchange(own, until)
             except RuntimeError:  # the base class of all store errors
-                self._store = None
+                # Most likely the store's rank has died. Let the round end before every rank allocates the whole state.
+                self._threads.over.wait(0.0 if self._has_failed else min(until - monotonic(), STORE_S))
+                self._store, self._has_failed = None, True
             then(found)
         self._store = None
 

@@ -82,3 +82,12 @@ def test_replicas_are_written_once(tmp_path: Path) -> None:
     rows = {row["metric"]: row for row in json.loads(done.stdout)["rows"]}
     assert 4 <= rows["checkpoint size"]["ours"] < 4.5
     assert rows["stall"]["ours"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.release
+def test_replicas_are_staged_once(tmp_path: Path) -> None:
+    done = run(tmp_path, "--json", "--quick", program="checkpoint_memory.py")
+    memory, stall = json.loads(done.stdout)["rows"]
+    assert 1 <= memory["ours"] <= 2.2
+    assert stall["ours"] > 0

@@ -111,6 +111,7 @@ def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
 def test_a_rank_that_misses_the_agreement_stages_everything(world, monkeypatch):
     group = world("aa")
     exchange = group[1].saver._buffers.sharing._exchange
+    monkeypatch.setattr(node_exchange, "STORE_S", 0.0)
     real = exchange._exchange
 
     def lose_the_reply(own, until):
