@@ -58,6 +58,8 @@ def _advanced(job: JobState, report: SaveReport) -> None:
     if is_settled or record_limits.was_deleted(job, save, tier):
         return
     write = transfers.writes.setdefault((save, tier), Write())
+    if not report.seconds and report.rank in write.shards:
+        return  # after a fault, a rank lists its staged shards, whether or not they advance
     write.is_periodic = write.is_periodic or report.periodic
     if report.nbytes or report.rank not in write.shards:
         write.shards[report.rank] = ShardProgress(report.nbytes, report.total_bytes, report.write_s)

@@ -202,3 +202,13 @@ def test_a_full_local_tier_is_avoided_and_a_missed_spill_is_no_failure() -> None
     assert job.pruned("n0", DURABLE) == [130]
     assert not job.state.outcomes[0].failure
     assert job.offers(135).tiers == (DURABLE,)
+
+
+def test_a_restart_does_not_wait_for_a_write_that_stalled_long_ago() -> None:
+    job = SlowJob()
+    job.sleep(1000)
+    job.writes(100, 300, 20)
+    job.sleep(200)
+    job.shards(100, SaveEvent.PROGRESS, nbytes=0, seconds=0.0)
+    job.again()
+    assert job.index == 1
