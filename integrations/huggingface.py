@@ -23,9 +23,9 @@ from ..protocol.patching.patches import Patches, attribute, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import StateParts
-from .pytorch.loader import ResumableLoader
-from .pytorch.random_state import RandomSnapshot, get_random, set_random
-from .pytorch.seeking import is_plain_loader
+from .huggingface_data import TrainerData
+from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
+from .pytorch.resizing import read_entry
 from .pytorch.state import bucket_layouts
 
 __all__ = ["resilient"]
@@ -86,12 +86,7 @@ class _TrainerAdapter:
 
     def __init__(self, training: FrameworkRound, trainer: Any) -> None:
         self._training, self._trainer = training, trainer
-        self._loader: Any = None
-        self._position: ResumableLoader[Any] | None = None
-        """Tracks the DataLoader inside accelerate's. None if the trainer has to skip batches by itself."""
-        self._is_tracked = False
-        """Whether `_position` knows the running epoch."""
-        self._epoch = self._batches = self._batches_per_epoch = 0
+        self._data: TrainerData
         self._trial: Any = None
         self._buckets: Mapping[str, Any] = {}
         self._prepared: Any = None
@@ -105,7 +100,7 @@ class _TrainerAdapter:
         self._unlogged = (0.0, 0.0)
         """This rank's sums of losses and of floating-point operations before the latest update."""
         patches = training.patches
-        patches.wrap(trainer, "get_train_dataloader", self._get_loader)
+        patches.wrap(trainer, "set_initial_training_values", self._plan)
         patches.wrap(trainer, "_init_training_state", self._initialize)
         patches.wrap(trainer, "_prepare_for_training", self._prepare)
         patches.wrap(trainer, "_run_epoch", self._run_epoch)
@@ -137,11 +132,6 @@ class _TrainerAdapter:
 
     def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
-        tracked = self._position
-        if tracked is not None and not self._batches:
-            tracked.end_epoch()
-        elif tracked is not None and not (self._is_tracked and tracked.running):
-            tracked = None  # the trainer has skipped batches by itself, or has not yet noticed the end of a stream
         sums = trainer._tr_loss.item(), trainer.current_flos
         # Logging resets the sums on all ranks. That is recorded apart, so that it can be repeated for a dead rank.
         is_reset = is_updated and sums == (0, 0) and math.isfinite(self._unlogged[0])
@@ -149,17 +139,14 @@ class _TrainerAdapter:
             self._unlogged = sums
         own = {
             "sums": self._unlogged if is_reset else sums,
-            # accelerate loads one batch ahead.
-            "loader": None if tracked is None else tracked.state_dict(tracked.position - self._batches),
+            "loader": self._data.position(),
         }
         progress = {
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks()],
             "persistent": list(getattr(trainer, "_eval_dataloaders", ())),
             "totals": {name: getattr(trainer, name) for name in TOTALS},
             "seconds": self._earlier_s + time.monotonic() - self._began if is_updated else None,
-            "epoch": self._epoch,
-            "batches": self._batches,
-            "batches_per_epoch": self._batches_per_epoch,
+            **self._data.progress(),
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
@@ -217,28 +204,20 @@ class _TrainerAdapter:
 
     # ---- restoring --------------------------------------------------------------------------------------------
 
-    def _get_loader(self, original: Any) -> Any:
-        loader = self._loader = original()
-        inner: Any = getattr(loader, "base_dataloader", None)
-        # A dispatching loader reads all ranks' batches on rank 0, so its position is not a number of steps.
-        if self._training.saves and type(loader).__name__ == "DataLoaderShard" and is_plain_loader(inner):
-            self._position = ResumableLoader(inner, lookahead=1)
-            self._training.patches.callback(self._position.close)
-            self._training.patches.replace(inner, "__iter__", self._iterate)  # accelerate calls it by name
-        return loader
-
-    def _iterate(self) -> Any:
-        assert self._position is not None
-        self._is_tracked = True
-        return iter(self._position)
+    def _plan(self, original: Any, args: Any, loader: Any) -> Any:
+        """Return the numbers of steps and epochs, which the trainer needs before anything else can be restored."""
+        self._data = TrainerData(self._training, self._trainer, loader)
+        progress = read_entry("trainer", SavedProgress()).value if self._training.resumes else None
+        return self._data.plan(partial(original, args, loader), progress)
 
     def _initialize(self, original: Any, max_steps: int, steps: int, epochs: int, checkpoint: Any, trial: Any) -> Any:
         """Return the epoch and the batch at which training continues."""
         training, trainer = self._training, self._trainer
         start = original(max_steps, steps, epochs, checkpoint, trial)
         if training.resumes:
-            # The trainer needs the position before it creates the optimizer, and one restore must deliver both.
-            self._prepared = trainer._prepare_for_training(max_steps, self._loader, None)
+            # The trainer needs its state before it creates the optimizer, and one restore delivers both.
+            planned = self._data.schedule.planned if self._data.schedule else max_steps
+            self._prepared = trainer._prepare_for_training(planned, self._data.loader, None)
             start = self._restore(max_steps)
             trainer.state.init_training_references(trainer, max_steps, epochs, trial)
         training.begin_steps(lambda: trainer.state.global_step, trainer.model)
@@ -265,8 +244,9 @@ class _TrainerAdapter:
             trainer.state.best_model_checkpoint = None
         trainer.current_flos = progress["flos"]
         self._is_finished = progress["stopped_early"] or trainer.state.global_step >= max_steps
-        self._restored, self._random = progress, progress["random"]
-        return progress["epoch"], progress["batches"]
+        self._restored, self._random = progress, for_this_rank(progress["random"])
+        self._data.stretch_schedule()
+        return self._data.epoch, self._data.batches
 
     def _undo_beginning(self, progress: dict[str, Any]) -> None:
         """Restore what the beginning of the trainer's loop and `on_train_begin` have reset."""
@@ -280,26 +260,16 @@ class _TrainerAdapter:
         """Skip `eval_on_start` in a resume, because callbacks would act on it, for example by stopping early."""
         return original(*args, **kwargs) if self._restored is None else None
 
-    def _resume_epoch(self, progress: dict[str, Any]) -> int:
-        """Restore the loader, and return the number of batches to skip."""
-        args, batches = self._trainer.args, progress["batches"]
+    def _resume_epoch(self, progress: dict[str, Any]) -> None:
         for name in progress["persistent"]:
             # Persistent workers draw their seed from the global generator at the first evaluation only.
             is_named = hasattr(self._trainer.eval_dataset, "keys") and name in self._trainer.eval_dataset
             iter(self._trainer.get_eval_dataloader(name if is_named else None).base_dataloader)
-        if args.ignore_data_skip:
-            return 0
-        if hasattr(self._loader.dataset, "__len__") and progress["batches_per_epoch"] != self._batches_per_epoch:
-            batches = batches * self._batches_per_epoch // progress["batches_per_epoch"]  # another world or batch size
-            return batches - batches % args.gradient_accumulation_steps
-        if self._position is not None and progress["loader"] is not None:
-            self._position.load_state_dict(progress["loader"])
-            self._is_tracked = True
+        if self._data.is_tracked:
             self._load_random(None, RESUMED)
-        return batches
 
     def _skip_batches(self, original: Any, loader: Any, *args: Any, **kwargs: Any) -> Any:
-        return loader if self._is_tracked and loader is self._loader else original(loader, *args, **kwargs)
+        return loader if self._data.is_tracked else original(loader, *args, **kwargs)
 
     def _load_random(self, original: Any, checkpoint: Any) -> None:
         if checkpoint != RESUMED:
@@ -314,24 +284,20 @@ class _TrainerAdapter:
         if self._is_finished:  # the trainer would take another step
             self._trainer.control.should_training_stop = True
             return
-        self._epoch, self._trial, self._is_tracked = options["epoch"], options["trial"], False
-        self._batches_per_epoch = options["steps_in_epoch"]
+        self._trial = options["trial"]
         restored, self._restored = self._restored, None
         if restored is not None:
             self._undo_beginning(restored)
-            options |= {
-                "resume_from_checkpoint": RESUMED,
-                "steps_trained_in_current_epoch": self._resume_epoch(restored),
-            }
-        self._batches = options["steps_trained_in_current_epoch"] if self._epoch == options["epochs_trained"] else 0
+            self._resume_epoch(restored)
+            options["resume_from_checkpoint"] = RESUMED
+        self._data.begin_epoch(options, is_restored=restored is not None)
         original(**options)
-        if self._batches >= self._batches_per_epoch or not self._trainer.control.should_training_stop:
-            self._epoch, self._batches = self._epoch + 1, 0
+        self._data.end_epoch()
 
     def _get_batches(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         self._training.end_step(self._trainer.state.global_step, self)
         result = original(*args, **kwargs)
-        self._batches += len(result[0])
+        self._data.note_batches(len(result[0]))
         return result
 
     def _begin_update(self) -> None:

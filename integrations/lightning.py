@@ -9,6 +9,7 @@ guesses the interrupted hook from the counters and starts the epoch's data from 
 """
 
 import copy
+import math
 import os
 import sys
 from collections.abc import Callable, Generator, Mapping
@@ -20,13 +21,16 @@ from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ..checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from ..protocol.patching.declared import LIGHTNING
 from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import StateParts
+from .pytorch.dealing import length_of
 from .pytorch.loader import ResumableLoader
-from .pytorch.random_state import RandomSnapshot, get_random, preserved_random, set_random
+from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
+from .pytorch.resizing import GlobalBatch, read_entry
 from .pytorch.state import bucket_layouts
 
 __all__ = ["resilient"]
@@ -35,6 +39,9 @@ Main = TypeVar("Main", bound=Callable[..., Any])
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 """The two names under which Lightning is distributed. Their classes are distinct."""
+
+COUNTS_OF_BATCHES = ("accumulate_grad_batches", "val_check_interval", "limit_train_batches")
+"""The trainer's options that count micro-batches if they are integers, and so change with the accumulation."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
@@ -100,6 +107,7 @@ class _FitAdapter:
         self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
         self._loaders: list[ResumableLoader[Any]] = []
         self._buckets: Mapping[str, Any] = {}
+        self._batch: GlobalBatch | None = None
         self._in_epoch = False
         """Whether the latest step boundary is in the middle of an epoch."""
         self._restored: dict[str, Any] | None = None
@@ -126,6 +134,7 @@ class _FitAdapter:
         patches.wrap(package.loops.fetchers._DataFetcher, "setup", self._track_loaders)
         patches.wrap(package.loops.fetchers._DataFetcher, "__iter__", self._iterate)
         patches.wrap(loop._data_source, "dataloader", self._create_loaders)
+        patches.wrap(loop._data_source, "dataloader", self._keep_global_batch)
         patches.callback(self._close_loaders)
         patches.wrap(package.callbacks.ModelCheckpoint, "file_exists", self._is_taken)
         patches.wrap(loop, "run", self._run)
@@ -135,6 +144,7 @@ class _FitAdapter:
         patches.before(loop, "on_run_end", self._finish)
         if training.resumes:
             patches.wrap(trainer.strategy, "setup", self._keep_buffers)
+            patches.wrap(trainer.strategy, "load_optimizer_state_dict", self._keep_dtypes)
             patches.replace(trainer, "_run_sanity_check", ignored)  # as after Lightning's own resume
             patches.before(trainer, "_run_stage", self._forget_restart)
             patches.wrap(loop.epoch_loop._results, "update_metrics", self._update_metric)
@@ -192,6 +202,7 @@ class _FitAdapter:
             "persistent": [getattr(each, "_iterator", None) is not None for each in self._validation_loaders()],
             "should_stop": trainer.should_stop,
             "accumulation": trainer.accumulate_grad_batches,
+            "global_batch": self._batch and self._batch.state_dict(),
             "created": self._loaders_created,
             "reloaded": loop._last_train_dl_reload_epoch,
             "metrics": {name: each.detach() for name, each in trainer._logger_connector._callback_metrics.items()},
@@ -260,7 +271,7 @@ class _FitAdapter:
         saved = {"tensors": SavedValue(), "trainer": SavedValue(), "progress": SavedProgress()}
         self._training.round.checkpointer.restore({**self._sharded_objects(), **saved})
         self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
-        self._restored = saved["progress"].value
+        self._restored = saved["progress"].value | {"random": for_this_rank(saved["progress"].value["random"])}
         self._loaders_created = saved["progress"].value["created"]
         load = self._package.trainer.call._call_callbacks_load_state_dict
         self._reload_callbacks = partial(load, self._trainer, saved["trainer"].value)
@@ -283,6 +294,30 @@ class _FitAdapter:
             patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
             set_random(random)
             return original()
+
+    def _keep_global_batch(self, original: Any) -> Any:
+        """Adjust the accumulation as soon as the batch size is known, before Lightning derives numbers of steps."""
+        trainer, loader = self._trainer, original()
+        if self._batch is not None:
+            return loader
+        is_scheduled = any(
+            isinstance(each, self._package.callbacks.GradientAccumulationScheduler) for each in trainer.callbacks
+        )
+        adjustable = trainer.lightning_module.automatic_optimization and not is_scheduled
+        given, sampling = trainer.accumulate_grad_batches, trainer.distributed_sampler_kwargs
+        batch = self._batch = GlobalBatch(
+            given, loader, adjustable=adjustable, replicas=sampling and sampling["num_replicas"]
+        )
+        if self._training.resumes:
+            batch.resume((self._restored or read_entry("progress", SavedProgress()).value).get("global_batch"))
+            for name in COUNTS_OF_BATCHES if batch.accumulation != given else ():
+                if type(count := getattr(trainer, name)) is int:
+                    setattr(trainer, name, math.ceil(count * batch.accumulation / given))
+        return loader
+
+    def _keep_dtypes(self, original: Any, checkpoint: Any) -> None:
+        with optimizer_dtypes_kept(self._trainer.lightning_module, checkpoint["state_dict"]):
+            original(checkpoint)
 
     def _keep_buffers(self, original: Any, trainer: Any) -> None:
         """Keep this rank's restored buffers, which the construction of DDP overwrites with those of rank 0."""
@@ -311,7 +346,7 @@ class _FitAdapter:
         """Give the training's fetcher wrapped loaders. The trainer and its own checkpoints keep the user's."""
         if combined is self._trainer.fit_loop._combined_loader and self._training.saves:
             # Lightning loads one batch ahead if it does not know the length.
-            lookahead = int(not all(map(_has_length, combined.flattened)))
+            lookahead = int(None in map(length_of, combined.flattened))
             self._loaders = [ResumableLoader(each, lookahead=lookahead) for each in combined.flattened]
             combined = copy.copy(combined)
             combined._flattened = list(self._loaders)
@@ -336,11 +371,15 @@ class _FitAdapter:
         """Replace the start of the epoch loop, in the first epoch after a restore."""
         once.close()
         loop = self._trainer.fit_loop
-        self._trainer.accumulate_grad_batches = saved["accumulation"]
+        if self._batch is None or self._batch.accumulation == self._batch.saved.accumulation:
+            self._trainer.accumulate_grad_batches = saved["accumulation"]  # a callback may have changed it
         self._restore_position(saved)
         counters = loop.epoch_loop.batch_progress.current
-        if len(self._loaders) == 1:  # the loader's position differs in a world of another size
-            counters.increment_by(self._loaders[0].position - counters.completed)
+        # In a world of another size, the position differs. The loader that sets the epoch's length decides.
+        resume, size = self._training.round.resume, self._training.round.world_size
+        if len(self._loaders) == 1 or (resume is not None and resume.world_size != size):
+            whole = [each for each in self._loaders if length_of(each) == loop.max_batches] or self._loaders
+            counters.increment_by(max(each.position for each in whole) - counters.completed)
         iterables = fetcher.combined_loader._flattened
         iterables[:] = [each if each.running else () for each in self._loaders]
         iter(fetcher)
@@ -466,14 +505,6 @@ def _on_cpu(tensors: dict[str, Any]) -> dict[str, Any]:
 
 def _sums(metric: Any) -> dict[str, Any]:
     return {name: getattr(metric, name).detach() for name in metric._defaults}
-
-
-def _has_length(loader: Any) -> bool:
-    try:
-        len(loader)
-    except (TypeError, NotImplementedError):
-        return False
-    return True
 
 
 def _is_local(path: object) -> bool:

@@ -17,9 +17,10 @@ from ..protocol.patching.declared import TORCHTITAN
 from ..protocol.patching.patches import Patches, attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import RecordedState, StateParts
-from .pytorch.loader import ResumableLoader
-from .pytorch.random_state import RandomSnapshot
+from .pytorch.random_state import RandomSnapshot, preserved_random
+from .pytorch.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from .pytorch.state import ADDED, exact_state
+from .pytorch.stream_shards import StreamShards
 
 __all__ = ["resilient"]
 
@@ -27,6 +28,7 @@ Main = TypeVar("Main", bound=Callable[..., Any])
 
 WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
 """The variables that perdure sets to 0 and torchtitan overwrites."""
+SIZE_ERRORS = ("global batch size must be", "Invalid parallel dims")
 MARKERS = (".metadata", "model.safetensors.index.json")
 """torchtitan takes a directory with one of these files for a complete checkpoint."""
 
@@ -70,8 +72,26 @@ def _attach(training: FrameworkRound) -> None:
     kind = attribute(import_module("torchtitan.train"), "Trainer")
     TORCHTITAN.require()
     training.patches.wrap(kind, "train", train)
+    training.patches.wrap(kind, "__init__", partial(_create_trainer, training))
     if kept := tuple(name for name in WATCHDOG_VARIABLES if os.environ.get(name) == "0"):
         training.patches.wrap(dist, "init_process_group", partial(_init_process_group, training, kept=kept))
+
+
+def _create_trainer(training: FrameworkRound, original: Any, *args: Any, **kwargs: Any) -> None:
+    """Let the job return to the saved world size if the configuration fits no other."""
+    resume, size = training.round.resume, training.round.world_size
+    try:
+        original(*args, **kwargs)
+    except AssertionError as error:
+        if resume is None or resume.world_size == size or not str(error).startswith(SIZE_ERRORS):
+            raise
+        raise WorldSizeMismatch(
+            f"torchtitan cannot train on {size} ranks ({error}): resume on {resume.world_size}"
+        ) from error
+
+
+def _read_position(rank: int) -> Any:
+    return read_entry("dataloader", RecordedState({}), rank).state_dict()
 
 
 def _init_process_group(
@@ -90,7 +110,14 @@ class _TitanAdapter:
 
     def __init__(self, training: FrameworkRound, trainer: Any) -> None:
         self._training, self._trainer, self._manager = training, trainer, attribute(trainer, "checkpointer")
-        self._loader: ResumableLoader[Any] = ResumableLoader(trainer.dataloader)
+        self._loader = StreamShards(trainer.dataloader)
+        sizes = trainer.job_config.training
+        self._batch = GlobalBatch(
+            trainer.gradient_accumulation_steps,
+            adjustable=sizes.global_batch_size < 0,
+            replicas=self._loader.replicas,
+            batch_size=sizes.local_batch_size,
+        )
         self.has_stopped = False
         patches, phases = training.patches, training.phases
         patches.wrap(self._manager, "load", self._load)
@@ -105,7 +132,7 @@ class _TitanAdapter:
             patches.inside(validator, "validate", phases.evaluating)
 
     def state(self) -> dict[str, Any]:
-        return self._state(self._trainer.model_parts, self._others(), self._loader)
+        return self._state(self._trainer.model_parts, self._others(), RecordedState(self._data_state()))
 
     def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
@@ -115,12 +142,35 @@ class _TitanAdapter:
             "optimizers": list(trainer.optimizers),
             "others": self._others(),
         }
-        return StateParts(objects, {"loader": self._loader.state_dict()}, {})
+        return StateParts(objects, {"loader": self._data_state()}, {})
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> dict[str, Any]:
         state = self._state(parts.objects["models"], parts.objects["others"], RecordedState(parts.own["loader"]))
         state[ADDED]["random"] = RecordedState({"generators": random})
         return state
+
+    def _data_state(self) -> dict[str, Any]:
+        return self._loader.state_dict() | self._batch.state_dict()
+
+    def _restore(self) -> None:
+        trainer, round, data = self._trainer, self._training.round, RecordedState({})
+        assert round.resume is not None
+        round.checkpointer.restore(self._state(trainer.model_parts, self._others(), data))
+        saved = data.state_dict()
+        replicas = self._loader.resume(saved, round.resume.world_size, _read_position, self._build_loader)
+        self._batch.resume(saved if "sizes" in saved else None, replicas)
+        trainer.gradient_accumulation_steps = self._batch.accumulation
+        if replicas:
+            trainer.ntokens_seen = trainer.ntokens_seen * replicas // self._loader.replicas  # each rank counts its own
+            # torchtitan then refuses the position in its own checkpoints, instead of starting the data again.
+            getattr(self._manager, "states", {})["dataloader"] = next(iter(self._loader.loaders.values()))
+
+    def _build_loader(self, number: int, total: int) -> Any:
+        trainer = self._trainer
+        with preserved_random():
+            return trainer.train_spec.build_dataloader_fn(
+                dp_world_size=total, dp_rank=number, tokenizer=trainer.tokenizer, job_config=trainer.job_config
+            )
 
     def _others(self) -> dict[str, Any]:
         """Return the small states, including those that a subclass has added to the manager."""
@@ -145,7 +195,7 @@ class _TitanAdapter:
         if training.resumes:
             if step != -1:
                 training.note_ignored(f"checkpoint.load_step={step}")
-            training.round.checkpointer.restore(self.state())
+            self._restore()
             loaded = True
         else:
             with Patches() as patches:

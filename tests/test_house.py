@@ -128,6 +128,7 @@ def test_integrations_use_only_the_public_api() -> None:
         # These modules share a directory, its tracker files and its format with perdure's own commit.
         if not path.match("megatron/checkpoint_*.py") and not path.match("megatron/lm_resume.py")
         if not path.match("pytorch/*.py")  # these implement a part of the public API
+        if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))
     ]
     assert wrong == []

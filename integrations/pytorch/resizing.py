@@ -3,8 +3,9 @@
 import os
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
+from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.random_state import Streams, launched_world_size
 from ...checkpoint_io.random_streams import new_seeds
 from ...checkpoint_io.restore.plan import StateMismatch
@@ -53,6 +54,14 @@ def refuse_unless_allowed(problem: str, fix: str, outcome: str, saved_size: int)
     round.log(f"{text}. {outcome}, so samples may be skipped or repeated, {allowed}", "warning")
 
 
+def read_entry(name: str, entry: Any, rank: int | None = None) -> Any:
+    """Restore only the top-level entry `name` into `entry`, as `rank` has saved it, and return that entry."""
+    round: Any = current_round()
+    state = {name: entry}
+    read_resumed(round.checkpointer, state, partial=True, rank=rank)
+    return state[name]
+
+
 class _Exchanges:
     """The calls of `seeds_of_new_rank` in the running round."""
 
@@ -86,6 +95,13 @@ def global_seeds() -> Mapping[str, int]:
     return _Exchanges.global_seeds if _Exchanges.round is current_round() else {}
 
 
+class SavedBatch(NamedTuple):
+    """The global batch and the accumulation of the run that saved a checkpoint."""
+
+    size: int
+    accumulation: int
+
+
 class GlobalBatch:
     """An entry of a state that keeps the number of samples per step through gradient accumulation.
 
@@ -115,6 +131,7 @@ class GlobalBatch:
         self._unit, self._batch_size = ("samples", size) if isinstance(size, int) else ("micro-batches", 1)
         self._given = accumulation, self._batch_size
         self._target = self.size
+        self.saved = SavedBatch(self.size, accumulation)
 
     @property
     def size(self) -> int:
@@ -123,11 +140,20 @@ class GlobalBatch:
     def state_dict(self) -> dict[str, Any]:
         return {"sizes": (self.FORMAT, self._given, self._target, self.size, self._replicas)}
 
+    def resume(self, state: Mapping[str, Any] | None, replicas: int = 0) -> None:
+        """Like `load_state_dict`. For a checkpoint without this entry, only the number of replicas may have changed."""
+        round = current_round()
+        if state is None and round is not None and round.resume is not None:
+            replicas = replicas or max(self._replicas * round.resume.world_size // round.world_size, 1)
+            state = GlobalBatch(self._given[0], replicas=replicas, batch_size=self._batch_size).state_dict()
+        self.load_state_dict(state or self.state_dict())
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         version, *sizes = state["sizes"]
         if version != self.FORMAT:
             raise ValueError(f"the global batch has format {version}, not {self.FORMAT}: upgrade perdure")
         given, target, size, replicas = sizes
+        self.saved = SavedBatch(size, size // (given[1] * replicas))
         why = "the script has another batch size or accumulation"
         if tuple(given) == self._given:
             self._target = target

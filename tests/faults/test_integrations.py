@@ -10,6 +10,7 @@ import sys
 import tempfile
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,18 @@ class Script:
 
     def last_step(self):
         return int((self.work / "steps").read_text().split()[-1])
+
+    def resized(self, *stages):
+        """Run one job for each number of ranks and last step. Return each step's learning rate and samples."""
+        for self.ranks, last in stages:
+            self.run_job({}, exit_interval=last, save_interval=100)
+        rates, samples = {}, {}
+        for path in self.work.glob("samples-*"):
+            for step, rate, batch in map(json.loads, path.read_text().splitlines()):
+                rates[step], samples[step] = rate, sorted(samples.get(step, []) + batch)
+            path.unlink()
+        shutil.rmtree(self.folder / "saved")
+        return [rates[step] for step in sorted(rates)], [samples[step] for step in sorted(samples)]
 
     def first_steps(self):
         """Return the first step of each round since the last call."""
@@ -208,6 +221,38 @@ def test_a_smaller_world_continues(script, framework):
     run.run_job({})
     assert run.last_step() == 20
     assert run.first_steps() == [stopped + 1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"name": "lightning"},
+        pytest.param({"name": "huggingface"}, marks=pytest.mark.release),
+        pytest.param({"name": "huggingface", "stream": True, "args": {"max_steps": 24}}, marks=pytest.mark.release),
+    ],
+    ids=["lightning", "huggingface", "huggingface-stream"],
+)
+def test_another_world_keeps_the_global_batch_the_schedule_and_the_samples(script, options):
+    rates, samples = script("resized", **options).resized((2, 5), (1, 100))
+    assert rates == pytest.approx([1 - step / 24 for step in range(24)])
+    assert {len(each) for each in samples} == {8}
+    assert sorted(chain(*samples[:12])) == sorted(chain(*samples[12:])) == list(range(96))
+
+
+@pytest.mark.parametrize("name", ["huggingface", pytest.param("lightning", marks=pytest.mark.release)])
+def test_another_world_with_another_global_batch_trains_on_all_samples(script, name):
+    rates, samples = script("resized", name=name).resized((1, 7), (3, 9), (1, 100))
+    seen = list(chain(*samples))
+    assert sorted(seen[:96]) == sorted(seen[96:]) == list(range(96))
+    assert (len(samples[8]), len(samples[-1])) == (12, 4)
+    if name == "huggingface":
+        assert rates == sorted(rates, reverse=True)
+        assert rates[-1] == pytest.approx(rates[-2] / 2), "the schedule reaches zero with the last step"
+
+
+def test_another_world_continues_torchtitans_batches(script):
+    run = script("torchtitan", args=["--training.global_batch_size=-1"])
+    assert run.resized((2, 2), (1, 4), (2, 5)) == run.resized((2, 5))
 
 
 @pytest.mark.parametrize("framework", ["huggingface", "lightning"])

@@ -37,8 +37,8 @@ def return_to_saved_size(job: JobState, cause: Fault) -> bool:
         return False
     job.script.required_size, job.script.required_function = saved, job.completed
     job.smallest = None if job.smallest == (size, job.full_size) else job.smallest
-    text = f"the job continues only on {counted(saved, 'rank')}, because on {size} it would skip or repeat data"
-    job.log(PlannedEvent(f"{text}; {SETTING}=resize allows other sizes", level="warning"))
+    text = f"the job continues only on {counted(saved, 'rank')}, because the trainer has refused {size}"
+    job.log(PlannedEvent(f"{text}: {cause.message}", level="warning"))
     return True
 
 
@@ -50,6 +50,5 @@ def forget_earlier_function(job: JobState) -> None:
 def explained(job: JobState, error: CannotPlace, available: int) -> CannotPlace:
     """Return `error`, with the data as its reason if that has fixed the world size."""
     if size := job.script.required_size:
-        why = f"fewer would skip or repeat data ({SETTING}={job.settings.inexact_data})"
-        error.args = (f"the job has {available} of {size} ranks, and {why}",)
+        error.args = (f"the job has {available} of {size} ranks, and cannot continue its data on fewer ({SETTING})",)
     return error

@@ -23,6 +23,8 @@ class Trainer(train.Trainer):
             Trainer.current = self.step
             noise()
             reach("step", self.step)
+        with open(f"samples-{os.environ['RANK']}", "a") as file:
+            print([self.step, 0, batch["labels"].tolist()], file=file)
         return super().forward_backward_step(**batch)
 
     def train(self):

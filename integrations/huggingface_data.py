@@ -1,0 +1,226 @@
+"""The data of one call of Hugging Face's `Trainer.train`: its position, and the steps that remain in any world size.
+
+The trainer derives its number of steps and epochs from the length of the loader, and compares them with the restored
+step. That is wrong once an epoch has another number of steps than before. So the gradient accumulation is adjusted
+first. If that cannot keep the global batch, both limits are shifted by the steps that were really taken, and the rest
+of the learning rate schedule is spread over the steps that remain.
+"""
+
+import json
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+from .common.training import FrameworkRound
+from .pytorch.dealing import division_of, length_of
+from .pytorch.loader import ResumableLoader, undivided
+from .pytorch.resizing import GlobalBatch, refuse_unless_allowed
+from .pytorch.seeking import is_plain_loader
+
+OPTIONAL_INTERNALS = ("_created_lr_scheduler", "_train_batch_size")
+
+
+class StretchedSchedule(NamedTuple):
+    """Maps the steps from `first` to `last` onto those from `reached` to `planned` of the original schedule."""
+
+    planned: int
+    reached: float
+    first: int
+    last: int
+
+    def step(self, step: int) -> float:
+        return self.reached + (step - self.first) * (self.planned - self.reached) / max(self.last - self.first, 1)
+
+    def factor(self, original: Callable[[float], float], step: int) -> float:
+        return original(self.step(step))
+
+
+class TrainerData:
+    """Tracks the training loader.
+
+    Attributes:
+        loader: What `get_train_dataloader` has returned.
+        epoch, batches: The running epoch, and how many of its batches this rank has trained on.
+        is_tracked: Whether perdure knows the running epoch. If not, the trainer skips batches by itself.
+        schedule: Set if the number of steps has changed with the global batch.
+    """
+
+    def __init__(self, training: FrameworkRound, trainer: Any, loader: Any) -> None:
+        self._training, self._trainer, self.loader = training, trainer, loader
+        self.epoch = self.batches = self._batches_per_epoch = self._steps_per_epoch = 0
+        self.is_tracked = self._is_shifted = self._was_exhausted = False
+        self.schedule: StretchedSchedule | None = None
+        self._unused = self._used = 0
+        """The batches of the tracked loader that accelerate has loaded ahead, and those that the epoch has used."""
+        self._position: ResumableLoader[Any] | None = None
+        self._inner: Any = getattr(loader, "base_dataloader", None)
+        # A dispatching loader reads all ranks' batches on rank 0.
+        self._dispatches = type(loader).__name__ == "DataLoaderDispatcher"
+        reads_all = self._dispatches and not loader.split_batches and not getattr(loader, "submesh_tp", None)
+        self._reads: int = loader.state.num_processes if reads_all else 1
+        if training.saves and self._inner is None:
+            self._position = ResumableLoader(loader)
+        elif training.saves and is_plain_loader(self._inner):
+            wrap = undivided if self._dispatches else ResumableLoader[Any]
+            self._position = wrap(self._inner, lookahead=self._reads)
+            training.patches.replace(self._inner, "__iter__", self._iterate)  # accelerate calls it by name
+        if self._position is not None:
+            training.patches.callback(self._position.close)
+        self._batch = _global_batch(trainer)
+
+    def _iterate(self) -> Iterator[Any]:
+        assert self._position is not None
+        self.is_tracked, self._unused = True, 0
+        return map(self._note_loaded, self._position)
+
+    def _note_loaded(self, batch: Any) -> Any:
+        self._unused += 1
+        return batch
+
+    def note_batches(self, count: int) -> None:
+        self.batches, self._used = self.batches + count, self._used + count * self._reads
+        self._unused = max(self._unused - count * self._reads, 0)
+
+    def position(self) -> dict[str, Any] | None:
+        """Return this rank's position."""
+        if self._position is None or (self.batches and not self.is_tracked):
+            return None
+        if not self.batches:
+            self._position.end_epoch()
+        return self._position.state_dict(self._unused if self.batches else 0)
+
+    def progress(self) -> dict[str, Any]:
+        return {
+            "epoch": self.epoch,
+            "batches": self.batches,
+            "batches_per_epoch": self._batches_per_epoch,
+            "steps_per_epoch": self._steps_per_epoch,
+            "used": self._used,
+            "exhausted": bool(self.batches and getattr(self.loader, "end_of_dataloader", False)),
+            "global_batch": self._batch.state_dict(),
+            "epochs": self._trainer.args.num_train_epochs,
+            "shifted": self._is_shifted,
+            "schedule": self.schedule and tuple(self.schedule),
+        }
+
+    # ---- the loop ---------------------------------------------------------------------------------------------
+
+    def begin_epoch(self, options: dict[str, Any], *, is_restored: bool) -> None:
+        """Note the arguments of `Trainer._run_epoch`, and change them for a restored epoch."""
+        self.epoch = options["epoch"]
+        if is_restored:
+            # The trainer expects that each step begins at a multiple of the accumulation.
+            accumulation = self._batch.accumulation
+            surplus = self.batches % accumulation
+            options["steps_trained_in_current_epoch"] = self.batches - surplus
+            if surplus and self.is_tracked:
+                options["steps_in_epoch"] -= surplus
+                options["num_update_steps_per_epoch"] = math.ceil(options["steps_in_epoch"] / accumulation)
+        else:
+            self.batches = options["steps_trained_in_current_epoch"] if self.epoch == options["epochs_trained"] else 0
+            self.is_tracked, self._was_exhausted, self._used = False, False, self.batches * self._reads
+        if self._was_exhausted:
+            options["train_dataloader"] = ()
+        elif self._inner is None and self._position is not None and (self.is_tracked or not self.batches):
+            options["train_dataloader"], self.is_tracked = self._position, True
+
+    def end_epoch(self) -> None:
+        if self.batches >= self._batches_per_epoch or not self._trainer.control.should_training_stop:
+            self.epoch, self.batches, self._used = self.epoch + 1, 0, 0
+
+    # ---- restoring --------------------------------------------------------------------------------------------
+
+    def plan(self, compute: Callable[[], tuple[Any, ...]], progress: dict[str, Any] | None) -> tuple[Any, ...]:
+        """Restore the position, and return the result of `set_initial_training_values` for the rest of the training."""
+        args, batch = self._trainer.args, self._batch
+        if progress is not None:
+            batch.resume(progress.get("global_batch"))
+            self._training.patches.replace(args, "gradient_accumulation_steps", batch.accumulation)
+        epochs, self._steps_per_epoch, *sizes, self._batches_per_epoch, max_steps = compute()
+        if progress is not None:
+            self._restore_position(progress)
+            before = progress.get("steps_per_epoch") or math.ceil(
+                progress["batches_per_epoch"] / batch.saved.accumulation
+            )
+            self._is_shifted = progress.get("shifted") or (before, batch.saved.size) != (
+                self._steps_per_epoch,
+                batch.size,
+            )
+            if self._is_shifted and length_of(self.loader):
+                epochs, max_steps = self._shifted(progress, epochs, max_steps)
+        return epochs, self._steps_per_epoch, *sizes, self._batches_per_epoch, max_steps
+
+    def stretch_schedule(self) -> None:
+        """Apply `schedule` to the restored scheduler."""
+        trainer, schedule = self._trainer, self.schedule
+        if schedule is None:
+            return
+        text = f"the training ends after step {schedule.last} instead of {schedule.planned}"
+        if getattr(trainer, "_created_lr_scheduler", False) and hasattr(trainer.lr_scheduler, "lr_lambdas"):
+            trainer.lr_scheduler.lr_lambdas = [partial(schedule.factor, f) for f in trainer.lr_scheduler.lr_lambdas]
+            self._training.log(f"{text}; the rest of the learning rate schedule is spread over the remaining steps")
+        else:
+            self._training.log(f"{text}; the learning rate scheduler is not adjusted to that")
+
+    def _restore_position(self, progress: dict[str, Any]) -> None:
+        batch, position, length = self._batch, self._position, length_of(self.loader)
+        self.epoch, saved = progress["epoch"], progress["batches"]
+        if self._trainer.args.ignore_data_skip:
+            return
+        if position is None or progress["loader"] is None:
+            self.batches = self._batches_to_skip(progress)
+            self._used = self.batches * self._reads
+            return
+        position.load_state_dict(progress["loader"])
+        self.is_tracked, self._used = True, progress.get("used", saved)
+        self._was_exhausted = progress.get("exhausted", False) or bool(saved and not position.running)
+        if length is None or not saved or self._was_exhausted:
+            self.batches = math.ceil(saved / batch.saved.accumulation) * batch.accumulation
+        elif self._dispatches:
+            self.batches = max(length - math.ceil((len(self._inner) - self._used) / self._reads), 0)
+        else:
+            self.batches = position.position
+
+    def _batches_to_skip(self, progress: dict[str, Any]) -> int:
+        """Return the number of batches that the trainer must skip by itself. Raises DataMismatch."""
+        batch, saved, division = self._batch, progress["batches"], division_of(self.loader)
+        if not saved or (batch.saved.size, batch.saved.accumulation) == (batch.size, batch.accumulation):
+            return saved
+        steps, rest = divmod(saved * batch.saved.size // batch.saved.accumulation, batch.size)
+        if rest or not (self._dispatches or division):
+            resume = self._training.round.resume
+            assert resume is not None
+            problem = "the trainer can only skip whole steps of this loader"
+            outcome = f"Epoch {self.epoch} continues after {steps} steps"
+            refuse_unless_allowed(problem, "use the saved run's batch size", outcome, resume.world_size)
+        return steps * batch.accumulation
+
+    def _shifted(self, progress: dict[str, Any], epochs: int, max_steps: int) -> tuple[int, int]:
+        """Return the number of epochs and of steps, if earlier epochs have had another number of steps."""
+        args, state, per_epoch = self._trainer.args, json.loads(progress["state"]), self._steps_per_epoch
+        done, planned = state["global_step"], state["max_steps"]
+        left = math.ceil((self._batches_per_epoch - self.batches) / self._batch.accumulation)
+        shift = done + left - (self.epoch + 1) * per_epoch
+        if args.max_steps > 0:
+            return math.ceil((max_steps - shift) / per_epoch), max_steps
+        last = max_steps + shift
+        if progress.get("epochs", args.num_train_epochs) != args.num_train_epochs:
+            return epochs, last  # the user has chosen a new schedule
+        before = StretchedSchedule(*(progress.get("schedule") or (planned, 0, 0, planned)))
+        last = done if done >= planned else last
+        self.schedule = (
+            before if last == before.last else StretchedSchedule(before.planned, before.step(done), done, last)
+        )
+        return epochs, last
+
+
+def _global_batch(trainer: Any) -> GlobalBatch:
+    args, accelerator = trainer.args, trainer.accelerator
+    accumulation, size = args.gradient_accumulation_steps, getattr(trainer, "_train_batch_size", args.train_batch_size)
+    replicas = 1 if accelerator.split_batches else trainer.get_total_train_batch_size(args) // (accumulation * size)
+    # These have derived other values from the accumulation: a sampler, and TRL's online trainers.
+    is_fixed = getattr(args, "train_sampling_strategy", "") == "batch_rebalance" or hasattr(
+        args, "steps_per_generation"
+    )
+    return GlobalBatch(accumulation, adjustable=not is_fixed, replicas=replicas, batch_size=size)
