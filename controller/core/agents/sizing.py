@@ -6,7 +6,7 @@ Rules:
    Nodes beyond N or MAX are hot spares.
 2. The controller derives this from the agents' Hellos, because it may have been started without the option, and
    because nodes may have different numbers of ranks.
-3. A smaller world has a smaller global batch. It is therefore a warning, and the job's last line mentions it.
+3. A smaller world may have a smaller global batch. It is therefore a warning, and the job's last line mentions it.
 """
 
 from collections.abc import Mapping

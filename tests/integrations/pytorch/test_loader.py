@@ -241,6 +241,16 @@ def test_a_stored_position_still_resumes():
     assert [batch[:, 0].tolist() for batch in islice(loader.cycle(), 7)] == expected
 
 
+@pytest.mark.parametrize("kind", ["buckets", "buffer"])
+def test_a_stored_position_of_format_2_passes_its_checks(kind):
+    sample = Path(__file__).parents[2] / "stored" / "loader-position-2.pickle"
+    position, generators, expected = pickle.loads(sample.read_bytes())[kind]
+    loader = perdure.ResumableLoader(LOADERS[kind]())
+    loader.load_state_dict(position)
+    perdure.RandomState().load_state_dict(generators)
+    assert [batch.long().tolist() for batch in islice(loader.cycle(), 7)] == expected
+
+
 def test_an_empty_loader_and_an_unwrapped_one_are_refused():
     with pytest.raises(ValueError, match="has no batch"):
         next(perdure.ResumableLoader([]).cycle())

@@ -1,0 +1,61 @@
+"""A job whose ranks refuse another world size returns to the checkpoint's, unless the user has chosen the new one."""
+
+import msgspec
+import pytest
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.faults import WORLD_SIZE_MISMATCH
+from perdure.protocol.messages.controller_agent import SlotState, Stage
+
+from ..harness_with_saves import BOTH, SavingHarness
+
+
+def shrunk(**settings):
+    core = SavingHarness((1, 1, 1), msgspec.structs.replace(BOTH, **settings)).open()
+    core.state.sources = dict.fromkeys(settings, "command line")
+    core.published(100)
+    core.silent("n2")
+    core.settle()
+    assert len(core.seats) == 2
+    return core
+
+
+def refuse(core):
+    for slot in core.seats:
+        core.fault(slot, error=WORLD_SIZE_MISMATCH)
+    core.settle()
+
+
+def test_the_job_waits_for_a_replacement_and_spends_no_budget():
+    core = shrunk(replacement_timeout=300.0, max_rank_faults=1)
+    refuse(core)
+    assert core.phase is JobPhase.PLANNING
+    core.processes["n2"] += 100
+    core.states["n2/0"] = SlotState("n2/0", 0, 1, Stage.STARTING)
+    core.attach("n2")
+    core.take_stock("n2")
+    core.gate("n2/0")
+    assert (len(core.seats), core.resumed) == (3, (100, "durable"))
+
+
+@pytest.mark.parametrize(("retries", "code"), [(0, ExitCode.WORLD_TOO_SMALL), (2, ExitCode.REQUEUE)])
+def test_without_a_replacement_the_job_is_requeued(retries, code):
+    core = shrunk(num_job_retries_on_failure=retries)
+    refuse(core)
+    assert core.ending[0] == code
+    assert "has 2 of 3 ranks" in core.ending[1]
+
+
+@pytest.mark.parametrize("saved", [1, 3])
+def test_a_launch_with_a_refused_size_ends_with_97(saved):
+    core = SavingHarness((1, 1))
+    core.stock["n0"] = [msgspec.structs.replace(core.found(100), world_size=saved)]
+    refuse(core.open())
+    assert core.ending[0] == ExitCode.STATE_MISMATCH
+
+
+def test_only_an_elastic_job_without_the_setting_allows_inexact_data():
+    assert shrunk(min_world_size=2).order("n0").from_script == {"inexact_data": "resize"}
+    assert not shrunk().order("n0").from_script
+    assert not shrunk(min_world_size=2, inexact_data="refuse").order("n0").from_script
