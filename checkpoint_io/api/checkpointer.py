@@ -12,6 +12,7 @@ from typing import Any, SupportsIndex, cast
 
 from ...protocol.patching.declared import CHECKPOINTS
 from ..format.names import named
+from ..random_streams import own_generators
 from ..restore.fetch_client import Fetching
 from ..restore.plan import StateMismatch
 from ..restore.restore import ShardLocations, fill
@@ -115,7 +116,8 @@ class Checkpointer(Saver):
             if self._keeps:
                 self._prepare_checked(self._early.watch(state))
             return None
-        flat = self._read_with_options(state, options, trust=trust)
+        with own_generators(state, context):
+            flat = self._read_with_options(state, options, trust=trust)
         if self._wrappers or flat.wrappers:
             self.prepare(state)
         elif self._keeps:

@@ -7,6 +7,7 @@ from torch.utils.data import DataLoader
 from .ddp_models import DdpModels, bucket_layouts
 from .module_state import ModuleState
 from .random_state import RandomState
+from .stateful_loaders import follow_world_size
 
 __all__ = ["ADDED", "bucket_layouts", "exact_state"]
 
@@ -41,6 +42,7 @@ def exact_state(**entries: Any) -> dict[str, Any]:
     if ADDED in entries:
         raise TypeError(f"exact_state adds the entry {ADDED!r} itself: give yours another name")
     for name, entry in entries.items():
+        follow_world_size(entry)
         if isinstance(entry, DataLoader) and not hasattr(entries[name], "state_dict"):
             raise TypeError(
                 f"{name!r} is a DataLoader, which does not know its position: wrap it in perdure.ResumableLoader, and "
