@@ -23,6 +23,8 @@ def fingerprint(value: Any, seed: int = 0) -> int:
 
 
 def _sample(value: Any, depth: int) -> bytes:
+    if value.__class__ is int:
+        return b"%d" % value
     kind = cast("type[object]", type(value))
     if issubclass(kind, int | float | str | bytes):
         return f"{value[:_ELEMENTS]!a}".encode() if isinstance(value, str | bytes) else str(value).encode()

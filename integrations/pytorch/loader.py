@@ -100,12 +100,7 @@ class ResumableLoader(Generic[T]):
         return len(self._loader)
 
     def __iter__(self) -> Iterator[T]:
-        if (
-            self._watch.note_iterator()
-            and self._restored is None
-            and self._loaded
-            and self.position <= self._loaded.position + 1
-        ):
+        if self._watch.note_iterator(is_running=self.running) and self._loaded is not None:
             self._reader.return_to(self._loaded)  # the trainer has only inspected a batch
             self._return_to(self._loaded)
             self._advance()

@@ -222,5 +222,5 @@ def _moved(saved: Position, now: Position, position: int) -> Position:
         start_workers={},
         own_state=saved.own_state if keeps_own else None,
         refetch=(),
-        habits=(),
+        habits=saved.habits,
     )

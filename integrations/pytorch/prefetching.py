@@ -23,13 +23,13 @@ _EVIDENCE = 3
 class ReadingHabits(NamedTuple):
     """How a run has read its loader.
 
-    iterators: the number of iterators that it created before its first ping; all but the last inspected a batch.
-    first: the number of batches that it took from the last of them before its first ping.
+    inspections: how often it took one batch from a new iterator and dropped that, before its first ping.
+    first: the number of batches that it took from its last iterator before its first ping.
     most: the most batches in a later step that did not touch the end of an epoch.
     in_thread: whether a thread other than the main one has taken batches.
     """
 
-    iterators: int = 0
+    inspections: int = 0
     first: int = 0
     most: int = 0
     in_thread: int = False
@@ -47,16 +47,17 @@ class PrefetchWatch:
         self._is_declared = is_declared
         self._step: int | None = None
         self._steps = self._ordinary_steps = self._batches = 0
-        self._touches_end = False
+        self._touches_end = self._is_resumed = False
 
-    def note_iterator(self) -> bool:
-        """Count a new iterator. Return whether the previous one only inspected a batch, as in the saved run."""
+    def note_iterator(self, *, is_running: bool) -> bool:
+        """Count a new iterator. Return whether the previous one only inspected a batch, as in the first run."""
         self._follow_pings()
         self._touches_end = True
         if self._steps or self._step is None:
             return False
-        self.habits = self.habits._replace(iterators=self.habits.iterators + 1, first=0)
-        return self.habits.iterators <= self.saved.iterators
+        is_inspection, self._batches = is_running and self._batches == 1, 0
+        self.habits = self.habits._replace(inspections=self.habits.inspections + is_inspection, first=0)
+        return is_inspection and self.habits.inspections <= self.saved.inspections
 
     def note_batch(self, *, is_last: bool) -> None:
         """Count a batch, or the end of an epoch. Raises DataMismatch if the restored position turns out to be ahead."""
@@ -78,15 +79,18 @@ class PrefetchWatch:
         habits = self.habits
         is_ahead = habits.first > max(habits.most or self.saved.most, 1)
         counts = (habits.first, habits.most or self.saved.most) if is_ahead else (0, 0)
-        return ReadingHabits(habits.iterators if habits.iterators > 1 else 0, *counts, habits.in_thread)
+        return ReadingHabits((self.saved if self._is_resumed else habits).inspections, *counts, habits.in_thread)
 
     def resume(self, saved: ReadingHabits, saved_size: int, *, is_in_epoch: bool) -> None:
-        self.saved = saved if is_in_epoch else ReadingHabits(saved.iterators)
+        self.saved = saved if is_in_epoch else ReadingHabits(saved.inspections)
+        self._is_resumed = True
+        if self._batches == 1:  # the trainer has inspected a batch before the restore
+            self.habits, self._batches = ReadingHabits(self.habits.inspections + 1), 0
         if self.saved.in_thread:  # an exception in that thread might never reach the trainer
             self._refuse(saved_size)
 
     def _refuse(self, saved_size: int) -> None:
-        self.saved = ReadingHabits()
+        self.saved = ReadingHabits(self.saved.inspections)
         refuse_unless_allowed(_AHEAD, _FIX, "The prefetched batches are lost", saved_size)
 
     def _follow_pings(self) -> None:

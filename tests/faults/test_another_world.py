@@ -95,3 +95,22 @@ def test_a_trainer_that_prefetches_is_exact_or_refused(launch, tmp_path, declare
         assert ("prefetches=True" in job.output()) != declared
         samples += [each.more["sample"] for each in job.events("sample")]
     assert samples == list(range(12 if declared else 6))
+
+
+EPOCH_ENDS = """
+@perdure.resilient
+def train(round):
+    failed = 2 * round.index + 3
+    for step, sample in round.steps(epochs=4, loader=range(2), stats={"unused": 0}):
+        if step == failed:
+            raise OSError("injected")
+        emit("sample", round, sample=sample)
+
+train()
+"""
+
+
+def test_repeated_resumes_at_the_end_of_an_epoch_are_no_inspection_of_a_batch(launch, tmp_path):
+    job = launch(EPOCH_ENDS, nproc=1, torch=True, save=tmp_path / "saved", save_interval=2, async_save=False)
+    assert job.wait_end() == 0, job.output()
+    assert [each.more["sample"] for each in job.events("sample")] == [0, 1] * 4
