@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from .common.training import FrameworkRound
 from .pytorch.dealing import division_of, length_of
-from .pytorch.loader import ResumableLoader, undivided
+from .pytorch.loader import FrameworkLoader
 from .pytorch.resizing import GlobalBatch, refuse_unless_allowed
 from .pytorch.seeking import is_plain_loader
 
@@ -53,17 +53,16 @@ class TrainerData:
         self.schedule: StretchedSchedule | None = None
         self._unused = self._used = 0
         """The batches of the tracked loader that accelerate has loaded ahead, and those that the epoch has used."""
-        self._position: ResumableLoader[Any] | None = None
+        self._position: FrameworkLoader[Any] | None = None
         self._inner: Any = getattr(loader, "base_dataloader", None)
         # A dispatching loader reads all ranks' batches on rank 0.
         self._dispatches = type(loader).__name__ == "DataLoaderDispatcher"
         reads_all = self._dispatches and not loader.split_batches and not getattr(loader, "submesh_tp", None)
         self._reads: int = loader.state.num_processes if reads_all else 1
         if training.saves and self._inner is None:
-            self._position = ResumableLoader(loader)
+            self._position = FrameworkLoader(loader)
         elif training.saves and is_plain_loader(self._inner):
-            wrap = undivided if self._dispatches else ResumableLoader[Any]
-            self._position = wrap(self._inner, lookahead=self._reads)
+            self._position = FrameworkLoader(self._inner, lookahead=self._reads, is_undivided=self._dispatches)
             training.patches.replace(self._inner, "__iter__", self._iterate)  # accelerate calls it by name
         if self._position is not None:
             training.patches.callback(self._position.close)

@@ -28,7 +28,7 @@ from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import StateParts
 from .pytorch.dealing import length_of
-from .pytorch.loader import ResumableLoader
+from .pytorch.loader import FrameworkLoader
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
 from .pytorch.resizing import GlobalBatch, read_entry
 from .pytorch.state import bucket_layouts
@@ -105,7 +105,7 @@ class _FitAdapter:
     def __init__(self, training: FrameworkRound, trainer: Any, package: Any) -> None:
         self._training, self._trainer = training, trainer
         self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
-        self._loaders: list[ResumableLoader[Any]] = []
+        self._loaders: list[FrameworkLoader[Any]] = []
         self._buckets: Mapping[str, Any] = {}
         self._batch: GlobalBatch | None = None
         self._in_epoch = False
@@ -347,7 +347,7 @@ class _FitAdapter:
         if combined is self._trainer.fit_loop._combined_loader and self._training.saves:
             # Lightning loads one batch ahead if it does not know the length.
             lookahead = int(None in map(length_of, combined.flattened))
-            self._loaders = [ResumableLoader(each, lookahead=lookahead) for each in combined.flattened]
+            self._loaders = [FrameworkLoader(each, lookahead=lookahead) for each in combined.flattened]
             combined = copy.copy(combined)
             combined._flattened = list(self._loaders)
         original(fetcher, combined)

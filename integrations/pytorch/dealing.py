@@ -115,8 +115,8 @@ def global_order(loader: object, rule: tuple[Any, ...], samples: int, streams: S
     sampler = _layers(loader)[2]
     with ExitStack() as undo:
         alone = {"num_replicas": 1, "rank": 0, "num_samples": samples, "total_size": samples}
-        for name in alone.keys() & vars(sampler) if issubclass(sampler.__class__, DistributedSampler) else ():
-            undo.callback(setattr, sampler, name, getattr(sampler, name))
+        for name in alone if issubclass(sampler.__class__, DistributedSampler) else ():
+            undo.callback(setattr, sampler, name, getattr(sampler, name, None))
             setattr(sampler, name, alone[name])
         return list(sampler)
 

@@ -237,8 +237,12 @@ class ResumableLoader(Generic[T]):
         return result
 
 
-def undivided(loader: Iterable[T], lookahead: int = 0) -> ResumableLoader[T]:
-    """Wrap a loader whose batches do not depend on the world size, because the caller divides them between ranks."""
-    wrapped = ResumableLoader(loader, lookahead=lookahead)
-    vars(wrapped)["_reader"].readers = 1
-    return wrapped
+class FrameworkLoader(ResumableLoader[T]):
+    """The loader of an adapter, which knows how far its framework reads ahead."""
+
+    def __init__(self, loader: Iterable[T], *, lookahead: int = 0, is_undivided: bool = False) -> None:
+        """is_undivided: the batches do not depend on the world size, because the framework divides them afterwards."""
+        super().__init__(loader, lookahead=lookahead)
+        self._watch = PrefetchWatch(is_declared=True)
+        if is_undivided:
+            self._reader.readers = 1

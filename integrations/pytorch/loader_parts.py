@@ -52,8 +52,7 @@ class LoaderParts:
                 if type(value) is int and (is_ordering or "epoch" in key):
                     self._counters[f"{name}.{key}"] = attributes, key, value
                 elif orders and is_ordering and _may_be_shuffled(value):
-                    copy = value.clone() if isinstance(value, torch.Tensor) else value.copy()
-                    self._counters[f"{name}.{key}"] = attributes, key, copy
+                    self._counters[f"{name}.{key}"] = attributes, key, _copy(value)
         self.find_generators()
 
     def find_generators(self) -> None:
@@ -148,8 +147,8 @@ def _walk(roots: Iterable[object]) -> Iterator[tuple[str, Any, dict[str, Any]]]:
         counts[kind] += 1
         yield kind if counts[kind] == 1 else f"{kind}#{counts[kind]}", part, attributes
         for key, value in () if getattr(part.__class__, "gi_frame", None) and part.gi_suspended else attributes.items():
-            is_part = issubclass(value.__class__, Dataset | Sampler | DataLoader) or any(w in key for w in _INNER)
             is_list = value.__class__ in (list, tuple) and key.endswith("s")
+            is_part = issubclass(value.__class__, Dataset | Sampler | DataLoader) or any(w in key for w in _INNER)
             for each in (value[:_PARTS] if is_list else [value]) if is_part else ():
                 if id(each) not in seen and len(parts) < _PARTS and _attributes(each):
                     seen.add(id(each))
@@ -175,6 +174,10 @@ def _may_be_shuffled(value: Any) -> bool:
     is_array = value.__class__ is np.ndarray or (value.__class__ is torch.Tensor and value.is_cpu)
     is_indices = is_array and value.ndim == 1 and "int" in str(value.dtype)
     return (is_indices or value.__class__ is list) and 1 < len(value) <= _SHUFFLED
+
+
+def _copy(sequence: Any) -> Any:
+    return sequence.clone() if isinstance(sequence, torch.Tensor) else sequence.copy()
 
 
 def _order(first: Any, now: Any) -> bytes:

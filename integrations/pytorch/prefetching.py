@@ -1,8 +1,8 @@
 """Notices a trainer that takes batches from its loader ahead of its steps without declaring it.
 
-The saved position is then beyond the trained batches. Such a trainer takes more batches before its first ping than in
-any later step, or takes them in another thread. One long first step may be chance, so a resume is refused only if the
-resumed run does the same.
+The saved position is then beyond the trained batches. Such a trainer takes them in another thread, or takes more of
+them before its first ping than the constant number of its later steps. One long first step may be chance, so a resume
+is refused only if the resumed run does the same.
 """
 
 import threading
@@ -25,13 +25,13 @@ class ReadingHabits(NamedTuple):
 
     inspections: how often it took one batch from a new iterator and dropped that, before its first ping.
     first: the number of batches that it took from its last iterator before its first ping.
-    most: the most batches in a later step that did not touch the end of an epoch.
+    usual: the number of batches in each later step within an epoch; 0 until several such steps have passed.
     in_thread: whether a thread other than the main one has taken batches.
     """
 
     inspections: int = 0
     first: int = 0
-    most: int = 0
+    usual: int = 0
     in_thread: int = False
 
 
@@ -46,7 +46,7 @@ class PrefetchWatch:
         self.habits = self.saved = ReadingHabits()
         self._is_declared = is_declared
         self._step: int | None = None
-        self._steps = self._ordinary_steps = self._batches = 0
+        self._steps = self._ordinary_steps = self._batches = self._previous = 0
         self._touches_end = self._is_resumed = False
 
     def note_iterator(self, *, is_running: bool) -> bool:
@@ -70,15 +70,15 @@ class PrefetchWatch:
         if threading.current_thread() is not threading.main_thread() and not self.habits.in_thread:
             self.habits = self.habits._replace(in_thread=True)
             self._warn()
-        most = self.saved.most or (self.habits.most if self._ordinary_steps >= _EVIDENCE else 0)
-        if self.saved.first == self.habits.first > most > 0:
+        usual = self.habits.usual or self.saved.usual
+        if self.saved.first == self.habits.first > usual > 0:
             self._refuse(round.world_size)
 
     def evidence(self) -> ReadingHabits:
         """Return the habits to save. Counts that show an ordinary trainer are left out."""
         habits = self.habits
-        is_ahead = habits.first > max(habits.most or self.saved.most, 1)
-        counts = (habits.first, habits.most or self.saved.most) if is_ahead else (0, 0)
+        is_ahead = habits.first > max(habits.usual or self.saved.usual, 1)
+        counts = (habits.first, habits.usual or self.saved.usual) if is_ahead else (0, 0)
         return ReadingHabits((self.saved if self._is_resumed else habits).inspections, *counts, habits.in_thread)
 
     def resume(self, saved: ReadingHabits, saved_size: int, *, is_in_epoch: bool) -> None:
@@ -98,12 +98,18 @@ class PrefetchWatch:
         step = None if round is None else round._words[W_STEP]  # pyright: ignore[reportPrivateUsage]
         if self._step is not None and step != self._step:
             if self._steps and not self._touches_end:
-                self._ordinary_steps += 1
-                self.habits = self.habits._replace(most=max(self.habits.most, self._batches))
-                if self._ordinary_steps == _EVIDENCE and self.habits.first > self.habits.most:
-                    self._warn()
+                self._note_ordinary_step()
             self._steps, self._batches, self._touches_end = self._steps + 1, 0, False
         self._step = step
+
+    def _note_ordinary_step(self) -> None:
+        if self._ordinary_steps and self._batches != self._previous:
+            self.habits = self.habits._replace(first=0)  # if the steps vary, a long first one is no evidence
+        self._ordinary_steps, self._previous = self._ordinary_steps + 1, self._batches
+        if self._ordinary_steps == _EVIDENCE:
+            self.habits = self.habits._replace(usual=self._batches)
+            if self.habits.first > self._batches:
+                self._warn()
 
     def _warn(self) -> None:
         log_once(f"it seems that {_AHEAD}, so a resume within an epoch would be refused: {_FIX}", "warning")

@@ -79,7 +79,7 @@ def seeds_of_new_rank(scope: str, saved_size: int, fresh: Streams, saved: Stream
     if round is None or round.world_size <= saved_size:
         return {}
     if _Exchanges.round is not round:
-        _Exchanges.round, _Exchanges.counts, _Exchanges.global_seeds = round, Counter(), {}
+        _Exchanges.round, _Exchanges.counts, _Exchanges.global_seeds = round, Counter[str](), {}
     _Exchanges.counts[scope] += 1
     checkpointer: Any = round.checkpointer
     seeds = new_seeds(checkpointer.context, saved_size, f"{scope}/{_Exchanges.counts[scope]}", fresh, saved)

@@ -120,7 +120,7 @@ class SeekingLoader:
         if getattr(loader, "_initial_iter_for_state_dict", False) and indices is None:
             return iter(loader)  # torchdata has already created this epoch's iterator
         is_new = self._persistent is None or bool(indices) != bool(self._given.indices)
-        source = self._copy(discarded) if is_new else self._persistent
+        source: Any = self._copy(discarded) if is_new else self._persistent
         if is_new and indices:  # DataLoader refuses to set its sampler
             source.__dict__[self._sampler_name()] = self._given = _GivenSampler(self.sampler)
         self._given.indices = indices

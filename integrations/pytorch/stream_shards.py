@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from .loader import ResumableLoader
+from .loader import FrameworkLoader
 from .resizing import WorldSizeMismatch, log_once
 
 FORMAT = "shards-1"
@@ -37,7 +37,7 @@ class StreamShards:
         self._rank: int = getattr(loader, "dp_rank", 0)
         self._total, self._turn = self.replicas, 0
         self.loaders = {self._rank: loader}
-        self._wrapped = {self._rank: ResumableLoader[Any](loader)}
+        self._wrapped = {self._rank: FrameworkLoader[Any](loader)}
 
     def __iter__(self) -> Iterator[Any]:
         total = self._total or 1
@@ -69,7 +69,7 @@ class StreamShards:
         if saved.total != self.replicas:
             numbers = range(self._rank % saved.total, saved.total, self.replicas)
             self.loaders = {number: build(number, saved.total) for number in numbers}
-            self._wrapped = {number: ResumableLoader[Any](each) for number, each in self.loaders.items()}
+            self._wrapped = {number: FrameworkLoader[Any](each) for number, each in self.loaders.items()}
             log_once(f"{self.replicas} data-parallel ranks continue the {saved.total} shards of the data")
         self._turn = saved.turn if saved.positions.keys() == self.loaders.keys() else 0
         for number, loader in self._wrapped.items():
