@@ -100,7 +100,7 @@ class Checkpointer(Protocol):
             state: Tensors and DTensors on CPU or CUDA, Python values, and objects with `state_dict` and
                 `load_state_dict`, nested in dicts and lists. Names are flattened as in `torch.distributed.checkpoint`.
                 The dicts may also be, or contain, a `sharded_state_dict()` of Megatron.
-            last: The training ends with this step. The checkpoint then waits up to `save_timeout` for a busy staging
+            last: The training ends with this step. The checkpoint then waits, while writes advance, for a staging
                 buffer, and goes to the durable tier. If the step was saved before, the call waits for that attempt,
                 and writes the step again unless it is durable.
 
@@ -153,7 +153,7 @@ class Checkpointer(Protocol):
         """Wait until this round's checkpoints are durable. perdure does this when the training function returns.
 
         Args:
-            timeout_s: The longest wait. None means `save_timeout`.
+            timeout_s: The longest wait. None waits until nothing has been written for `save_timeout`.
 
         Returns:
             One message for each checkpoint that is not durable.
