@@ -50,6 +50,8 @@ WITH_TORCH = (
     "perdure.checkpoint_io.api.checkpointer",
     "perdure.worker_runtime.rescue.updates",
     "perdure.worker_runtime.rehearsal.probe",
+    "perdure.bin.rehearse.rehearse_command",
+    "perdure.integrations.loop.steps",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""

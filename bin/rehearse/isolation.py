@@ -52,7 +52,7 @@ def job_environment(
         fixed |= {LOCAL: f"{root}/local", "non_persistent_save_interval": str(interval // 2)}
     kept = chosen.variables()
     for name in chosen.sources:
-        if _is_disabled(name, fixed):
+        if name.startswith("world_size_") or _is_disabled(name, fixed):
             del kept[KNOBS[name].variable]
     others = {
         name: value

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import excerpt
 from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.agent.processes import tree
 from ...worker_runtime.rehearsal import PLAN_VARIABLE
@@ -26,7 +27,7 @@ PROGRESS_S = 10.0
 """The interval between lines of progress, unless stderr is a terminal."""
 KILL_S = 20.0
 """How long processes get to exit after SIGKILL."""
-OUTPUT_LINES = 25
+OUTPUT_LINES, OUTPUT_COLUMNS = 25, 200
 
 
 class RehearsalInterrupted(Exception):
@@ -96,9 +97,10 @@ class ScriptLauncher:
             agent.poll()
         watch.read()
         with open(log, errors="replace") as output:
-            run.output = "".join(deque(output, OUTPUT_LINES)).rstrip()
+            run.output = "\n".join(excerpt(line.rstrip(), OUTPUT_COLUMNS) for line in deque(output, OUTPUT_LINES))
         ends = [end for path in run_dir.rglob("verdict.json") if (end := JobEnd.read(path))]
         run.code, run.reason = code or 0, ends[-1].reason if ends else run.output.rpartition("\n")[2]
+        run.reason = run.reason.partition("; no restart is allowed")[0]  # that setting is not the user's
         if code is None:
             run.code, run.reason = ExitCode.NO_PROGRESS, f"no rank reported a step for {self.timeout_s:g} s (--timeout)"
         return has_stopped and code in (ExitCode.COMPLETED, ExitCode.TERMINATED, ExitCode.REQUEUE)

@@ -41,7 +41,7 @@ def _unusable(run: ScriptRun) -> RehearsalReport | None:
     if run.code == ExitCode.STATE_MISMATCH:
         return RehearsalReport("refused", run.reason)
     if run.code:
-        text = f"without any injected fault, the job failed with code {run.code}: {run.reason}"
+        text = f"without any injected fault, the job failed: {run.reason}"
         return RehearsalReport("inconclusive", text, output=run.output)
     if (steps := len(run.steps())) < MIN_STEPS:
         text = f"the script reported {counted(steps, 'step')}, and a rehearsal needs at least {MIN_STEPS}"

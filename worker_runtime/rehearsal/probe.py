@@ -86,8 +86,7 @@ class RankProbe:
         with Patches() as patches:
             patches.wrap(round.__class__, "ping", self._ping)
             patches.wrap(round.__class__, "update", self._update)
-            if hasattr(round, "steps"):
-                patches.wrap(round.__class__, "steps", self._steps)
+            patches.wrap(round.__class__, "steps", self._steps)
             patches.wrap(Checkpointer, "restore", self._restore)
             patches.wrap(Checkpointer, "due", self._due)
             patches.wrap(Checkpointer, "save", self._timed_save)

@@ -1,0 +1,60 @@
+"""A rehearsal works with each integration, and neither loads nor changes the framework's real checkpoints."""
+
+import tempfile
+from importlib.util import find_spec
+
+import pytest
+
+from perdure.integrations.megatron.checkpoint_option import MANAGER
+
+from ..faults.test_integrations import MODULES, PRELOADED, PRELOADED_FOR_TORCHTITAN, SCRIPTS
+from ..integrations.megatron.conftest import popen_for, program
+from ..integrations.megatron.jobs import options
+from ..warm import WITH_TORCH, WarmPopen
+
+pytestmark = pytest.mark.fault
+
+REAL = {"huggingface": "checkpoint-3/model.safetensors", "lightning": "step=03.ckpt", "torchtitan": "step-3/.metadata"}
+
+
+def unloadable(directory, name):
+    """Write a checkpoint that would fail a job which resumes from it. Return a check that nothing has changed."""
+    (directory / name).parent.mkdir(parents=True)
+    (directory / name).write_text("3")
+    before = sorted(directory.rglob("*"))
+    return lambda: sorted(directory.rglob("*")) == before and (directory / name).read_text() == "3"
+
+
+@pytest.mark.xdist_group("integrations")
+@pytest.mark.parametrize("framework", REAL)
+def test_framework(rehearse, work, monkeypatch, framework):
+    if missing := [name for name in MODULES.values() if not find_spec(name)]:
+        pytest.skip(f"not installed: {missing}")
+    preloaded = PRELOADED_FOR_TORCHTITAN if framework == "torchtitan" else PRELOADED
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *preloaded))
+    is_untouched = unloadable(work / "out", REAL[framework])
+    report = rehearse("exact", SCRIPTS / f"with_{framework}.py", steps=11, options=["--no-plain"])
+    assert is_untouched()
+    assert {"batch", "model", "optim"} <= {name[:5] for name in report["compared"]}
+
+
+@pytest.mark.xdist_group("bridge")
+@pytest.mark.parametrize(
+    ("name", "given"),
+    [
+        pytest.param("tiny_bridge.py", options(checkpoint={"custom_manager_class": MANAGER}), id="bridge"),
+        pytest.param(
+            "tiny_megatron_lm.py",
+            {"arguments": "--save checkpoints --load checkpoints --save-interval 4"},
+            id="lm",
+            marks=pytest.mark.release,
+        ),
+    ],
+)
+def test_megatron(rehearse, work, name, given):
+    is_untouched = unloadable(work / "checkpoints", "latest_checkpointed_iteration.txt")
+    with tempfile.TemporaryDirectory() as temporary:  # Megatron leaves files there when a rank is killed
+        script = program(name, given, work)
+        report = rehearse("exact", *script, steps=8, popen=popen_for(old=False), env={"TMPDIR": temporary})
+    assert is_untouched()
+    assert {"model", "optimizer"} <= set(report["compared"])

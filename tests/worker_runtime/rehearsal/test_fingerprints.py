@@ -1,0 +1,46 @@
+"""A fingerprint shows each change of a script's objects, in the right group."""
+
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from perdure.worker_runtime.rehearsal.fingerprints import MAX_NODES, Fingerprinter
+
+
+def fingerprint(state=None, **variables):
+    reader = Fingerprinter(lambda kind: kind.__module__ == __name__)
+    reader.add_state("given", state)
+    for name, value in variables.items():
+        reader.add_variable(name, value)
+    return reader.result
+
+
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
+        (lambda: torch.nn.BatchNorm1d(2), lambda model: model(torch.ones(2, 2))),
+        (lambda: torch.optim.SGD([torch.ones(1)]), lambda optimizer: optimizer.param_groups[0].update(lr=1)),
+        (lambda: SimpleNamespace(shadow={"a": torch.ones(9)}), lambda average: average.shadow["a"].data.add_(1)),
+        (lambda: [np.zeros(9)], lambda arrays: arrays[0].fill(1)),
+        (torch.Generator, lambda generator: torch.rand(1, generator=generator)),
+        *((kind, kind.random) for kind in (random.Random, np.random.RandomState)),
+        (np.random.default_rng, np.random.Generator.random),
+    ],
+)
+def test_a_change_shows_inside_and_outside_the_state(make, change):
+    value = make()
+    inside, outside = fingerprint(value, alias=value), fingerprint(hidden=value)
+    assert inside.outside == {}
+    assert fingerprint(hidden=value) == outside
+    change(value)
+    assert fingerprint(value).state != inside.state
+    assert fingerprint(hidden=value).outside != outside.outside
+
+
+def test_a_dataset_is_read_only_in_part():
+    rows = [list(range(300)) for _ in range(300)]
+    rows.insert(0, rows)
+    assert 0 < len(fingerprint(rows=rows).values) <= MAX_NODES
