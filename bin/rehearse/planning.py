@@ -5,13 +5,17 @@ difference has one cause. Lines that run in few steps, such as an evaluation, ch
 """
 
 from collections.abc import Collection, Sequence
-from itertools import pairwise
+from itertools import cycle, pairwise
 
 from ...worker_runtime.rehearsal.records import PlannedFault, SourceLine, StepRecord
 from .runs import ScriptRun
 
 GOLDEN_RATIO = 0.618
 """The fractional parts of its multiples are spread evenly, however few of them are used."""
+
+PLACES = ((0.75, 0.5), (0.5, 0.8), (0.25, 0.95))
+"""The fractions of a run at which the stop and the kill are tried, in turn. A loop may be unable to stop soon enough
+before its end, or may save its first checkpoint late."""
 
 
 class FaultPlanner:
@@ -25,6 +29,7 @@ class FaultPlanner:
     def __init__(self, undisturbed: ScriptRun) -> None:
         self.lines: dict[SourceLine, dict[int, list[PlannedFault]]] = {}
         self.loop_lines: set[SourceLine] = set()
+        self._places = cycle(PLACES)
         self._steps = undisturbed.steps()[:-1]
         records = undisturbed.of(StepRecord)
         self._ranks = sorted({each.rank for each in records})
@@ -39,11 +44,12 @@ class FaultPlanner:
     def plan(self, injected: Collection[PlannedFault], kinds: Collection[str]) -> tuple[PlannedFault, ...]:
         """Return the faults for a run: exceptions at lines that have had none, and one fault of each of `kinds`."""
         planned: dict[int, PlannedFault] = {}
+        stop_at, kill_at = next(self._places)
         if "stop" in kinds:
-            step = self._quiet_step(self._steps, 0.85)
+            step = self._quiet_step(self._steps, stop_at)
             planned[step] = PlannedFault("stop", step, self._ranks[0])
         if "kill" in kinds and (free := self._free(self._steps, planned)):
-            step = self._quiet_step(free, 0.6)
+            step = self._quiet_step(free, kill_at)
             first = next((each[step][-1] for each in self._by_use() if step in each), None)
             planned[step] = PlannedFault("kill", step, first.rank if first else self._ranks[-1], first and first.line)
         for number, line in enumerate(self._in_order(self.lines.keys() - lines_of(injected)), 1):

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from xxhash import xxh3_64_hexdigest
 
+from ...protocol.patching.patches import fields_of
 from ..results.signature import local_part, signature
 from .records import Digests, Fingerprint
 
@@ -70,9 +71,9 @@ class Fingerprinter:
 
     def add_batch(self, name: str, value: Any) -> None:
         """Add the tensors in `value`, but not its counters, which may begin at 0 in each round."""
-        if issubclass(_kind(value), Tensor):
+        if _is(value, Tensor):
             self.result.state[name] = _tensor_digest(value)
-        elif issubclass(_kind(value), Mapping | list | tuple):
+        elif _is(value, Mapping | list | tuple):
             for key, each in islice(self._items(value), MAX_ITEMS):
                 self.add_batch(f"{name}.{key}", each)
 
@@ -92,18 +93,18 @@ class Fingerprinter:
         """Add `value`. Objects with a state go `into` that group, as does everything if it `is_state`."""
         kind = _kind(value)
         self._nodes_left -= not is_state
-        if issubclass(kind, _PLAIN):
+        if _is(value, _PLAIN):
             (into if is_state else self.result.values)[name] = _value_digest(value)
             return
         if id(value) in self._seen or depth > MAX_DEPTH:
             return
         if kind is not tuple:  # equal tuples may be one object before a restore, and two after it
             self.skip(value)
-        if issubclass(kind, Tensor | np.ndarray):
+        if _is(value, Tensor | np.ndarray):
             self._add_array(name, value, into, is_state)
-        elif issubclass(kind, _GENERATORS):
+        elif _is(value, _GENERATORS):
             into[name] = _generator_digest(value)
-        elif issubclass(kind, nn.Module):
+        elif _is(value, nn.Module):
             self._add_module(name, value, into, depth)
         else:
             self._add_contents(name, value, into, is_state, depth)
@@ -112,10 +113,10 @@ class Fingerprinter:
         if (items := _state_items(value, is_given=into is self.result.state)) is not None:
             for key, each in items:
                 self._walk(f"{name}.{key}", each, into, True, depth + 1)
-            if not self._is_user_class(_kind(value)) or issubclass(_kind(value), Optimizer):
+            if not self._is_user_class(_kind(value)) or _is(value, Optimizer):
                 return
             into, is_state = self.result.outside, False  # the attributes that its state dict omits
-        if issubclass(_kind(value), list | deque | set):
+        if _is(value, list | deque | set):
             (into if is_state else self.result.values)[f"{name}.length"] = str(len(value))
         for key, each in islice(self._items(value), None if is_state else MAX_ITEMS):
             if is_state or self._nodes_left > 0:
@@ -123,16 +124,16 @@ class Fingerprinter:
 
     def _items(self, value: Any) -> Items:
         kind = _kind(value)
-        if issubclass(kind, dict) or (issubclass(kind, Mapping) and "data" in getattr(value, "__dict__", ())):
+        if _is(value, dict) or (_is(value, Mapping) and "data" in getattr(value, "__dict__", ())):
             return ((key if isinstance(key, str | int) else at, each) for at, (key, each) in enumerate(value.items()))
-        if issubclass(kind, list | tuple | deque):
-            return enumerate(value)
+        if _is(value, list | tuple | deque):
+            return enumerate(cast("Iterable[Any]", value))
         if kind is SimpleNamespace or self._is_user_class(kind):
             return list(getattr(value, "__dict__", {}).items())
         return ()
 
     def _add_array(self, name: str, value: Any, into: Digests, is_state: bool) -> None:
-        is_tensor = issubclass(_kind(value), Tensor)
+        is_tensor = _is(value, Tensor)
         if is_tensor and torch.nn.parameter.is_lazy(value):
             return
         value = cast("Any", local_part(value)) if is_tensor else value
@@ -157,7 +158,7 @@ class Fingerprinter:
         others: list[tuple[str, Any]] = []
         for path, module in modules:
             self.skip(module)
-            attributes = vars(module)
+            attributes = fields_of(module)
             for key, each in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
                 if key in attributes.get("_non_persistent_buffers_set", ()):
                     others.append((f"{path}.{key}", each))
@@ -170,17 +171,21 @@ class Fingerprinter:
             self._walk(path, each, self.result.outside, False, depth + 1)
 
 
-def _kind(value: object) -> type:
-    """Return the class. Unlike `isinstance`, this runs no code of a proxy or a lazy module."""
+def _kind(value: object) -> Any:
     return type(value)
+
+
+def _is(value: object, kinds: Any) -> bool:
+    """Like `isinstance`, but runs no code of a proxy or a lazy module."""
+    return issubclass(type(value), kinds)
 
 
 def _state_items(value: Any, *, is_given: bool) -> Items | None:
     """Return the entries of an object that has a state of its own, or None for any other value."""
     kind = _kind(value)
-    if issubclass(kind, Optimizer):
+    if _is(value, Optimizer):
         return _optimizer_items(value)
-    if str(kind.__module__).startswith(_OURS) or issubclass(kind, DataLoader):
+    if str(kind.__module__).startswith(_OURS) or _is(value, DataLoader):
         return ()  # their records depend on prefetching and on earlier resumes; the batches show their effect
     if not (hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")):
         return None
@@ -188,12 +193,12 @@ def _state_items(value: Any, *, is_given: bool) -> Items | None:
     if not is_given and not is_torch:
         return None  # a run without the rehearsal may never call this `state_dict`
     state = value.state_dict()
-    return state.items() if issubclass(_kind(state), Mapping) else [("state", state)]
+    return state.items() if _is(state, Mapping) else [("state", state)]
 
 
 def _optimizer_items(optimizer: Any) -> Items:
     for name in ("optim", "optimizer", "optimizers"):  # ZeroRedundancyOptimizer, accelerate and torchtitan
-        if (inner := vars(optimizer).get(name)) is not None:
+        if (inner := fields_of(optimizer).get(name)) is not None:
             yield name, inner
             return
     parameters = [each for group in optimizer.param_groups for each in group["params"]]
@@ -227,7 +232,7 @@ def _generator_digest(generator: Any) -> str:
 
 
 def _value_digest(value: Any) -> str:
-    text = repr(value.item() if issubclass(_kind(value), np.generic) else value)
+    text = repr(value.item() if _is(value, np.generic) else value)
     return text if len(text) <= 40 else _hashed(text)
 
 

@@ -17,6 +17,7 @@ from typing import Any, NoReturn, cast
 import msgspec
 
 from ...checkpoint_io.api.checkpointer import Checkpointer
+from ...checkpoint_io.saving.handle import Saving
 from ...protocol.patching.patches import Patches
 from . import PLAN_VARIABLE
 from .fingerprints import Fingerprinter
@@ -26,8 +27,8 @@ from .records import AnyRecord, EndRecord, FaultRecord, LeakRecord, PlannedFault
 from .source import loop_variables
 from .tracing import LineTracer, running_frames
 
-STOP_S = 60.0
-"""How long a rank waits for the stop request at the step that is planned for it."""
+WAIT_S = 60.0
+"""How long a rank waits for the planned stop request, or for the first checkpoint."""
 OURS = tuple(
     f"{Path(__file__).parents[2] / name}{os.sep}"
     for name in ("worker_runtime", "protocol", "checkpoint_io", "integrations")
@@ -139,8 +140,12 @@ class RankProbe:
             sys.settrace(tracer)
             now.is_saving = False
         seconds = time.monotonic() - began
-        now.began += seconds
         self._write(SaveRecord(began, now.round.rank, seconds))
+        if self._plan.faults and now.round.resume is None and isinstance(result, Saving):
+            # Otherwise a fast script could have all its faults before any checkpoint is complete.
+            with now.round.pause(max=WAIT_S):
+                result.wait(WAIT_S)
+        now.began += seconds
         return result
 
     def _ping(self, original: Any, round: Any, step: Any) -> None:
@@ -249,8 +254,8 @@ class RankProbe:
             raise RehearsalFault(f"injected by perdure rehearse after step {fault.step}")
         if fault.kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
-        deadline = time.monotonic() + STOP_S
-        with round.pause(max=STOP_S):
+        deadline = time.monotonic() + WAIT_S
+        with round.pause(max=WAIT_S):
             while not self._now.is_stopping() and time.monotonic() < deadline:
                 time.sleep(0.01)
 
