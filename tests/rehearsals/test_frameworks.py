@@ -33,7 +33,7 @@ def test_framework(rehearse, work, monkeypatch, framework):
     preloaded = PRELOADED_FOR_TORCHTITAN if framework == "torchtitan" else PRELOADED
     monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *preloaded))
     is_untouched = unloadable(work / "out", REAL[framework])
-    report = rehearse("exact", SCRIPTS / f"with_{framework}.py", steps=11, options=["--no-plain"])
+    report = rehearse("exact", SCRIPTS / f"with_{framework}.py", steps=11)
     assert is_untouched()
     assert {"batch", "model", "optim"} <= {name[:5] for name in report["compared"]}
 

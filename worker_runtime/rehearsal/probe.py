@@ -25,14 +25,10 @@ from .frameworks import RehearsedFrameworks
 from .leaks import ModelLeaks
 from .records import AnyRecord, EndRecord, FaultRecord, LeakRecord, PlannedFault, RehearsalPlan, SaveRecord, StepRecord
 from .source import loop_variables
-from .tracing import LineTracer, running_frames
+from .tracing import OURS, LineTracer, running_frames
 
 WAIT_S = 60.0
 """How long a rank waits for the planned stop request, or for the first checkpoint."""
-OURS = tuple(
-    f"{Path(__file__).parents[2] / name}{os.sep}"
-    for name in ("worker_runtime", "protocol", "checkpoint_io", "integrations")
-)
 NO_RESTORE = (
     "the script does not restore its state through perdure, and its own checkpoints cannot be redirected: use "
     "round.steps, or call round.checkpointer.restore(state) before the loop in every round"
@@ -71,7 +67,7 @@ class RankProbe:
         self._plan = msgspec.json.decode(Path(os.environ[PLAN_VARIABLE]).read_bytes(), type=RehearsalPlan)
         self._is_user_code = is_user_code
         self._is_user_class = functools.lru_cache(4096)(self._is_defined_by_user)
-        self._tracer, self._leaks = LineTracer(is_user_code, OURS), ModelLeaks()
+        self._tracer, self._leaks = LineTracer(is_user_code), ModelLeaks()
         self._frameworks = RehearsedFrameworks(self._plan.redirected, self._timed_save)
         self._frameworks.install()
         self._trained_function: int | None = None

@@ -6,12 +6,18 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
 from .records import SourceLine
 from .source import fallible_lines
 
+_PACKAGE = Path(__file__).parents[2]
+OURS = tuple(f"{_PACKAGE}/{name}" for name in ("worker_runtime/", "protocol/", "checkpoint_io/", "integrations/", "_"))
+"""The prefixes of perdure's own files. The last one covers the modules at the top of the package."""
+SAVING = (f"{_PACKAGE}/checkpoint_io/", f"{_PACKAGE}/worker_runtime/rescue/")
+"""The user's hooks get no fault while this code calls them, because the state would then count as unsavable."""
 FRAMEWORK_STEPS = frozenset({"training_step", "train_step", "optimizer_step", "evaluation_loop", "_run_epoch"})
 """Functions of libraries that are traced too, because a script that uses a framework may run no line of its own."""
 
@@ -24,9 +30,8 @@ def running_frames() -> list[FrameType]:
 class LineTracer:
     """Counts the executions of lines in each step."""
 
-    def __init__(self, is_user_code: Callable[[CodeType], bool], ours: tuple[str, ...]) -> None:
-        """`ours` lists perdure's own directories."""
-        self._is_user_code, self._ours = is_user_code, ours
+    def __init__(self, is_user_code: Callable[[CodeType], bool]) -> None:
+        self._is_user_code = is_user_code
         self._user_files: dict[str, bool] = {}
         self._visits: Counter[tuple[CodeType, int]] = Counter()
         self._target: tuple[SourceLine, int, Callable[[], None]] | None = None
@@ -66,10 +71,10 @@ class LineTracer:
         is_user = self._user_files.get(code.co_filename)
         if is_user is None:
             is_user = self._user_files[code.co_filename] = self._is_user_code(code)
-        if is_user:
-            return None if code.co_name.startswith("<") else self._on_line  # such as imports and comprehensions
-        is_step = code.co_name in FRAMEWORK_STEPS and not code.co_filename.startswith(self._ours)
-        return self._on_line if is_step else None
+        if not (is_user or code.co_name in FRAMEWORK_STEPS) or code.co_filename.startswith(OURS):
+            return None
+        is_saving = any(each.f_code.co_filename.startswith(SAVING) for each, _ in traceback.walk_stack(frame))
+        return None if is_saving or code.co_name.startswith("<") else self._on_line  # imports and comprehensions
 
     def _on_line(self, frame: FrameType, event: str, argument: object) -> Any:
         if event == "line":
