@@ -46,7 +46,7 @@ class RehearsedFrameworks:
         return str(path) if self._is_scratch(path) else self._scratch + os.path.abspath(str(path))
 
     def _record_batch(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self.batch = args
+        self.batch = [*args, kwargs]
         return original(*args, **kwargs)
 
     def _patch_transformers(self, module: Any) -> None:
