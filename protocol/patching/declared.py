@@ -18,7 +18,13 @@ CHECKPOINTS = Internals(
     "round.checkpointer",
     "torch",
     {
-        "torch": ("_foreach_copy_", "_C._DisableTorchDispatch", "_C.DisableTorchFunction", "_C.PyTorchFileReader"),
+        "torch": (
+            "_foreach_copy_",
+            "Tensor._values",
+            "_C._DisableTorchDispatch",
+            "_C.DisableTorchFunction",
+            "_C.PyTorchFileReader",
+        ),
         "torch._weights_only_unpickler": (),
         "torch.nn.modules.module": members(
             "Module",
@@ -234,7 +240,7 @@ OPTIONAL_INTERNALS = (
     *("_allgather_base", "_reduce_scatter_base", "_dump_fr_trace_json", "_dump_nccl_trace_json", "_functorch"),
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
     *("_release_process_group_references", "_unregister_all_process_groups"),
-    *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue"),
+    *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
     # A local function's name and a marker, which no module has as an attribute.
     *("_distributed_excepthook", "_torchdynamo_disable"),
 )
