@@ -35,7 +35,7 @@ from ..format.structure import TensorNode
 from ..state.comparing import memory_of, overlaps_itself, same_bits, same_value, sample_of
 from ..state.dtensors import local_of
 from ..state.in_place import reused
-from ..state.kinds import is_ordinary, is_plain_object, loads_by_default, nested_entries, objects_in
+from ..state.kinds import OptionalState, is_ordinary, is_plain_object, loads_by_default, nested_entries, objects_in
 from ..state.plain_objects import CannotUpdate, PlainObject
 from ..state.statefuls import without_side_effects
 from ..state.subclasses import address_of, is_wrapper
@@ -81,10 +81,12 @@ class Loading:
 
     def report(self) -> dict[str, Any] | None:
         """Return the leaves of the object's present state dict, or None if it cannot be asked."""
+        if isinstance(self.stateful, OptionalState):
+            return None
         kinds = [each.__class__ for _, each in objects_in(self.stateful)]
         has_model = any(issubclass(kind, nn.Module | Optimizer) for kind in kinds)
         is_sampler = issubclass(self.stateful.__class__, Iterable) and not has_model
-        if is_sampler or any(issubclass(kind, DataLoader) and hasattr(kind, "state_dict") for kind in kinds):
+        if is_sampler or any(hasattr(kind, "state_dict") and issubclass(kind, DataLoader) for kind in kinds):
             return None
         try:
             with without_side_effects():

@@ -10,7 +10,8 @@ wherever they fit. The restore fills that tree, and `deliver` then updates the c
    they are matched by rule 2, and a misfit is found before anything is changed.
 2. Elsewhere, the caller's tensors are filled in place and must fit. Arrays, lists, random generators and plain objects
    are updated in place if possible. Other values and None are replaced by what was saved. A saved value that the state
-   lacks is added. A saved tensor that the state lacks is an error, because the trainer would not notice it.
+   lacks is added. A saved tensor that the state lacks is an error, because the trainer would not notice it, except
+   in a top-level dict of scalars, which is a record that training fills.
 3. Top-level entries that the state lacks are not restored.
 4. If the ranks now divide the state differently, as pipeline stages do after a change of the world size, a rank takes
    the names that it asks for, and leaves the tensors that only some of the saving ranks had to the other ranks.
@@ -30,7 +31,15 @@ from ..format.structure import RECIPE, ListNode, MappingNode, Node, TensorNode, 
 from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
-from ..state.kinds import OptionalState, entries_of, has_default_loading, is_plain_object, is_stateful
+from ..state.kinds import (
+    SCALARS,
+    OptionalState,
+    entries_of,
+    has_default_loading,
+    is_plain_object,
+    is_stateful,
+    nested_entries,
+)
 from ..state.options import INITIAL
 from ..state.plain_objects import CLASS, PlainObject, References, needs_adapter
 from ..state.statefuls import refuse_hidden_state
@@ -200,6 +209,8 @@ class Target:
             self._mapping(container, key, cast("Mapping[Any, Any]", given), node, place)
             return True
         is_list = isinstance(given, list) and _is_traversed(cast("list[Any]", given), place)
+        if is_list and place.owner is None and node is not None and not self._partial and _is_data(given):
+            is_list = isinstance(node, ListNode) and len(node.entries) == len(entries_of(given))
         if is_list and (_is_kept(given, node, place) or isinstance(node, ListNode)):
             container[key] = self._list(cast("list[Any]", given), node, place)
             return True
@@ -270,6 +281,7 @@ class Target:
             flatten({place.name: given})  # raises for two keys with one name
         if not given and place.path:
             place = place._replace(flexible=True)
+        is_data = place.owner is None and len(place.path) == 1 and _is_data(given)
         unknown = [name for name in keys if name not in saved.entries]
         kept = [name for name in unknown if self._keeps(given[keys[name]], node, place.child(name))]
         moved = bool(given) and (not self._saved.same_world or bool(kept and self._any_is_saved(kept, place)))
@@ -278,7 +290,9 @@ class Target:
             [*saved.entries, *kept] if rebuilt else [*keys, *(each for each in saved.entries if each not in keys)]
         ):
             inside, entry = place.child(name), saved.entries.get(name)
-            if name not in keys and not self._adds(keys, saved, name, inside, moved=moved, filled=bool(given)):
+            if name not in keys and not self._adds(
+                keys, saved, name, inside, moved=moved, filled=bool(given), is_data=is_data
+            ):
                 continue
             is_filled = self._entry(made, keys[name], given.get(keys[name], _ABSENT), entry, inside)
             if not rebuilt and not is_filled:
@@ -314,7 +328,15 @@ class Target:
         return bool(place.path) and any(self._saved.saved_by_any(place.child(name).name) for name in names)
 
     def _adds(
-        self, keys: dict[str, Any], saved: MappingNode, name: str, place: _Place, *, moved: bool, filled: bool
+        self,
+        keys: dict[str, Any],
+        saved: MappingNode,
+        name: str,
+        place: _Place,
+        *,
+        moved: bool,
+        filled: bool,
+        is_data: bool,
     ) -> bool:
         """Decide about a saved entry that the caller's mapping lacks. If it is added, put its key into `keys`."""
         node = saved.entries[name]
@@ -324,7 +346,7 @@ class Target:
             if self._partial or (moved and not self._saved.saved_by_all(place.name)):
                 self.left_out.append(place.name)
                 return False
-            if not place.flexible:
+            if not place.flexible and not is_data:
                 self._lacking[place.name] = node
                 return False
         try:
@@ -440,6 +462,13 @@ def refuse_lacking_shards(given: Any, containers: Mapping[str, Any], saved: Node
                 ]
             )
         refuse_lacking_shards(each, containers.get(str(key), {}), inner, f"{name}{key}.")
+
+
+def _is_data(given: Any) -> bool:
+    """Whether a container holds only scalars, as a history of metrics does. It is no model, so it may have grown."""
+    if issubclass(given.__class__, dict | list | tuple):
+        return all(map(_is_data, nested_entries(given).values()))
+    return type(given) in SCALARS
 
 
 def _is_kept(given: Any, node: Node | None, place: _Place) -> bool:

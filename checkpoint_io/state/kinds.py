@@ -41,7 +41,7 @@ class UnsavableState(PerdureError, TypeError, ValueError):
 
 
 class OptionalState:
-    """Base class of stateful objects that a restore leaves alone if the checkpoint does not have them."""
+    """Base class of entries that perdure adds. A checkpoint may lack them, and a restore does not check them."""
 
 
 def is_stateful(value: Any) -> bool:

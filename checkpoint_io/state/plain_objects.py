@@ -157,7 +157,7 @@ def _container_like(container: Any, entries: dict[Any, Any]) -> Any:
         return with_entries(copy(container), entries)
     if kind is defaultdict:
         return defaultdict(factory if isinstance(factory := container.default_factory, type) else None, entries)
-    return kind(entries) if kind.__module__ == "collections" else entries
+    return container.__class__(entries) if kind.__module__ == "collections" else entries
 
 
 class _Update:
@@ -187,7 +187,11 @@ class _Update:
         own = entries_of(given)
         entries = {at: self.merged(own.get(at), each, f"{name}.{at}") for at, each in enumerate(saved)}
         made = with_entries(copy(saved), entries)
-        return given if isinstance(given, kind) and self._claim(given) and update_in_place(given, made) else made
+        return (
+            given
+            if given.__class__ is saved.__class__ and self._claim(given) and update_in_place(given, made)
+            else made
+        )
 
     def _claim(self, given: object) -> bool:
         """Return whether `given` is free to take a saved value. A fresh object may use one list for two attributes."""

@@ -12,7 +12,7 @@ A communication hook such as PowerSGD keeps a step count and the compression err
 value, because it differs between ranks and must not prevent a resume with another world size.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -40,6 +40,14 @@ class _NoZeros(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return args[0].new_empty(0) if func.__name__.startswith("zeros_like") else func(*args, **kwargs or {})
+
+
+def before_next_forward(model: Any, action: Callable[[], None]) -> None:
+    def run_once(*_: object) -> None:
+        hook.remove()
+        action()
+
+    hook = model.register_forward_pre_hook(vars(torch.compiler)["disable"](run_once))
 
 
 class BucketLayout:
@@ -71,9 +79,17 @@ class BucketLayout:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._set_order(tuple(state["order"]))
-        if "hook" in state and (hook := self._hook_state()) is not None:
+        if "hook" in state and self._hook_state() is None:  # the trainer may register the hook after the restore
+            before_next_forward(self._model, partial(self._load_hook, *state["hook"]))
+        elif "hook" in state:
+            self._load_hook(*state["hook"])
+
+    def _load_hook(self, saved: Any) -> None:
+        if (hook := self._hook_state()) is not None:
             to_device: Any = partial(torch.Tensor.to, device=self._model.device)
-            hook.load_state_dict(tree_map_only(torch.Tensor, to_device, state["hook"][0]))
+            hook.load_state_dict(tree_map_only(torch.Tensor, to_device, saved))
+        elif (round := current_round()) is not None and round.rank == 0:
+            round.log("restore: DDP no longer has a communication hook, so its saved state is not used", "warning")
 
     def _hook_state(self) -> PlainObject | None:
         for _, state in getattr(self._model, "_comm_hooks", ()):  # DDP accepts one hook

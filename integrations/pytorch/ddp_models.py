@@ -14,15 +14,14 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, cast
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from ...checkpoint_io.state.dtensors import is_dtensor
-from ...checkpoint_io.state.kinds import objects_in
-from .buckets import BucketLayout
+from ...checkpoint_io.state.kinds import OptionalState, objects_in
+from .buckets import BucketLayout, before_next_forward
 
 
 def bucket_layouts(name: str, entry: Any) -> dict[str, BucketLayout]:
@@ -57,7 +56,7 @@ def _has_live_group(wrapper: Any) -> bool:
     return hasattr(wrapper, "module")
 
 
-class DdpModels(dict[str, BucketLayout]):
+class DdpModels(dict[str, BucketLayout], OptionalState):
     """The `BucketLayout` of each DDP model that trains a model of `entries`, as one entry of a state."""
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
@@ -108,14 +107,8 @@ class DdpModels(dict[str, BucketLayout]):
 
     def add_new(self, wrapper: Any, module: nn.Module) -> None:
         """Add a wrapper whose constructor is still running."""
-        if (name := self._add(wrapper, module)) not in self._pending:
-            return
-
-        def load(*_: object) -> None:
-            hook.remove()
-            self._load(name)
-
-        hook = wrapper.register_forward_pre_hook(cast("Any", torch.compiler).disable(load))
+        if (name := self._add(wrapper, module)) in self._pending:
+            before_next_forward(wrapper, partial(self._load, name))
 
 
 _finished: list[Any] = []

@@ -139,17 +139,19 @@ def _as_built(layer: nn.Module) -> _Built:
 
 def _apply(changes: Mapping[str, Any], layer: Any, model: nn.Module) -> None:
     layer.training = changes.get("training", layer.training)
-    vars(layer).update(changes.get("numbers", {}))
+    layer.__dict__.update(changes.get("numbers", {}))
     for name, is_trained in changes.get("requires_grad", {}).items():
         getattr(layer, name).requires_grad_(is_trained)
     for name, saved in changes.get("buffers", {}).items():
-        own = layer._buffers.get(name)
-        fits = own is not None and saved is not None and (own.shape, own.dtype) == (saved.shape, saved.dtype)
-        if fits and not overlaps_itself(own):
-            with torch.inference_mode():
-                own.copy_(saved)
-            continue
         if name not in layer._buffers:
             layer._non_persistent_buffers_set.add(name)
-        like = own if own is not None else next(model.parameters(), saved)
-        layer._buffers[name] = None if saved is None else saved.to(like.device)
+        layer._buffers[name] = None if saved is None else _restored(layer._buffers.get(name), saved, model)
+
+
+def _restored(own: Tensor | None, saved: Tensor, model: nn.Module) -> Tensor:
+    if own is None:
+        return saved.to(next(model.parameters(), saved).device)
+    if (own.shape, own.dtype) != (saved.shape, saved.dtype) or overlaps_itself(own):
+        return saved.to(own.device)
+    with torch.inference_mode():
+        return own.copy_(saved)

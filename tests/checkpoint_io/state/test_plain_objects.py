@@ -112,3 +112,11 @@ def test_options_of_unknown_origin_do_not_override_the_command_line(saved):
     state = {"args": (args := argparse.Namespace(steps=20))}
     checkpoint_io.load(saved({"args": argparse.Namespace(steps=10)}), state)
     assert (args.steps, state["args"].steps) == (20, 10)
+
+
+def test_a_record_of_metrics_may_have_grown(saved):
+    later = {"best": 0.5, "history": [{"step": 0}, {"step": 1}], "weights": {"w": torch.ones(2)}}
+    fresh = {"best": 9.0, "history": (history := [{"step": 0}])}
+    checkpoint_io.load(saved({"stats": later}), {"stats": fresh})
+    equal(fresh, later)
+    assert fresh["history"] is history

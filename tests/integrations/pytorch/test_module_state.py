@@ -55,3 +55,12 @@ def test_a_checkpoint_in_the_middle_of_an_evaluation_does_not_end_the_training_m
     state["model"].eval()
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     assert new[1].training is not at_boundary
+
+
+def test_a_buffer_may_return_to_its_initial_value(saved):
+    state, new = perdure.exact_state(model=build()), build()
+    state["model"].count += 1
+    saved(state)
+    state["model"].count.zero_()
+    checkpoint_io.load(saved(state), perdure.exact_state(model=new))
+    assert new.count == 0
