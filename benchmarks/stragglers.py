@@ -58,7 +58,7 @@ def perdure_alarms(trace: Trace) -> Iterator[Alarm]:
                 )
                 for index in range(per_agent)
             ]
-            found = search.hear(crowd.job.state, name, times, float(at[step]))
+            found = search.receive(crowd.job.state, name, times, float(at[step]))
             if found is not None:
                 now = {each.rank for each in found.found}
                 yield from (Alarm(step + 1, rank) for rank in now - known)

@@ -21,7 +21,7 @@ from ..protocol.config.documents import BadDocument, parse_toml, plain_key, read
 from ..protocol.config.knobs import KnobKind, Value, unquoted
 from ..protocol.config.rules import ConfigurationError, UnreadableConfiguration, Violation, need_violations, violations
 from ..protocol.config.values import PathContext
-from ..protocol.host.folder_trial import TRIAL_S, check_writable, within
+from ..protocol.host.directory_trial import TRIAL_S, check_writable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, Settings

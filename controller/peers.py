@@ -47,7 +47,7 @@ class Peer:
     process: ProcessId | None = None
     """Equal to `identity` if the process was seen alive in this pid namespace, so that its death is detectable."""
 
-    def look_for(self, process: ProcessId) -> None:
+    def watch_process(self, process: ProcessId) -> None:
         self.identity = process
         self.process = process if is_alive(process) else None
 

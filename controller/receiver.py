@@ -173,11 +173,11 @@ class MessageReceiver:
             return [Reported(agent, message.slots)]
         match message:
             case Heartbeat():
-                straggler = self._stragglers.hear(job.state, agent, message.times, now)
+                straggler = self._stragglers.receive(job.state, agent, message.times, now)
                 beaten = event_of(agent, message) if job.wants_beats else None
                 return [event for event in (straggler, beaten) if event is not None]
             case ModelHash() | HashedParameters():
-                event = self._replicas.hear(job.state, agent, message)
+                event = self._replicas.receive(job.state, agent, message)
                 for asked, question in self._replicas.questions:
                     self._sender.send_once(asked, question)
                 self._replicas.questions.clear()
@@ -223,7 +223,7 @@ class MessageReceiver:
             text = f"a second agent named {hello.agent}, on {hello.host}, must wait while the first may still be alive"
             self._refusals.once(text)
             return events
-        self._peers.greeted(routing_id, session, hello.agent, now).look_for(hello.process)
+        self._peers.greeted(routing_id, session, hello.agent, now).watch_process(hello.process)
         return [*events, Attached(hello)]
 
     def _on_request(self, routing_id: bytes, session: int, message: ChaosPlan | OperatorRequest) -> list[Event]:

@@ -385,11 +385,11 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True):
     keep: tuple[SaveId, ...] = ()
 
 
-class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
+class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     """The desired state of one checkpoint daemon. An order is repeated until a report confirms it.
 
     sweep: Run last, after the agent's ranks have exited, and never confirmed.
-    confirmed: A local checkpoint has been complete; see `checkpoint_io/folder/unconfirmed.py`.
+    confirmed: A local checkpoint has been complete; see `checkpoint_io/directory/unconfirmed.py`.
     table: The shard locations that the daemon serves as a `Locator`.
     training: The record that the daemon stores, from the first round on.
     """
@@ -404,7 +404,7 @@ class DepotOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     training: TrainingRecord | None = None
 
 
-NO_ORDERS = DepotOrders()
+NO_ORDERS = DaemonOrders()
 
 
 def checkpoint_digest(sidecars: Iterable[bytes]) -> bytes:

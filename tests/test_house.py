@@ -15,7 +15,7 @@ import pytest
 
 import perdure
 from perdure import checkpoint_io
-from perdure.protocol.messages import agent_depot, agent_rank, controller_agent
+from perdure.protocol.messages import agent_daemon, agent_rank, controller_agent
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
@@ -235,8 +235,8 @@ def test_every_member_of_an_enum_is_used() -> None:
         (controller_agent.FromController, "worker_runtime/agent"),
         (agent_rank.FromRank, "worker_runtime/agent"),
         (agent_rank.ToRank, "worker_runtime/rank"),
-        (agent_depot.ToDepot | agent_depot.AnOrder, "checkpoint_io/depot"),
-        (agent_depot.FromDepot, "worker_runtime/agent"),
+        (agent_daemon.ToDaemon | agent_daemon.AnOrder, "checkpoint_io/daemon"),
+        (agent_daemon.FromDaemon, "worker_runtime/agent"),
     ],
 )
 def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:

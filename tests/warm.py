@@ -36,7 +36,7 @@ LIGHT = (
     "perdure.bin.main",
     "perdure.bin.launch.controller_command",
     "perdure.bin.launch.run_command",
-    "perdure.checkpoint_io.depot.process",
+    "perdure.checkpoint_io.daemon.process",
     "perdure.checkpoint_io.fetch.process",
     "perdure.controller.service",
     "perdure.worker_runtime.rank.entry",

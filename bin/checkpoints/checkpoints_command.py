@@ -17,7 +17,7 @@ from typing import NoReturn
 import msgspec
 from tqdm import tqdm
 
-from ...checkpoint_io.folder.claim import live_owner
+from ...checkpoint_io.directory.claim import live_owner
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
@@ -25,7 +25,7 @@ from ...protocol.host.signals import ENDING
 from ...protocol.host.text import printable
 from ...protocol.host.urls import local_path
 from .. import configuration
-from .copying import CopyError, PublishedSource, copy, take_key
+from .copying import CommittedSource, CopyError, copy, take_key
 from .listing import Row, encode, read_rows, size, span, table
 from .pruning import chosen_for_step, delete, outdated
 from .verifying import verify
@@ -233,7 +233,7 @@ def do_copy(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     folder = folders.save / committed_name(args.step)
     if not folder.exists():
         raise Failure(f"step {args.step} has no committed checkpoint; {steps_of(read_rows(folders.save, None))}")
-    source = PublishedSource(folder)
+    source = CommittedSource(folder)
     if not args.force:
         refuse_owned([to], "copy to another directory")
     bar = tqdm(total=source.manifest.nbytes, unit="B", unit_scale=True, disable=None, leave=False)

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import xxhash
 
-from ...checkpoint_io.folder.catalog import FoundKind, inspect_committed, read_all, read_manifest, read_sidecar
+from ...checkpoint_io.directory.catalog import FoundKind, inspect_committed, read_all, read_manifest, read_sidecar
 from ...checkpoint_io.format import names
 from ...checkpoint_io.format.bundle import NoBundle, write_bundle
+from ...checkpoint_io.format.directory_key import NoKey, add_keys, read_keys
 from ...checkpoint_io.format.extra_files import read_extra_files, write_extra_files
-from ...checkpoint_io.format.folder_key import NoKey, add_keys, read_keys
 from ...checkpoint_io.format.pieces import COMMON
 from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, checkpoint_digest, digest_of
 from ...protocol.host.files import delete_tree, rename_durably, sync_directory, write_all, write_atomic
@@ -28,7 +28,7 @@ class CopyError(Exception):
     """Copying a checkpoint failed. The message gives the reason and the fix."""
 
 
-class PublishedSource:
+class CommittedSource:
     """A committed checkpoint whose manifest, sidecars and file sizes agree. The constructor raises CopyError."""
 
     def __init__(self, folder: Path) -> None:
@@ -73,7 +73,7 @@ class PublishedSource:
             yield name, (self.folder / name).read_bytes()
 
 
-def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
+def copy(source: CommittedSource, to: Path, progress: Progress) -> Path:
     """Copy the checkpoint `source` into the directory `to`, and return the path of the copy. Raises CopyError."""
     final = to / names.committed_name(source.save.step)
     unfinished = to / names.saving_name(source.save)
@@ -100,7 +100,7 @@ def copy(source: PublishedSource, to: Path, progress: Progress) -> Path:
     return final
 
 
-def take_key(source: PublishedSource, to: Path) -> str:
+def take_key(source: CommittedSource, to: Path) -> str:
     """Add the source directory's keys to `to` if the checkpoint has sealed values, which need them to be trusted.
 
     Returns a warning if that fails, otherwise an empty string.
@@ -114,7 +114,7 @@ def take_key(source: PublishedSource, to: Path) -> str:
     return ""
 
 
-def check_room(source: PublishedSource, to: Path) -> None:
+def check_room(source: CommittedSource, to: Path) -> None:
     free, needed = shutil.disk_usage(to).free, source.manifest.nbytes
     if free < needed:
         raise CopyError(
@@ -122,7 +122,7 @@ def check_room(source: PublishedSource, to: Path) -> None:
         )
 
 
-def fill(source: PublishedSource, folder: Path, progress: Progress) -> None:
+def fill(source: CommittedSource, folder: Path, progress: Progress) -> None:
     for name, file in source.data_files():
         copy_data(source.folder / name, folder / name, file, progress)
     for name, content in source.small_files():

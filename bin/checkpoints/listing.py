@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from ...checkpoint_io.folder.catalog import FoundKind, FoundSave, scan_durable, scan_local
-from ...checkpoint_io.folder.training_file import IN_HOME, read_training
+from ...checkpoint_io.directory.catalog import FoundKind, FoundSave, scan_durable, scan_local
+from ...checkpoint_io.directory.training_file import IN_HOME, read_training
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import counted, size

@@ -14,8 +14,8 @@ Rules:
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...checkpoint_io.folder.catalog import FoundKind, is_unsure, read_uncommitted
-from ...checkpoint_io.folder.prune import prune
+from ...checkpoint_io.directory.catalog import FoundKind, is_unsure, read_uncommitted
+from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...protocol.checkpoints import Tier, abandoned_by_rollback
 from ...protocol.host.files import delete_tree

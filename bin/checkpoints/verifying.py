@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from ...checkpoint_io.folder.catalog import FoundKind, read_sidecar
-from ...checkpoint_io.folder.verify import verify_replicas, verify_save, verify_shard
+from ...checkpoint_io.directory.catalog import FoundKind, read_sidecar
+from ...checkpoint_io.directory.verify import verify_replicas, verify_save, verify_shard
 from ...checkpoint_io.format.sidecar import BadFormat, Sidecar
 from .listing import Row
 

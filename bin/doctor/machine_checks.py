@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ... import __version__
-from ...protocol.host.folder_trial import within
+from ...protocol.host.directory_trial import within
 from ...protocol.host.text import size
 from ...protocol.settings import Settings
 from ...protocol.transport.wire import host_address

@@ -16,8 +16,8 @@ from ...controller.history.records import HistoryError
 from ...controller.model.build import build_model
 from ...controller.model.types import Incident
 from ...protocol.faults import DEVICE_FAULT
+from ...protocol.host.directory_trial import within
 from ...protocol.host.files import remove_file, write_atomic
-from ...protocol.host.folder_trial import within
 
 FILE_NAME = "bad-nodes"
 TIMEOUT_S = 5.0

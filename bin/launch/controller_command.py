@@ -32,7 +32,7 @@ from ...controller.log.logbook import Logbook
 from ...controller.service import Controller, ControllerOptions
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.folder_trial import let_trials_finish
+from ...protocol.host.directory_trial import let_trials_finish
 from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent

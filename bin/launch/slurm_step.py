@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...controller.journal.run_directory import RunDirectoryError, scheduled_attempt
-from ...protocol.host.folder_trial import within
+from ...protocol.host.directory_trial import within
 from ...protocol.settings import Settings
 from . import joining, torchrun_options
 from .launch_registry import REGISTRY_ERRORS, LaunchRegistry

@@ -26,8 +26,8 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
+from ..directory.publish import publish
 from ..drop_in_reports import report, track
-from ..folder.publish import publish
 from ..format.names import DCP_METADATA, MANIFEST, committed_name
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver

@@ -2,7 +2,7 @@
 
 perdure's checkpoints are read through their manifest and sidecars, which are not pickles, and every byte is verified.
 That proves integrity but not authorship, so objects of the program's own classes need `trust=True` unless the same user
-saved them (`folder_key`). Checkpoints written by torch always need it (`foreign`).
+saved them (`directory_key`). Checkpoints written by torch always need it (`foreign`).
 """
 
 import os
@@ -17,8 +17,8 @@ import torch.distributed as dist
 
 from ...protocol.checkpoints import Resume, SaveId
 from ...protocol.host.urls import local_path
-from ..folder.catalog import newest_usable, read_manifest
-from ..folder.publish import read_tracker
+from ..directory.catalog import newest_usable, read_manifest
+from ..directory.publish import read_tracker
 from ..format.names import MANIFEST, committed_name, committed_step, named
 from ..format.pieces import COMMON, as_chunk
 from ..format.sidecar import BadFormat, Item, Sidecar
@@ -117,7 +117,7 @@ def _items(resume: Resume, where: ShardLocations) -> dict[str, Item]:
     items: dict[str, Item] = {}
     own: Sidecar | None = None
     shards = Shards(resume, where)
-    for sidecar in shards.look(range(resume.world_size)):
+    for sidecar in shards.locate(range(resume.world_size)):
         own = sidecar if sidecar.rank == where.rank else own
         whole = sidecar.items if where.rank >= 0 else map(as_chunk, sidecar.items)
         items.update({item.fqn: item for item in whole if item.fqn not in items or sidecar is own})
@@ -128,7 +128,7 @@ def _items(resume: Resume, where: ShardLocations) -> dict[str, Item]:
     if own is not None:
         shards = Shards(resume, where)
         writers = dict(zip(own.held, own.writers, strict=False))
-        for sidecar in shards.look({*writers.values()} - {-1}):
+        for sidecar in shards.locate({*writers.values()} - {-1}):
             items.update({item.fqn: item for item in sidecar.items if writers.get(item.fqn) == sidecar.rank})
         return {fqn: items[fqn] for fqn in (*(item.fqn for item in own.items), *own.held)}
     containers = {item.path[:end] for item in items.values() for end in range(len(item.path))}

@@ -25,7 +25,7 @@ import zmq
 
 from ...protocol.checkpoints import SaveId, ShardPlace
 from ...protocol.host.files import start_writing, sync_directory, write_all
-from ...protocol.messages.agent_depot import (
+from ...protocol.messages.agent_daemon import (
     FILE_LIMIT,
     LOCATIONS,
     READ_LIMIT,

@@ -109,7 +109,7 @@ class SidecarOf(msgspec.Struct, Generic[ItemT], frozen=True):
     held: names that this rank holds but left to other ranks to write. The commit checks that they were written.
     writers: the rank that writes each of `held`, or -1 if unknown. A hint for restores.
     checks: the checksum of each plain tensor in `held`. A restore accepts only an item with that checksum.
-    seal: authenticates the values; empty if none of them needs trust. See `folder_key`.
+    seal: authenticates the values; empty if none of them needs trust. See `directory_key`.
     function: the index of the resilient function that saved the shard.
     structure: the nesting of the rank's state; see `structure.py`.
     """

@@ -25,9 +25,9 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
-from ..folder.catalog import committed_folder, mark_bad, read_manifest, whose
+from ..directory.catalog import committed_folder, mark_bad, read_manifest, save_id_in
 from ..format.bundle import Bundle, NoBundle
-from ..format.folder_key import NoKey, contents_of, is_seal, read_keys
+from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
 from ..format.names import local_name, sidecar_name
 from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
@@ -100,7 +100,7 @@ class FoundShard:
     files: sizes and digests of its data files, by number.
     digest: the digest of its sidecar.
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
-    seal, about: the seal on its values, and the digest that the seal must cover; see `folder_key`.
+    seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
     """
 
     rank: int
@@ -137,7 +137,7 @@ class _Location(NamedTuple):
 class Shards:
     """Tracks, for each shard of a checkpoint, the nearest replica that is not known to be bad.
 
-    `look` yields each sidecar once and does not keep it, because those of 10,000 ranks may not fit in memory.
+    `locate` yields each sidecar once and does not keep it, because those of 10,000 ranks may not fit in memory.
     """
 
     def __init__(self, resume: Resume, where: ShardLocations, wanted: Container[str] | None = None) -> None:
@@ -192,13 +192,13 @@ class Shards:
 
     # ---- reading sidecars -------------------------------------------------------------------------------------
 
-    def look_at(self, rank: int) -> Sidecar | None:
+    def try_next_replica(self, rank: int) -> Sidecar | None:
         """Switch to the shard's nearest untried replica and return its sidecar, or None if none is left."""
         sidecar = self._find(rank)
         self._flush_reports()
         return sidecar
 
-    def look(self, ranks: Iterable[int]) -> Iterator[Sidecar]:
+    def locate(self, ranks: Iterable[int]) -> Iterator[Sidecar]:
         """Yield the sidecars of those ranks whose shards are not located yet. The caller must exhaust the iterator."""
         ranks = [rank for rank in ranks if rank not in self.present]
         # Reading many small files serially would be slow.
@@ -327,7 +327,7 @@ class Shards:
     # ---- bad shards -------------------------------------------------------------------------------------------
 
     def reject(self, shard: FoundShard, why: BadShard) -> None:
-        """Report this replica of a shard as bad, so that `look_at` moves on to the next one."""
+        """Report this replica of a shard as bad, so that `try_next_replica` moves on to the next one."""
         self._bad(shard.rank, shard.tier, shard.node, why)
         del self.present[shard.rank]
         self._flush_reports()
@@ -374,7 +374,7 @@ class Shards:
         if self._durable is not None and self._where.named is None:
             with suppress(OSError):
                 # A newer controller may have replaced the checkpoint that this rank was ordered to read.
-                if whose(self._durable) in (None, self.resume.save):
+                if save_id_in(self._durable) in (None, self.resume.save):
                     mark_bad(self._durable, why, rank)
 
     def _flush_reports(self) -> None:

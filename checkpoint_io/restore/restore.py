@@ -12,7 +12,7 @@ missing. A shard that fails verification is read from its next location. The res
 no other shard has the same data.
 
 Values other than tensors are pickled. A value that is more than plain data (see `values`) is unpickled only if this job
-committed the checkpoint, if this user sealed it (`folder_key`), or if the caller trusts it.
+committed the checkpoint, if this user sealed it (`directory_key`), or if the caller trusts it.
 
 In a world of the same size, every rank gets exactly what it saved. In another world, rank r takes over the values and
 small tensors of rank r modulo the old size, and a note names those that differed between ranks.
@@ -182,7 +182,7 @@ class _TierRefused(Exception):
 
 def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T]) -> _T:
     """Call `attempt` with this rank's sidecar, and again from the next tier if shards are not the committed ones."""
-    while (own := shards.look_at(shards.kin)) is not None:
+    while (own := shards.try_next_replica(shards.kin)) is not None:
         with suppress(_TierRefused):
             return attempt(shards, own)
     raise RestoreError(shards.resume.save, shards.lost())  # no other sidecar says what this rank saved
@@ -273,12 +273,12 @@ class _Passes:
 
     def _plan_with(self, rank: int) -> None:
         """Plan the reads from a shard's nearest remaining replica, if there is one."""
-        if (sidecar := self._shards.look_at(rank)) is not None:
+        if (sidecar := self._shards.try_next_replica(rank)) is not None:
             self._plan.add(sidecar)
             self._plan.choose([rank])
 
     def _add_sidecars(self, ranks: Iterable[int]) -> None:
-        for sidecar in self._shards.look(ranks):
+        for sidecar in self._shards.locate(ranks):
             self._plan.add(sidecar)
 
     def _add_all_sidecars(self) -> None:

@@ -47,7 +47,7 @@ def of_missing_ranks(resume: Resume, where: ShardLocations, parts: Container[str
         return []
     present, missing = set[str](), set[str]()
     shards = Shards(resume, where, wanted=())
-    for sidecar in shards.look(filter(shards.is_near, range(resume.world_size))):  # not worth fetching a shard for
+    for sidecar in shards.locate(filter(shards.is_near, range(resume.world_size))):  # not worth fetching a shard for
         if sidecar.rank < where.world_size:
             present.update(sidecar.held, (item.fqn for item in sidecar.items))
         else:
@@ -61,7 +61,7 @@ def _of_format_1(own: Sidecar, resume: Resume, where: ShardLocations, parts: Con
     writers = dict(zip(own.held, own.writers, strict=False))
     missing = {name for name in own.held if name not in items and any(each in parts for each in prefixes(name))}
     ranks = {writers.get(name, -1) for name in missing}
-    for sidecar in Shards(resume, where).look(range(resume.world_size) if -1 in ranks else sorted(ranks)):
+    for sidecar in Shards(resume, where).locate(range(resume.world_size) if -1 in ranks else sorted(ranks)):
         for item in sidecar.items:
             if item.fqn in missing:
                 items.setdefault(item.fqn, item)
@@ -86,7 +86,7 @@ def prefixes(name: str) -> Iterable[str]:
 def _count_names(resume: Resume, where: ShardLocations) -> Counter[str]:
     """Return, for each saved name and each prefix of a name, the number of ranks that saved it."""
     shards = Shards(resume, where, wanted=())
-    sidecars = shards.look(range(resume.world_size))
+    sidecars = shards.locate(range(resume.world_size))
     ranks = Counter(frozenset(each.held).union(item.fqn for item in each.items) for each in sidecars)
     if lost := shards.lost():
         raise RestoreError(resume.save, lost)

@@ -16,8 +16,8 @@ from time import monotonic
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier
-from ..folder.catalog import bad_mark, read_manifest, read_sidecar
-from ..format.folder_key import NoKey, contents_of, is_seal, read_keys, seal
+from ..directory.catalog import bad_mark, read_manifest, read_sidecar
+from ..format.directory_key import NoKey, contents_of, is_seal, read_keys, seal
 from ..format.names import MANIFEST, committed_name, data_name, local_name, saving_name, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
 from ..settings import CheckpointSettings

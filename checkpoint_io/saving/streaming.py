@@ -18,7 +18,7 @@ from typing import TypeVar
 from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ...protocol.host.text import clip
 from ..collective_errors import check_collectives
-from ..format.folder_key import NoKey, make_key
+from ..format.directory_key import NoKey, make_key
 from ..format.sidecar import CHUNK
 from ..state.flatten import Flat
 from ..state.layout import PAGE, Layout

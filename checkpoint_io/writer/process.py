@@ -45,7 +45,7 @@ from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
-from ..format.folder_key import NoKey, make_key
+from ..format.directory_key import NoKey, make_key
 from ..format.sidecar import CHUNK
 from .messages import (
     LAYOUTS,

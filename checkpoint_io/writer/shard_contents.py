@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_128
 
 from ...protocol.checkpoints import Tier
-from ..format.folder_key import contents, seal
+from ..format.directory_key import contents, seal
 from ..format.sidecar import VERSION, DataFile, Item, Sidecar, digest_of, encode_sidecar
 from .messages import UseLayout, Value, WriteSave
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.directory_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
-from ...protocol.host.folder_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import HISTORY_VERSION, NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME

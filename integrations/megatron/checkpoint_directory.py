@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
-from ...checkpoint_io.folder.catalog import inspect_committed, read_manifest
-from ...checkpoint_io.folder.publish import copy_train_state, read_tracker
-from ...checkpoint_io.folder.verify import verify_shard
+from ...checkpoint_io.directory.catalog import inspect_committed, read_manifest
+from ...checkpoint_io.directory.publish import copy_train_state, read_tracker
+from ...checkpoint_io.directory.verify import verify_shard
 from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import (
     DCP_METADATA,

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from ... import PerdureError, Round, forbid_restart
 from ...checkpoint_io.api.checkpointer import read_resumed
-from ...checkpoint_io.folder.catalog import inspect_committed
+from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.names import DCP_METADATA, committed_name
 from .checkpoint_directory import (
     LOAD_FAILED,

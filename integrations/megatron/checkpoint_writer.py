@@ -17,7 +17,7 @@ from typing import Any, cast
 import torch
 
 from ... import Round, Saving
-from ...checkpoint_io.folder.publish import read_tracker
+from ...checkpoint_io.directory.publish import read_tracker
 from ...checkpoint_io.format.names import committed_name, saving_name
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.internals import Internals

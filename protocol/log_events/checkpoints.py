@@ -70,7 +70,7 @@ class CheckpointsEvent(LogEvent, tag="checkpoints", frozen=True):
     """
 
 
-class DepotEvent(LogEvent, tag="depot", frozen=True):
+class DaemonEvent(LogEvent, tag="depot", frozen=True):
     """A message from a node's checkpoint daemon.
 
     Action: After a warning or an error, check the directory that the message names.
@@ -165,7 +165,7 @@ class UnpublishedEvent(LogEvent, tag="unpublished", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
-class PublishLateEvent(LogEvent, tag="publish_late", frozen=True):
+class LastCommitLateEvent(LogEvent, tag="publish_late", frozen=True):
     """Checkpoints were not committed within `save_timeout` when the ranks stopped.
 
     Action: Raise `save_timeout`, or check the storage.

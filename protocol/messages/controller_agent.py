@@ -17,7 +17,7 @@ from ..checkpoints import (
     NO_FAULTS,
     NO_ORDERS,
     ControllerTerm,
-    DepotOrders,
+    DaemonOrders,
     FaultRate,
     JobIdentity,
     Resume,
@@ -401,7 +401,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     show: tuple[Slot, ...] = ()
     epoch: int = 0
     resume: Resume | None = None
-    depot: DepotOrders = NO_ORDERS
+    depot: DaemonOrders = NO_ORDERS
     cancelled: tuple[SaveId, ...] = ()
     spills: tuple[int, ...] = ()
     limits: LearnedLimits | None = None

@@ -7,7 +7,7 @@ import pytest
 from perdure.checkpoint_io.format.names import saving_name
 
 from ..checkpoint_io.sample_checkpoints import local_save_of, small_shard
-from .checkpoint_folders import published, save_of
+from .checkpoint_directories import published, save_of
 
 
 @pytest.fixture

@@ -138,7 +138,7 @@ def test_ten_thousand_ranks_and_a_straggler_fit_on_one_screen(watch):
     for step in range(1, 9):
         job.trained(0, range(step, step + 1), 10.0)
         times = [StepTimes(rank, 0, step, step * 10**7, 0 if rank == 7777 else step * 5 * 10**6) for rank in ranks]
-        if event := job.monitor.stragglers.hear(job.job.state, "n0", times, job.now):
+        if event := job.monitor.stragglers.receive(job.job.state, "n0", times, job.now):
             job.write(event)
         job.monitor.refresh()
     job.trained(0, range(9, 10), 10.0)

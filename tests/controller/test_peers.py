@@ -48,10 +48,10 @@ def test_the_death_of_a_process_on_this_machine_is_seen() -> None:
     child = subprocess.Popen(["sleep", "60"])
     try:
         peer = Peers().greeted(b"a", 1, AgentName("n0"), 0.0)
-        peer.look_for(ProcessId(boot_id(), child.pid, start_time(child.pid) or 0))
+        peer.watch_process(ProcessId(boot_id(), child.pid, start_time(child.pid) or 0))
         assert peer.process is not None
         peers = Peers()
-        peers.greeted(b"a", 1, AgentName("n0"), 0.0).look_for(peer.process)
+        peers.greeted(b"a", 1, AgentName("n0"), 0.0).watch_process(peer.process)
         assert not peers.is_dead(b"a")
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
@@ -64,8 +64,8 @@ def test_the_death_of_a_process_on_this_machine_is_seen() -> None:
 def test_a_process_on_another_machine_is_never_known_to_be_dead() -> None:
     peers = Peers()
     me = this_process()
-    peers.greeted(b"a", 1, AgentName("n0"), 0.0).look_for(ProcessId("another boot", me.pid, me.start))
-    peers.greeted(b"b", 2, AgentName("n1"), 0.0).look_for(ProcessId(me.boot, me.pid, me.start + 1))
+    peers.greeted(b"a", 1, AgentName("n0"), 0.0).watch_process(ProcessId("another boot", me.pid, me.start))
+    peers.greeted(b"b", 2, AgentName("n1"), 0.0).watch_process(ProcessId(me.boot, me.pid, me.start + 1))
     assert not peers.is_dead(b"a")
     assert not peers.is_dead(b"b"), "the pid is another process here, so the agent is in another pid namespace"
     assert not peers.is_dead(b"unknown")
@@ -98,7 +98,7 @@ def test_a_hello_is_deferred_while_a_process_on_another_machine_has_the_name() -
     """The old process may have died unnoticed. Its next message or its timeout decides."""
     old, new = ProcessId("boot a", 7, 1), ProcessId("boot b", 7, 1)
     peers = make_peers(n0=10.0)
-    peers.all()[0].look_for(old)
+    peers.all()[0].watch_process(old)
     name = AgentName("n0")
     assert not peers.must_wait(name, old, 11.0), "same process"
     assert not peers.must_wait(name, ProcessId("boot a", 8, 2), 11.0), "same machine, so liveness is known"
@@ -118,7 +118,7 @@ def test_an_agent_restarted_before_its_old_connection_closed_replaces_it() -> No
     try:
         first = ProcessId(boot_id(), child.pid, start_time(child.pid) or 0)
         peers = make_peers(n0=1.0)
-        peers.all()[0].look_for(first)
+        peers.all()[0].watch_process(first)
         again = ProcessId(boot_id(), os.getpid(), 1)
         assert peers.is_replaced(AgentName("n0"), again) is None
         child.kill()

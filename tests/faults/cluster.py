@@ -149,7 +149,7 @@ def same_processes(before: Seats, job: Job) -> None:
 
 
 def pids(job: Job, program: str) -> list[int]:
-    """Return the pids of the job's checkpoint processes of one kind: `writer` or `depot` (the checkpoint daemon)."""
+    """Return the pids of the job's checkpoint processes of one kind: `writer` or `daemon`."""
     return [pid for pid, _ in processes_with(job.mark) if f"checkpoint_io.{program}." in command_of(pid)]
 
 

@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from perdure.checkpoint_io.folder.claim import CLAIM, EVICTED
-from perdure.checkpoint_io.folder.unconfirmed import UNCONFIRMED
+from perdure.checkpoint_io.directory.claim import CLAIM, EVICTED
+from perdure.checkpoint_io.directory.unconfirmed import UNCONFIRMED
 
 from .cluster import kill_controller
 from .processes import kill_all_with, signal_all_with

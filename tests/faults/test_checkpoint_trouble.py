@@ -12,8 +12,8 @@ from textwrap import dedent
 
 import pytest
 
-from perdure.checkpoint_io.folder.claim import CLAIM
-from perdure.checkpoint_io.folder.fence import FENCE
+from perdure.checkpoint_io.directory.claim import CLAIM
+from perdure.checkpoint_io.directory.fence import FENCE
 
 from .cluster import freeze, pids, stamp, wait_new
 from .harness import Job
@@ -150,7 +150,7 @@ def test_training_continues_on_a_stalled_file_system(memory: Path, launch: Calla
     folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=2, on_busy="skip")
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
-    before, stuck = stamp(job), [writer_of(job, 1), *pids(job, "depot")]
+    before, stuck = stamp(job), [writer_of(job, 1), *pids(job, "daemon")]
     assert len(stuck) == 2
     for pid in stuck:
         freeze(pid)
@@ -171,7 +171,7 @@ def test_the_job_ends_despite_a_stopped_checkpoint_daemon(memory: Path, launch: 
     folder = memory / "saves"
     job = train(launch, folder, "train_and_save(patience_s=0.2)", save_timeout=1, nproc=1)
     wait_next(job, folder)  # on a busy machine the first saves may take longer than save_timeout
-    freeze(*pids(job, "depot"))
+    freeze(*pids(job, "daemon"))
     before = max(published(folder))
     job.wait_for(lambda: job.events("saved")[-1].more["step"] > before, "one more save")
     began = time.monotonic()

@@ -82,17 +82,17 @@ WRITER: dict[str, Kill] = {
     "sidecar is renamed, all": ("writer", "os.rename", ("__1.shard",), True, "ranks"),
 }
 DEPOT: dict[str, Kill] = {
-    "metadata is opened": ("depot", "open", (".saving-", "metadata"), False, "controller"),
-    "metadata is renamed": ("depot", "os.rename", ("/.metadata",), True, "itself"),
-    "mcore is renamed": ("depot", "os.rename", ("/metadata.json",), True, "controller"),
-    "manifest is renamed": ("depot", "os.rename", ("/manifest.json",), True, "itself"),
-    "manifest is renamed, controller": ("depot", "os.rename", ("/manifest.json",), True, "controller"),
-    "folder is renamed": ("depot", "os.rename", (".saving-",), False, "itself"),
-    "folder is renamed, controller": ("depot", "os.rename", (".saving-",), False, "controller"),
-    "tracker is renamed": ("depot", "os.rename", ("latest_checkpointed",), True, "itself"),
-    "tracker is renamed, controller": ("depot", "os.rename", ("latest_checkpointed",), True, "controller"),
-    "old save is pruned": ("depot", "os.rename", (".trash-",), True, "itself"),
-    "old save is deleted, controller": ("depot", "os.rmdir", (".trash-",), False, "controller"),
+    "metadata is opened": ("daemon", "open", (".saving-", "metadata"), False, "controller"),
+    "metadata is renamed": ("daemon", "os.rename", ("/.metadata",), True, "itself"),
+    "mcore is renamed": ("daemon", "os.rename", ("/metadata.json",), True, "controller"),
+    "manifest is renamed": ("daemon", "os.rename", ("/manifest.json",), True, "itself"),
+    "manifest is renamed, controller": ("daemon", "os.rename", ("/manifest.json",), True, "controller"),
+    "folder is renamed": ("daemon", "os.rename", (".saving-",), False, "itself"),
+    "folder is renamed, controller": ("daemon", "os.rename", (".saving-",), False, "controller"),
+    "tracker is renamed": ("daemon", "os.rename", ("latest_checkpointed",), True, "itself"),
+    "tracker is renamed, controller": ("daemon", "os.rename", ("latest_checkpointed",), True, "controller"),
+    "old save is pruned": ("daemon", "os.rename", (".trash-",), True, "itself"),
+    "old save is deleted, controller": ("daemon", "os.rmdir", (".trash-",), False, "controller"),
 }
 
 

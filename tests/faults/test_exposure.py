@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.checkpoint_io.folder.fence import Fence
+from perdure.checkpoint_io.directory.fence import Fence
 from perdure.protocol.checkpoints import ControllerTerm
 
 from .cluster import kill_controller

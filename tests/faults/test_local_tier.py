@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from perdure.checkpoint_io.folder.claim import CLAIM
+from perdure.checkpoint_io.directory.claim import CLAIM
 
 from .cluster import core_of, freeze, lose_node, of_node, pids, ranks_of, reserves, wait_gone
 from .harness import Event, Job, Seats
@@ -378,7 +378,7 @@ def test_stalled_replication_keeps_the_last_replicated_checkpoint(launch: Callab
     job = train(launch, tmp_path, GOES_ON, nproc=1, **knobs)
     job.wait_round(0)
     wait_replicated(job, LOCAL_EVERY, 2)
-    depots = pids(job, "depot")
+    depots = pids(job, "daemon")
     for depot in depots:
         freeze(depot)
     job.set_flag("go-0")

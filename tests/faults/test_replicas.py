@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from perdure.checkpoint_io.folder.catalog import scan_durable
+from perdure.checkpoint_io.directory.catalog import scan_durable
 
 from .harness import Job
 

@@ -32,7 +32,7 @@ from perdure.worker_runtime.agent.machine.actions import (
     KillProcess,
     Leave,
     LocateRank,
-    OrderDepot,
+    OrderDaemon,
     SendToRank,
     Spawn,
 )
@@ -102,7 +102,7 @@ class SimAgent:
                     self._look_at(action)
                 case Report() | SaveReports() | StopRequest():
                     self.push(action)
-                case OrderDepot():
+                case OrderDaemon():
                     if self._depot is not None:
                         self._depot.order(action.orders)
                 case Leave():

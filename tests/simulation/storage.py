@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
     CommitOrder,
-    DepotOrders,
+    DaemonOrders,
     Prune,
     Replicate,
     Resume,
@@ -187,7 +187,7 @@ class SimDepot:
             address = f"tcp://{self._agent.node}"
             self._agent.push(InventoryPart(address, self._storage.stock_of(self._agent.node)))
 
-    def order(self, orders: DepotOrders) -> None:
+    def order(self, orders: DaemonOrders) -> None:
         self._orders = orders
         wanted: list[AnOrder] = [*orders.publish, *orders.prune, *orders.replicate]
         self._answered &= set(wanted)

@@ -35,7 +35,7 @@ class AgentContext:
     def log(self, line: LogLine) -> None:
         """Send a line to the job's log, or write it to this agent's stderr while there is no controller."""
         if not self.link.log(line):
-            self.output.say(f"perdure agent {line.slot or self.options.agent}: {line.text}")
+            self.output.print_line(f"perdure agent {line.slot or self.options.agent}: {line.text}")
 
     def warn(self, text: str) -> None:
         self.log(LogLine.of(AgentStatusEvent(text, level="warning")))

@@ -59,7 +59,7 @@ class HeartbeatReader:
                 interval = self._machine.job.settings.heartbeat_interval
                 continue
             for process in self._processes.values():
-                process.oom.look()
+                process.oom.poll()
             # A suspension can begin anywhere in this loop, and leaves the ranks' output unread.
             previous, measured_at = measured_at, time.monotonic()
             if measured_at > previous + interval + LAG_LIMIT_S:

@@ -6,7 +6,7 @@
          ├─ ControllerLink      the connection to the controller
          ├─ ControllerHost      if this agent starts the controller, or a failover controller
          ├─ ForkServer.serve    once the first round runs
-         ├─ DepotLink.serve     once there is a controller, if the job saves checkpoints
+         ├─ DaemonLink.serve     once there is a controller, if the job saves checkpoints
          ├─ _clock              the deadlines of the machine and the link
          ├─ HeartbeatReader     samples the heartbeat pages and sends heartbeats
          └─ RankSupervisor      for each process, tasks that wait for its messages and its exit
@@ -28,7 +28,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.host.interfaces import interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
-from ...protocol.log_events.checkpoints import DepotEvent
+from ...protocol.log_events.checkpoints import DaemonEvent
 from ...protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
     Directive,
@@ -50,7 +50,7 @@ from .chaos import inject
 from .context import AgentContext
 from .controller_host import ControllerHost
 from .controller_link import ControllerLink, Handlers
-from .depot_link import DepotLink, depot_begin_message
+from .daemon_link import DaemonLink, depot_begin_message
 from .given_address import GivenAddress
 from .heartbeats import HeartbeatReader
 from .machine.actions import (
@@ -60,7 +60,7 @@ from .machine.actions import (
     Leave,
     LocateRank,
     LogLingering,
-    OrderDepot,
+    OrderDaemon,
     SendToRank,
     Spawn,
     StartFailover,
@@ -141,10 +141,10 @@ class Agent:
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
         self._progress = ProgressReporter(self._context, self._ranks.processes)
         self._controllers = ControllerHost(self._context)
-        self._depot = DepotLink(
+        self._depot = DaemonLink(
             self._ranks.environment.base,
             self._link.deliver,
-            lambda level, text: self._context.log(LogLine.of(DepotEvent(text, level=level))),
+            lambda level, text: self._context.log(LogLine.of(DaemonEvent(text, level=level))),
         )
         self._leaving = trio.Event()
         self._cleaned_up = False
@@ -219,7 +219,7 @@ class Agent:
                     self._progress.slots_changed(action)
                 case SaveReports() | StopRequest():
                     self._link.deliver(action)
-                case OrderDepot():
+                case OrderDaemon():
                     self._depot.order(action.orders)
                 case LogLine():
                     context.log(action)

@@ -233,7 +233,7 @@ class AgentLink(Generic[RunT]):
         if ran_python := _queue_call():
             self._page.words[W_AUTO] = monotonic_ns()
         if self.blocked_watch is not None:
-            self.blocked_watch.look(ran_python=ran_python)
+            self.blocked_watch.poll(ran_python=ran_python)
 
     def _receive(self) -> None:
         while True:

@@ -44,7 +44,7 @@ class BlockedWatch:
         self._step = ""
         self._probe: threading.Thread | None = None
 
-    def look(self, *, ran_python: bool) -> None:
+    def poll(self, *, ran_python: bool) -> None:
         """Start or end the blocked main thread's deadline. `ran_python`: it has run Python since the last call."""
         step = self._blocked_step(ran_python)
         if step != self._step:

@@ -231,11 +231,11 @@ class FunctionCall:
                 self.wanted = cause
                 self.wanted_at = monotonic()
                 # Record the location now, because the abort will move the main thread out of its collective.
-                self._look(_frame_of_main_thread())
+                self._record_location(_frame_of_main_thread())
                 self.stop.wake()
             return True
 
-    def _look(self, frame: FrameType | None) -> None:
+    def _record_location(self, frame: FrameType | None) -> None:
         """Record the main thread's location for the log."""
         if self.inside and frame is not None:
             self.where = user_place(frame)
@@ -312,7 +312,7 @@ class FunctionCall:
             return False
         self._looking = True
         try:
-            again = self._look_for_a_place(_past_ours(frame))
+            again = self._check_safe_point(_past_ours(frame))
             if again is not None:
                 return again
             self._raised_at = monotonic()
@@ -330,13 +330,13 @@ class FunctionCall:
             return False
         return hold(_past_ours(frame), FunctionCall.run.__code__, codes_of_handlers()) is None
 
-    def _look_for_a_place(self, frame: FrameType | None) -> bool | None:
+    def _check_safe_point(self, frame: FrameType | None) -> bool | None:
         """Return None if the interrupt may be raised in `frame`, or else whether to re-arm the signal handler."""
         # True for a new signal from the runtime thread, False if the handler has re-armed itself.
         kicked = self._looked_kicks != self.kicks
         self._looked_kicks = self.kicks
         if not self.where:
-            self._look(frame)
+            self._record_location(frame)
         if not self._whole:
             self._whole = codes_of_handlers()
         found = hold(frame, FunctionCall.run.__code__, self._whole)
@@ -362,7 +362,7 @@ class FunctionCall:
         return self._steps_left > 0
 
     def _waits(self, kicked: bool) -> bool:
-        # Mark the interrupt as deferred, and wake the runtime thread so that it signals more often (`_look_due`).
+        # Mark the interrupt as deferred, and wake the runtime thread so that it signals more often (`_next_signal_at`).
         # Always returns True, for use in `and` chains.
         if not self.waits_since:
             self.waits_since = monotonic()
@@ -600,11 +600,11 @@ class Interrupter:
     @property
     def due(self) -> float | None:
         """The monotonic time at which to call `tick`, or None if nothing is pending."""
-        look = self._look_due
+        look = self._next_signal_at
         return self._next if self._next is None or look is None else min(self._next, look)
 
     @property
-    def _look_due(self) -> float | None:
+    def _next_signal_at(self) -> float | None:
         """When to send the next signal for a deferred interrupt. The interval grows with the time already waited."""
         call = self.call
         if call is None or not call.waits_since or self._aborting is not call:
@@ -651,7 +651,7 @@ class Interrupter:
     def _repeat(self, call: FunctionCall) -> None:
         now = monotonic()
         if self._next is not None and now < self._next:
-            look = self._look_due
+            look = self._next_signal_at
             if look is not None and now >= look:
                 self._kick(call)
             return

@@ -48,7 +48,7 @@ class Results:
         """Whether a restart is allowed, so that another device can rerun a step."""
         self._round = 0
         self._pinged = -1
-        """The last step that `look` has seen."""
+        """The last step that `poll` has seen."""
         self._doubted: tuple[int, ...] = ()
         self._mode = Settings().rerun_mode
         self._replay_every = Settings().replay_every
@@ -75,7 +75,7 @@ class Results:
         self._pinged = -1
         self.faults.begin(enter.chaos)
 
-    def look(self, step: int) -> None:
+    def poll(self, step: int) -> None:
         """Report faults to inject as missed if the trainer's steps are unchecked. Runs in the runtime thread."""
         if self._steps is None and step >= 0:
             if 0 <= self._pinged < step:

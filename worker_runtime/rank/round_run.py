@@ -157,7 +157,7 @@ class RankRuntime:
         self.hooks.health.note_progress(self.page.words[W_STEP], monotonic())
         if self._stop_orders is not None:
             self._stop_orders.signal_trainer()
-        self.results.look(self.page.words[W_STEP])
+        self.results.poll(self.page.words[W_STEP])
 
     def _stop(self, order: HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
         if self._stop_orders is not None:

@@ -11,7 +11,7 @@ import msgspec
 from ....protocol.checkpoints import (
     NO_FAULTS,
     Certify,
-    DepotOrders,
+    DaemonOrders,
     Prune,
     Replicate,
     ShardTable,
@@ -87,7 +87,7 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 def _shared(job: JobState) -> Directive:
     """Return the part of the desired state that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
-    depot = DepotOrders(confirmed=job.saves.last_local is not None, training=_training_record(job))
+    depot = DaemonOrders(confirmed=job.saves.last_local is not None, training=_training_record(job))
     common = Directive(
         NO_ROUND,
         phase,
@@ -177,7 +177,7 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
     return msgspec.structs.replace(directive, kill=kill, generations=generations, show=show, drained=drained)
 
 
-def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotOrders:
+def _for_depot(job: JobState, agent: AgentRecord, shared: DaemonOrders) -> DaemonOrders:
     """Return the orders for the agent's checkpoint daemon, including the `shared` ones that all daemons get."""
     saves, name, node = job.saves, agent.name, agent.node
     publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
@@ -190,7 +190,7 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DepotOrders) -> DepotO
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING else ()
     table = _tables(job).get(node)
-    return DepotOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table, shared.training)
+    return DaemonOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table, shared.training)
 
 
 def _tables(job: JobState) -> dict[str, ShardTable]:

@@ -9,7 +9,7 @@ from ....protocol.log_events.job import FormingLateEvent
 from ....protocol.training import home_of
 from ..agents.intake import exit_status
 from ..agents.links import log_newcomers
-from ..saves import folders, orders, training
+from ..saves import directories, orders, training
 from ..saves.resume_wait import INVENTORY_TIMEOUT_S, give_up_inventories
 from ..state import wording
 from ..state.job_state import JobState
@@ -89,7 +89,7 @@ def start_when_complete(job: JobState) -> bool:
     if _durable_tier_unknown(job):
         job.timers.pop(Timer.STOCK, None)
         return job.is_due(Timer.FORMING) and _end_without_scan(job)
-    return _inventories_done(job) and (folders.refuse_unwritable_local_tier(job) or _begin(job))
+    return _inventories_done(job) and (directories.refuse_unwritable_local_tier(job) or _begin(job))
 
 
 def _end_if_function_not_called(job: JobState) -> bool:

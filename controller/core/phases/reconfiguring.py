@@ -12,7 +12,7 @@ Rules:
 
 from collections.abc import Collection
 
-from ....protocol.log_events.checkpoints import PublishLateEvent
+from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.log_events.job import LeftEvent, PlannedEvent
 from ..agents import intake
 from ..policies import node_replacement, stopping, stragglers
@@ -148,7 +148,7 @@ def end_round(job: JobState) -> bool:
         if Timer.GRACE in job.timers:
             return False
         job.log(
-            PublishLateEvent(
+            LastCommitLateEvent(
                 shard_replication.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error"
             )
         )

@@ -1,7 +1,7 @@
 """The RELEASED phase: the training function has completed, and the trainers exit or call another one."""
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.log_events.checkpoints import PublishLateEvent
+from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import stopping
 from ..saves import missed_saves, orders, outcomes, shard_replication
@@ -52,7 +52,7 @@ def _awaits_last_checkpoints(job: JobState) -> bool:
         job.arm(Timer.PUBLISH, limit)
     if not job.is_due(Timer.PUBLISH):
         return True
-    job.log(PublishLateEvent(shard_replication.describe_late(job, f"{limit:g} s (save_timeout)"), level="error"))
+    job.log(LastCommitLateEvent(shard_replication.describe_late(job, f"{limit:g} s (save_timeout)"), level="error"))
     return False
 
 

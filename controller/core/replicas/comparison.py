@@ -54,7 +54,7 @@ class ReplicaComparison:
         """Device kind by rank."""
         self._request: _DetailRequest | None = None
 
-    def hear(self, job: JobState, name: AgentName, message: ModelHash | HashedParameters) -> ReplicasCompared | None:
+    def receive(self, job: JobState, name: AgentName, message: ModelHash | HashedParameters) -> ReplicasCompared | None:
         """Record parameter hashes from a rank of agent `name`. Return an event if a comparison now has a result."""
         round, agent = job.round, job.roster.agents.get(name)
         record = agent.slots.get(Slot(message.slot)) if agent is not None else None

@@ -224,7 +224,7 @@ def _complete(
         _commit_if_wanted(job, record, agent)
         return
     if job.saves.last_local is None:
-        job.touch_all()  # for `DepotOrders.confirmed`
+        job.touch_all()  # for `DaemonOrders.confirmed`
     if job.saves.last_local is None or record.age > job.saves.last_local.age:
         job.saves.last_local = record
     if tier is outcomes.storing_tier(job):

@@ -16,7 +16,7 @@ from itertools import cycle
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import Locator, Resume, ShardHolder, ShardPlace, ShardTable, holders_of
-from ..state.depots import CheckpointDaemons
+from ..state.daemons import CheckpointDaemons
 from ..state.resume_plan import PLACES_LIMIT, ResumePlan
 from ..state.saves import CheckpointRecord
 

@@ -23,7 +23,7 @@ from . import wording
 from .budget import Budget
 from .chaos import Chaos
 from .commands import Command, Log
-from .depots import CheckpointDaemons
+from .daemons import CheckpointDaemons
 from .events import StopAsked
 from .learning import Learning
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer

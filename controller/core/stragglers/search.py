@@ -120,10 +120,12 @@ class StragglerDetector:
         return {track.rank: exp(track.work) / 1e6 for track in tracks if track.samples}
 
     def wants_times(self, job: JobState, now: float) -> bool:
-        """Whether `hear` would process step times now."""
+        """Whether `receive` would process step times now."""
         return job.phase is JobPhase.RUNNING and (job.round.index != self._round or now >= self._paused_until)
 
-    def hear(self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float) -> StragglersSearched | None:
+    def receive(
+        self, job: JobState, name: AgentName, times: Iterable[StepTimes], now: float
+    ) -> StragglersSearched | None:
         """Record the step times from agent `name`. Return an event if they complete a sample with news to report."""
         round, agent = job.round, job.roster.agents.get(name)
         if agent is None or not self.wants_times(job, now):

@@ -15,16 +15,16 @@ import pytest
 from perdure.bin.checkpoints.listing import read_rows, span
 from perdure.bin.checkpoints.verifying import verify
 from perdure.bin.main import main
-from perdure.checkpoint_io.depot.orders import carry_out, durable_inventory
-from perdure.checkpoint_io.folder.catalog import mark_bad
-from perdure.checkpoint_io.folder.publish import publish
+from perdure.checkpoint_io.daemon.orders import carry_out, durable_inventory
+from perdure.checkpoint_io.directory.catalog import mark_bad
+from perdure.checkpoint_io.directory.publish import publish
 from perdure.checkpoint_io.format.names import TRACKER, data_name, local_name, saving_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import BadFormat
 from perdure.protocol.checkpoints import Certify, SaveEvent, SaveId, Tier
-from perdure.protocol.messages.agent_depot import Begin
+from perdure.protocol.messages.agent_daemon import Begin
 
 from ...checkpoint_io.sample_checkpoints import flip_bit, local_save_of, small_shard, written_save
-from ..checkpoint_folders import PERDURE, aged, call, objects, published, save_of, steps
+from ..checkpoint_directories import PERDURE, aged, call, objects, published, save_of, steps
 
 # ---- list -----------------------------------------------------------------------------------------------------
 

@@ -6,11 +6,11 @@ from contextlib import contextmanager
 import pytest
 
 from perdure.bin.main import main
-from perdure.checkpoint_io.folder.claim import DirectoryClaim
+from perdure.checkpoint_io.directory.claim import DirectoryClaim
 from perdure.protocol.checkpoints import JobIdentity
 from perdure.protocol.host.process_id import this_process
 
-from ..checkpoint_folders import call
+from ..checkpoint_directories import call
 
 
 @contextmanager

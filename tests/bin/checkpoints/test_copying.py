@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from perdure.bin.checkpoints.copying import CopyError, PublishedSource, copy, take_key
-from perdure.checkpoint_io.folder.catalog import mark_bad
-from perdure.checkpoint_io.format.folder_key import make_key, path_of, read_keys
+from perdure.bin.checkpoints.copying import CommittedSource, CopyError, copy, take_key
+from perdure.checkpoint_io.directory.catalog import mark_bad
+from perdure.checkpoint_io.format.directory_key import make_key, path_of, read_keys
 from perdure.checkpoint_io.format.names import data_name, saving_name
 
 from ...checkpoint_io.sample_checkpoints import flip_bit
-from ..checkpoint_folders import call, objects, published, save_of, steps
+from ..checkpoint_directories import call, objects, published, save_of, steps
 
 
 def test_a_copy_is_a_valid_checkpoint(save: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -37,7 +37,7 @@ def test_a_copy_is_a_valid_checkpoint(save: Path, tmp_path: Path, capsys: pytest
 
 def test_the_key_is_copied_with_sealed_values(save: Path, tmp_path: Path) -> None:
     to = tmp_path / "to"
-    source = PublishedSource(save / "iter_0000020")
+    source = CommittedSource(save / "iter_0000020")
     copy(source, to, lambda _: None)
     make_key(save)
     assert take_key(source, to) == ""
@@ -79,7 +79,7 @@ def test_a_copy_that_fails_midway_leaves_nothing(save: Path, tmp_path: Path) -> 
         raise OSError(28, "No space left on device")
 
     with pytest.raises(CopyError, match=r"failed and was deleted: .*No space left"):
-        copy(PublishedSource(save / "iter_0000020"), to, lose)
+        copy(CommittedSource(save / "iter_0000020"), to, lose)
     assert steps(to) == []
 
 
@@ -92,13 +92,13 @@ def test_a_copy_that_is_interrupted_leaves_nothing(tmp_path: Path, number: signa
 import os, sys
 from perdure.bin import main
 from perdure.bin.checkpoints import copying
-whole = copying.PublishedSource.small_files
+whole = copying.CommittedSource.small_files
 def small_files(source):
     os.unlink(source.folder / "__0.shard")
     os.mkfifo(source.folder / "__0.shard")
     print("waiting", flush=True)
     return whole(source)
-copying.PublishedSource.small_files = small_files
+copying.CommittedSource.small_files = small_files
 sys.exit(main.main())
 """
     command = [

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from perdure.bin.checkpoints.listing import Row
 from perdure.bin.checkpoints.pruning import newest
-from perdure.checkpoint_io.folder.catalog import FoundKind, FoundSave
+from perdure.checkpoint_io.directory.catalog import FoundKind, FoundSave
 from perdure.protocol.checkpoints import SaveId, Tier
 
 

@@ -260,7 +260,7 @@ def test_a_large_checkpoint_is_committed_during_interpreter_exit(tmp_path: Path)
     source = """
         import sys, torch
         from perdure import checkpoint_io
-        from perdure.checkpoint_io.folder import catalog
+        from perdure.checkpoint_io.directory import catalog
         from perdure.checkpoint_io.format import write_behind
         catalog.THREADS = write_behind.BLOCK = 1
         torch.distributed.init_process_group("gloo")

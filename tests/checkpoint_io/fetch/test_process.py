@@ -16,20 +16,20 @@ import msgspec
 import pytest
 import zmq
 
+from perdure.checkpoint_io.directory.catalog import scan_local
 from perdure.checkpoint_io.fetch import process as fetch
 from perdure.checkpoint_io.fetch.process import TEMPORARY, FetchError, fetch_shard, sweep
 from perdure.checkpoint_io.fetch.task import PACKET_LIMIT, FetchAnswer, FetchTask, decode_answer
 from perdure.checkpoint_io.fetch.task import encode as encode_task
-from perdure.checkpoint_io.folder.catalog import scan_local
 from perdure.checkpoint_io.format.names import data_name, local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import CHUNK
 from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.host.files import write_all
-from perdure.protocol.messages.agent_depot import READ_LIMIT, WINDOW, Piece, Read, ReadRefused, decode_reply, encode
+from perdure.protocol.messages.agent_daemon import READ_LIMIT, WINDOW, Piece, Read, ReadRefused, decode_reply, encode
 from perdure.protocol.run_files.keys import JobKeys, new_keys
 
 from ...warm import LightPopen
-from ..depots import DepotProcess
+from ..daemons import DaemonProcess
 from ..sample_checkpoints import flip_bit, local_save_of, write_shard
 
 SAVE = SaveId(150, 0xAB, 2)
@@ -38,10 +38,10 @@ FETCH = [sys.executable, "-P", "-m", "perdure.checkpoint_io.fetch.process"]
 
 
 @pytest.fixture
-def depot(tmp_path: Path) -> Iterator[DepotProcess]:
+def depot(tmp_path: Path) -> Iterator[DaemonProcess]:
     """The checkpoint daemon of node n0, which has shard 1 of SAVE."""
     local_save_of(tmp_path / "a", "n0", SAVE, [1])
-    with DepotProcess("n0", KEYS, local=tmp_path / "a") as process:
+    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as process:
         yield process
 
 
@@ -56,7 +56,7 @@ def names_in(folder: Path) -> list[str]:
     return sorted(os.listdir(folder)) if folder.exists() else []
 
 
-def test_a_shard_is_fetched_completely(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_shard_is_fetched_completely(depot: DaemonProcess, tmp_path: Path) -> None:
     into = home(tmp_path) / local_name(SAVE)
     assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
     for name in (data_name(1, 0), sidecar_name(1)):
@@ -70,14 +70,14 @@ def test_every_size(tmp_path: Path, size: int) -> None:
     data = random.Random(size).randbytes(size)
     digest = write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], data, b"values")
     into = home(tmp_path) / local_name(SAVE)
-    with DepotProcess("n0", KEYS, local=tmp_path / "a") as depot:
+    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as depot:
         assert fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0, digest) == size + 6
     assert (into / data_name(0, 0)).read_bytes() == data
     assert (into / data_name(0, 1)).read_bytes() == b"values"
 
 
 @pytest.mark.parametrize("name", [data_name(1, 0), sidecar_name(1)])
-def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DepotProcess, tmp_path: Path, name: str) -> None:
+def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DaemonProcess, tmp_path: Path, name: str) -> None:
     flip_bit(tmp_path / "a" / "n0" / local_name(SAVE) / name, 777)
     into = home(tmp_path) / local_name(SAVE)
     with pytest.raises(
@@ -87,18 +87,18 @@ def test_one_flipped_bit_is_found_and_nothing_is_left(depot: DepotProcess, tmp_p
     assert names_in(into) == []
 
 
-def test_an_intact_sidecar_with_the_wrong_digest_is_refused(depot: DepotProcess, tmp_path: Path) -> None:
+def test_an_intact_sidecar_with_the_wrong_digest_is_refused(depot: DaemonProcess, tmp_path: Path) -> None:
     with pytest.raises(FetchError, match="not the one that was written"):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, b"0" * 16)
 
 
-def test_a_shorter_file_is_found(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_shorter_file_is_found(depot: DaemonProcess, tmp_path: Path) -> None:
     os.truncate(tmp_path / "a" / "n0" / local_name(SAVE) / data_name(1, 0), 4000)
     with pytest.raises(FetchError, match="file 0 has 4000 bytes there, 4096 were expected"):
         fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0)
 
 
-def test_a_missing_shard_is_an_error(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_missing_shard_is_an_error(depot: DaemonProcess, tmp_path: Path) -> None:
     with pytest.raises(FetchError, match="No such file"):
         fetch_shard(depot.address, KEYS, SAVE, 0, home(tmp_path), 20.0)
     with pytest.raises(FetchError, match="No such file"):
@@ -111,7 +111,7 @@ STRANGER = new_keys()
 @pytest.mark.parametrize(
     "keys", [STRANGER, JobKeys(KEYS.server_public, "", STRANGER.client_public, STRANGER.client_secret), None]
 )
-def test_a_client_without_the_job_keys_is_refused(depot: DepotProcess, tmp_path: Path, keys: JobKeys | None) -> None:
+def test_a_client_without_the_job_keys_is_refused(depot: DaemonProcess, tmp_path: Path, keys: JobKeys | None) -> None:
     started = time.monotonic()
     with pytest.raises(
         FetchError, match=r"this job's key|not a checkpoint daemon of this job|during the handshake|connection is lost"
@@ -122,7 +122,7 @@ def test_a_client_without_the_job_keys_is_refused(depot: DepotProcess, tmp_path:
 
 def test_a_job_in_plain_text(tmp_path: Path) -> None:
     local_save_of(tmp_path / "a", "n0", SAVE, [1])
-    with DepotProcess("n0", None, local=tmp_path / "a") as depot:
+    with DaemonProcess("n0", None, local=tmp_path / "a") as depot:
         assert fetch_shard(depot.address, None, SAVE, 1, home(tmp_path), 20.0) == 4096
 
 
@@ -136,7 +136,7 @@ def test_a_refused_connection_is_an_error(tmp_path: Path) -> None:
         fetch_shard("nonsense", KEYS, SAVE, 1, tmp_path, 20.0)
 
 
-def test_a_suspended_daemon_times_out(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_suspended_daemon_times_out(depot: DaemonProcess, tmp_path: Path) -> None:
     address = depot.address
     depot.stop()
     try:
@@ -168,7 +168,7 @@ class Rank:
         task = FetchTask(self.address, SAVE, rank, str(self.into), 20.0, str(self.keys), digest)
         self.socket.send(encode_task(task))
 
-    def hear(self) -> FetchAnswer:
+    def wait_for_message(self) -> FetchAnswer:
         return decode_answer(self.socket.recv(PACKET_LIMIT))
 
     def wait_begun(self, folder: Path) -> None:
@@ -195,7 +195,7 @@ def rank_that_asks(run_dir: Path, address: str, into: Path) -> Iterator[Rank]:
         rank.end()
 
 
-def test_one_process_does_one_task_after_the_other(depot: DepotProcess, tmp_path: Path) -> None:
+def test_one_process_does_one_task_after_the_other(depot: DaemonProcess, tmp_path: Path) -> None:
     """The keys come from the run directory. A failed task does not end the process."""
     with rank_that_asks(tmp_path, depot.address, home(tmp_path)) as rank:
         for number, digest, why in (
@@ -205,7 +205,7 @@ def test_one_process_does_one_task_after_the_other(depot: DepotProcess, tmp_path
             (1, b"", ""),
         ):
             rank.ask(number, digest)
-            answer = rank.hear()
+            answer = rank.wait_for_message()
             assert answer.nbytes == (0 if why else 4096)
             assert why in answer.error
             assert bool(why) == bool(answer.error)
@@ -213,7 +213,7 @@ def test_one_process_does_one_task_after_the_other(depot: DepotProcess, tmp_path
 
 
 @contextmanager
-def in_mid_task(depot: DepotProcess, tmp_path: Path) -> Iterator[tuple[Rank, Path]]:
+def in_mid_task(depot: DaemonProcess, tmp_path: Path) -> Iterator[tuple[Rank, Path]]:
     """A rank whose process is in the middle of fetching a large shard, and the target directory."""
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 3, 4, [], bytes(64 << 20))
     into = home(tmp_path) / local_name(SAVE)
@@ -223,16 +223,16 @@ def in_mid_task(depot: DepotProcess, tmp_path: Path) -> Iterator[tuple[Rank, Pat
         yield rank, into
 
 
-def test_a_killed_daemon_fails_the_transfer_at_once(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_killed_daemon_fails_the_transfer_at_once(depot: DaemonProcess, tmp_path: Path) -> None:
     with in_mid_task(depot, tmp_path) as (rank, into):
         depot.process.kill()
-        error = rank.hear().error
+        error = rank.wait_for_message().error
         assert "the connection is lost" in error or "connection was refused" in error
         assert names_in(into) == []
         assert rank.end() == (0, b"")
 
 
-def test_a_process_whose_rank_is_gone_ends_in_the_middle_of_a_task(depot: DepotProcess, tmp_path: Path) -> None:
+def test_a_process_whose_rank_is_gone_ends_in_the_middle_of_a_task(depot: DaemonProcess, tmp_path: Path) -> None:
     with in_mid_task(depot, tmp_path) as (rank, into):
         depot.stop()
         try:
@@ -251,13 +251,13 @@ def test_an_invalid_task_ends_the_process(tmp_path: Path) -> None:
 
 
 def test_the_process_loads_no_torch() -> None:
-    modules = "perdure.checkpoint_io.fetch.process, perdure.checkpoint_io.depot.process"
+    modules = "perdure.checkpoint_io.fetch.process, perdure.checkpoint_io.daemon.process"
     code = f"import sys, {modules}; print({{'torch', 'numpy'}} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300)
     assert done.stdout.strip() == "set()"
 
 
-def test_a_full_disk_leaves_nothing(depot: DepotProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_leaves_nothing(depot: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write to /dev/full fails."""
     full = os.open("/dev/full", os.O_WRONLY)
     monkeypatch.setattr(fetch, "write_all", lambda descriptor, data: write_all(full, data))
@@ -283,7 +283,7 @@ def test_a_sweep_removes_abandoned_files_and_keeps_active_ones(tmp_path: Path) -
 
 
 def test_a_sweep_that_meets_a_file_before_its_lock_harms_nothing(
-    depot: DepotProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    depot: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node scans its directory while it is replicating a shard into it."""
     swept: list[int] = []
@@ -338,7 +338,7 @@ class RawClient:
         return decode_reply(self.socket.recv())
 
 
-def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) -> None:
+def test_no_request_reaches_another_file(depot: DaemonProcess, tmp_path: Path) -> None:
     """A request contains no path, and anything that could redirect one is refused."""
     node = tmp_path / "a" / "n0"
     secret = tmp_path / "secret"
@@ -372,7 +372,7 @@ def test_no_request_reaches_another_file(depot: DepotProcess, tmp_path: Path) ->
         assert b"secret" not in bytes(str(depot.lines), "utf-8")
 
 
-def test_requests_beyond_the_window_are_refused(depot: DepotProcess) -> None:
+def test_requests_beyond_the_window_are_refused(depot: DaemonProcess) -> None:
     with RawClient(depot.address) as client:
         count = 20 * WINDOW
         for id in range(count):

@@ -9,16 +9,16 @@ import pytest
 import trio
 import trio.testing
 
-from perdure.checkpoint_io.depot import orders
+from perdure.checkpoint_io.daemon import orders
 from perdure.checkpoint_io.fetch import process as fetch
 from perdure.checkpoint_io.format.names import local_name
 from perdure.checkpoint_io.restore import fetch_client, read_watch
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import DepotOrders, Replicate, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
-from perdure.protocol.messages.agent_depot import READ_LIMIT, Begin
+from perdure.protocol.checkpoints import DaemonOrders, Replicate, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
+from perdure.protocol.messages.agent_daemon import READ_LIMIT, Begin
 
-from ..depots import DepotProcess
+from ..daemons import DaemonProcess
 from ..sample_checkpoints import write_shard
 
 SAVE = SaveId(150, 0xAB, 2)
@@ -28,7 +28,7 @@ NBYTES = 8 * READ_LIMIT
 @pytest.fixture
 def address(tmp_path: Path):
     write_shard(tmp_path / "a" / "n0" / local_name(SAVE), SAVE, 0, 1, [], bytes(NBYTES - 1), b"v")
-    with DepotProcess("n0", None, local=tmp_path / "a") as depot:
+    with DaemonProcess("n0", None, local=tmp_path / "a") as depot:
         yield depot.address
 
 
@@ -74,7 +74,7 @@ def test_a_replication_that_advances_outlasts_save_timeout(monkeypatch) -> None:
         async with trio.open_nursery() as nursery:
             begin = Begin("n1", "127.0.0.1", None, "/local", 600.0, None, False)
             work = orders.Work(begin, nursery, send.send_nowait, lambda level, text: None)
-            work.order(1, DepotOrders(replicate=(Replicate(SAVE, ShardPlace(0, "n0", "")),)))
+            work.order(1, DaemonOrders(replicate=(Replicate(SAVE, ShardPlace(0, "n0", "")),)))
             for _ in range(4):
                 await trio.testing.wait_all_tasks_blocked()
                 clock.jump(400)

@@ -24,7 +24,7 @@ from perdure.checkpoint_io.restore.fetch_client import Fetching
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import (
-    DepotOrders,
+    DaemonOrders,
     Locator,
     SaveEvent,
     SaveReport,
@@ -37,7 +37,7 @@ from perdure.protocol.host.syscalls import pidfd_open
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.rank.interrupt import FunctionCall, Interrupter, RoundInterrupted
 
-from ..depots import DepotProcess
+from ..daemons import DaemonProcess
 from ..shards import SAVE, resume_of, split, write_shard
 
 DEADLINE_S = 120.0
@@ -92,7 +92,7 @@ def is_open(fd: int) -> bool:
 class Site:
     """A checkpoint of WORLD ranks is on n0, whose checkpoint daemon runs. This rank is on n1."""
 
-    def __init__(self, root: Path, depot: DepotProcess, digests: list[bytes]) -> None:
+    def __init__(self, root: Path, depot: DaemonProcess, digests: list[bytes]) -> None:
         self.root = root
         self.depot = depot
         self.places = tuple(ShardPlace(rank, "n0", depot.address) for rank in range(WORLD))
@@ -121,7 +121,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     keys.write_bytes(msgspec.json.encode(KEYS))
     folder = tmp_path / "a" / "n0" / local_name(SAVE)
     digests = [write_shard(folder, rank, WORLD, {"w": each}) for rank, each in enumerate(split(WHOLE, WORLD))]
-    with DepotProcess("n0", KEYS, local=tmp_path / "a") as depot:
+    with DaemonProcess("n0", KEYS, local=tmp_path / "a") as depot:
         yield Site(tmp_path, depot, digests)
 
 
@@ -214,11 +214,11 @@ def test_a_restore_leaves_nothing_behind(site: Site) -> None:
 
 def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
     """The first locator has exited, and the second receives its table only after the rank has started to ask."""
-    with DepotProcess("gone", KEYS, local=site.root / "a") as gone:
+    with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:
         locators = (Locator(0, (gone.address, site.depot.address)), Locator(2, (site.depot.address,)))
     assert site.context.resume is not None
     resume = msgspec.structs.replace(site.context.resume, holders=(), partial=True, locators=locators)
-    table = DepotOrders(table=ShardTable(SAVE, holders_of(site.places)))
+    table = DaemonOrders(table=ShardTable(SAVE, holders_of(site.places)))
     checkpointer = Checkpointer(site.settings, site.reports.append, lambda *_: None)
     state = {"w": torch.zeros_like(WHOLE)}
     try:

@@ -314,7 +314,7 @@ def test_a_blocked_thread_does_not_delay_the_end_of_a_round(tmp_path: Path) -> N
     former = signal.signal(signal.SIGUSR1, over)
     try:
         with pytest.raises(Over):
-            list(shards.look([0, 1]))
+            list(shards.locate([0, 1]))
         assert not over_with
     finally:
         released.set()

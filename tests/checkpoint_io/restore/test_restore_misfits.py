@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from perdure.checkpoint_io.format.folder_key import contents_of, make_key, path_of, seal
+from perdure.checkpoint_io.format.directory_key import contents_of, make_key, path_of, seal
 from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.restore.plan import loses, overlaps_itself

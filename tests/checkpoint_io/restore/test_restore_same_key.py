@@ -9,8 +9,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from perdure.checkpoint_io import load, read_back
-from perdure.checkpoint_io.folder.catalog import read_manifest
-from perdure.checkpoint_io.folder.publish import PublishFailed
+from perdure.checkpoint_io.directory.catalog import read_manifest
+from perdure.checkpoint_io.directory.publish import CommitFailed
 from perdure.checkpoint_io.format.names import committed_name, sidecar_name
 from perdure.checkpoint_io.format.save_index import SaveIndex
 from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
@@ -163,7 +163,7 @@ def test_a_checkpoint_that_lacks_a_ranks_data_is_not_committed(tmp_path: Path, p
     """With a broken comparison that gives every tensor to rank 0."""
     _master, both = pair
     monkeypatch.setattr(replicas, "assign", lambda lists, _: {name: [0] * len(lists[name][0]) for name in lists})
-    with pytest.raises(PublishFailed, match='lacks rank 1\'s data for "big"'):
+    with pytest.raises(CommitFailed, match='lacks rank 1\'s data for "big"'):
         save(both, 4, [state_of(0, big=1.0), state_of(1, big=2.0)])
     assert not (tmp_path / committed_name(4)).exists()
 

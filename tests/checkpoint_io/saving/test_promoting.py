@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from perdure.checkpoint_io.folder.publish import publish
+from perdure.checkpoint_io.directory.publish import publish
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId

@@ -21,8 +21,8 @@ from torch.distributed import HashStore, TCPStore
 
 from perdure.checkpoint_io.api.load import load, read_back
 from perdure.checkpoint_io.api.store_commit import Committer
-from perdure.checkpoint_io.folder.catalog import newest_usable, reports_of, scan_durable, scan_local
-from perdure.checkpoint_io.folder.publish import publish
+from perdure.checkpoint_io.directory.catalog import newest_usable, reports_of, scan_durable, scan_local
+from perdure.checkpoint_io.directory.publish import publish
 from perdure.checkpoint_io.format.names import MANIFEST, committed_name
 from perdure.checkpoint_io.format.sidecar import Manifest, decode_sidecar
 from perdure.checkpoint_io.saving import staging

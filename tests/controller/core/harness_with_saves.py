@@ -8,7 +8,7 @@ import msgspec
 
 from perdure.controller.core.state.events import InventoryReceived, SavesReported
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import DepotOrders, Resume, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.checkpoints import DaemonOrders, Resume, SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import AgentName
 from perdure.protocol.settings import Settings
@@ -107,7 +107,7 @@ class SavingHarness(CoreHarness):
 
     # ---- results ----------------------------------------------------------------------------------------------
 
-    def orders(self, agent: str) -> DepotOrders:
+    def orders(self, agent: str) -> DaemonOrders:
         return self.order(agent).depot
 
     def pruned(self, agent: str, tier: Tier) -> list[int]:

@@ -12,7 +12,7 @@ import pytest
 
 from perdure.controller.journal.journal import Journal, read_header
 from perdure.controller.journal.run_directory import RunDirectory, RunDirectoryError
-from perdure.protocol.host.folder_trial import TRIAL
+from perdure.protocol.host.directory_trial import TRIAL
 from perdure.protocol.run_files.verdict import JobEnd
 
 FILES = {"journal", "endpoint.json", "keys.json", "lock", "verdict.json", "perdure.log", "perdure.jsonl"}

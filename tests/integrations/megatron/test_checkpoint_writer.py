@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from perdure.bin.checkpoints.copying import PublishedSource, copy
-from perdure.checkpoint_io.folder.verify import verify_save
+from perdure.bin.checkpoints.copying import CommittedSource, copy
+from perdure.checkpoint_io.directory.verify import verify_save
 
 from .jobs import DEADLINE_S, LAYOUTS, options, reports, resumed_from, size_of, tracked_step, weights
 
@@ -54,7 +54,7 @@ def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrai
     assert tracked_in_callbacks(job) == [4, 8, 12, 16, 18]
     assert steps(job, having="manifest.json") == [16, 18]
 
-    copied = copy(PublishedSource(job.home / "checkpoints/iter_0000016"), tmp_path / "copy", lambda nbytes: None)
+    copied = copy(CommittedSource(job.home / "checkpoints/iter_0000016"), tmp_path / "copy", lambda nbytes: None)
     assert not problems(copied)
     continued = plain(options(checkpoint={"load": str(copied), "dist_ckpt_strictness": "raise_all"}), home="periodic")
     assert (resumed_from(continued), weights(continued)) == ([16], undisturbed())

@@ -34,8 +34,8 @@ except ModuleNotFoundError:
 
 from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.api.store_commit import Committer
-from perdure.checkpoint_io.folder.publish import publish
-from perdure.checkpoint_io.format.folder_key import path_of
+from perdure.checkpoint_io.directory.publish import publish
+from perdure.checkpoint_io.format.directory_key import path_of
 from perdure.checkpoint_io.format.names import local_name
 from perdure.checkpoint_io.nvrx_local import LocalCheckpointManager
 from perdure.checkpoint_io.restore.restore import RestoreError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.checkpoint_io.folder.prune import sweep
+from perdure.checkpoint_io.directory.prune import sweep
 from perdure.protocol.host.files import delete_tree, new_file, remove_file, reserve, sync_directory, write_atomic
 
 

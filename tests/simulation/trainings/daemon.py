@@ -1,4 +1,4 @@
-"""A simulated checkpoint daemon, which scans and changes the disks as `checkpoint_io/depot` does."""
+"""A simulated checkpoint daemon, which scans and changes the disks as `checkpoint_io/daemon` does."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from perdure.checkpoint_io.folder import quarantined
+from perdure.checkpoint_io.directory import quarantined
 from perdure.protocol import training
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
     CommitOrder,
-    DepotOrders,
+    DaemonOrders,
     Prune,
     Replicate,
     SaveEvent,
@@ -116,7 +116,7 @@ class Daemon:
 
     # ---- orders -------------------------------------------------------------------------------------------------
 
-    def order(self, orders: DepotOrders) -> None:
+    def order(self, orders: DaemonOrders) -> None:
         if self._local and orders.training and not self._orders.training:
             self._evict(self._local, orders.training)
         self._orders = orders

@@ -69,7 +69,7 @@ COMPILED_AND_KEPT = """
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Replicate, Shard, distribute_tensor
     @torch.compile(backend="eager")
-    def whose(x): return x + dist.get_rank()
+    def save_id_in(x): return x + dist.get_rank()
     kept = {}
     @perdure.resilient
     def train(round):
@@ -78,7 +78,7 @@ COMPILED_AND_KEPT = """
         tensor = distribute_tensor(torch.arange(4.0), mesh, [Replicate()]) + 1
         local = tensor.redistribute(placements=[Shard(0)]).to_local().tolist()
         assert local == [1.0 + 2 * round.rank, 2.0 + 2 * round.rank], local
-        assert float(whose(torch.zeros(1))) == round.rank
+        assert float(save_id_in(torch.zeros(1))) == round.rank
         assert torch.compiler.config.cache_key_tag.endswith(f"rank {round.rank} of 2")
         old = kept.get("tensor") if round.index >= 2 else None
         if round.index == 0: kept["tensor"] = tensor

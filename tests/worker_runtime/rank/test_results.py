@@ -23,10 +23,10 @@ def test_step_faults_are_reported_as_missed_without_replayable(mode: str, why: s
         Enter(0, 0, 1, 0, 1, "", 0, "job", settings=Settings(rerun_mode=mode), chaos=(WRONG,)), lambda reported: None
     )
     for step in (-1, 7, 7):
-        results.look(step)
+        results.poll(step)
     assert struck == [], "it may be in its first step"
-    results.look(8)
-    results.look(9)
+    results.poll(8)
+    results.poll(9)
     results.end_round()
     (reported,) = struck
     assert why in reported.missed

@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ....protocol.checkpoints import DepotOrders, SaveReports
+from ....protocol.checkpoints import DaemonOrders, SaveReports
 from ....protocol.messages.agent_rank import ToRank
 from ....protocol.messages.controller_agent import Report, StopRequest
 from ....protocol.messages.log_line import LogLine
@@ -74,10 +74,10 @@ class LocateRank:
 
 
 @dataclass(frozen=True, slots=True)
-class OrderDepot:
+class OrderDaemon:
     """Replace the orders of this agent's checkpoint daemon."""
 
-    orders: DepotOrders
+    orders: DaemonOrders
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ Action = (
     | LocateRank
     | Report
     | SaveReports
-    | OrderDepot
+    | OrderDaemon
     | StopRequest
     | LogLine
     | LogLingering

@@ -1,11 +1,11 @@
 """The agent's view of the job: the latest desired state, the settings, and the timeouts that follow from both. Pure."""
 
-from ....protocol.checkpoints import NO_ORDERS, DepotOrders
+from ....protocol.checkpoints import NO_ORDERS, DaemonOrders
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.messages.controller_agent import Directive, Phase
 from ....protocol.names import NO_ROUND
 from ....protocol.settings import Settings
-from .actions import Action, OrderDepot
+from .actions import Action, OrderDaemon
 from .hang import Limits
 from .reconcile import JobTerms
 
@@ -52,8 +52,8 @@ class DesiredState:
         outside, warm_up = self.directive.outside_is_set, self.directive.warm_up_is_set
         self.limits = Limits(configured, learned, outside_is_set=outside, warm_up_is_set=warm_up)
 
-    def _order_depot(self, orders: DepotOrders) -> list[Action]:
+    def _order_depot(self, orders: DaemonOrders) -> list[Action]:
         if orders == self._depot_orders:
             return []
         self._depot_orders = orders
-        return [OrderDepot(orders)]
+        return [OrderDaemon(orders)]

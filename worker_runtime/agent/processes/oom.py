@@ -3,7 +3,7 @@
 The kernel's OOM killer does not mark its victim. It only increments `oom_kill` in the victim's memory cgroup
 (`memory.oom_control` in cgroup v1, `memory.events` in v2). The counter is read when a rank starts and after it dies.
 
-Ranks usually share one cgroup, so each increment is attributed to at most one death. `look`, which is called on every
+Ranks usually share one cgroup, so each increment is attributed to at most one death. `poll`, which is called on every
 heartbeat, discards increments that the rank survived, for example because a DataLoader worker was the victim.
 """
 
@@ -52,7 +52,7 @@ class OomWatch:
         """Whether this machine counts OOM kills."""
         return self._path is not None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Discard OOM kills that the process has survived by SETTLE_S. Call this periodically while it runs."""
         if self._path is None:
             return

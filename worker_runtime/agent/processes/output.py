@@ -94,7 +94,7 @@ class AgentOutput:
             terminal=1 if shown is not None and os.isatty(1) else -1,
         )
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Print one of the agent's messages to stderr. After `close`, drop what cannot be written without blocking."""
         if 2 in self._screens:
             data = line.encode("utf-8", "backslashreplace") + b"\n"

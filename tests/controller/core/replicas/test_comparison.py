@@ -49,7 +49,7 @@ class HashedRanks:
             self._deliver(rank, HashedParameters(question.round, question.step, device, LAYERS, layers, question.slot))
 
     def _deliver(self, rank: int, message: ModelHash | HashedParameters) -> None:
-        event = self.comparison.hear(self.core.state, AgentName(self.core.seats[rank].split("/")[0]), message)
+        event = self.comparison.receive(self.core.state, AgentName(self.core.seats[rank].split("/")[0]), message)
         if event is not None:
             self.core.do(event)
 

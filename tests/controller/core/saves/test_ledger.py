@@ -10,7 +10,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
     CommitOrder,
-    DepotOrders,
+    DaemonOrders,
     SaveEvent,
     SaveId,
     SaveReport,
@@ -500,7 +500,7 @@ def test_shards_are_replicated_to_another_group_with_even_load() -> None:
         assert order.place.address == f"tcp://{source}"
     (order,) = copies["n0"]
     core.report_saves("n0", core.save_report(save, SaveEvent.WRITTEN, LOCAL, order.place.rank, core.nodes["n0"]))
-    assert core.orders("n0") == DepotOrders(confirmed=True)
+    assert core.orders("n0") == DaemonOrders(confirmed=True)
 
 
 def test_replication_is_capped_at_one_replica_per_node() -> None:
@@ -516,7 +516,7 @@ def test_a_failed_replication_is_logged_and_not_retried_forever() -> None:
         core.report_saves(
             "n1", core.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host1", world_size=0, why="refused")
         )
-    assert core.orders("n1") == DepotOrders(confirmed=True)
+    assert core.orders("n1") == DaemonOrders(confirmed=True)
     assert len(core.logged("save_failed")) == 1
 
 

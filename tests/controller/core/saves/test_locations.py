@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.saves import locations
 from perdure.controller.core.state.events import InventoryReceived
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier, places_of
-from perdure.protocol.messages.agent_depot import FRAME_LIMIT, Order, encode, in_parts
+from perdure.protocol.messages.agent_daemon import FRAME_LIMIT, Order, encode, in_parts
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.messages.codec import encode_body, encode_rank
 from perdure.protocol.messages.controller_agent import InventoryPart, Phase, Stage

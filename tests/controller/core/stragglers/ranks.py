@@ -82,7 +82,7 @@ class TrainingRanks:
     def _beat(self, number: int) -> StragglersSearched | None:
         first = sum(self.layout[:number])
         times = tuple(self._times(index, first + index) for index in range(self.layout[number]))
-        sought = self.search.hear(self.core.state, AgentName(f"n{number}"), times, self.core.now)
+        sought = self.search.receive(self.core.state, AgentName(f"n{number}"), times, self.core.now)
         if sought is not None:
             self.core.do(sought)
         return sought

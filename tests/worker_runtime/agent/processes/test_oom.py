@@ -96,14 +96,14 @@ def test_an_oom_kill_that_the_rank_survived_is_not_attributed_to_it(
     with subprocess.Popen(["sleep", "60"]) as process:
         watch = OomWatch(process.pid)
         counts.write_text("oom_kill 4\n")
-        watch.look()
-        watch.look()
+        watch.poll()
+        watch.poll()
         assert not watch.claim()
         counts.write_text("oom_kill 5\n")
-        watch.look()
+        watch.poll()
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        watch.look()  # `look` discards no increment for a dead process.
+        watch.poll()  # `poll` discards no increment for a dead process.
         assert watch.claim()
         assert not watch.claim()
 
@@ -127,6 +127,6 @@ def test_a_kernel_that_does_not_count(tmp_path: Path, monkeypatch: pytest.Monkey
     assert read_count(str(tmp_path / "none")) == 0
     monkeypatch.setattr(oom, "count_file", lambda _: None)
     watch = OomWatch(os.getpid())
-    watch.look()
+    watch.poll()
     assert not watch.usable
     assert not watch.claim()

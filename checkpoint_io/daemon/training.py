@@ -1,0 +1,195 @@
+"""The checkpoint daemon's part in a training's identity: it finds the stored records, and stores the controller's.
+
+Every daemon stores the record in its node's local directory. The daemons that scan the durable tier also store it in
+the home, and so does any daemon before it changes that tier. A failed write is retried until the job ends. Their
+local records show what has reached the home, which distinguishes a failed write from a restored backup.
+"""
+
+import os
+import secrets
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from ...protocol.checkpoints import DaemonOrders, Tier
+from ...protocol.host.text import clean, counted, size
+from ...protocol.messages.agent_daemon import Begin
+from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
+from ..directory import training_file
+from ..directory.claim import DirectoryInUse
+from ..directory.earlier_releases import attribute_epochs
+from ..directory.eviction import evict
+from ..directory.training_file import IN_HOME, name_on_node, read_training, write_training
+from ..format.names import TRACKER
+from ..format.sidecar import BadFormat
+
+RETRY_S = 2.0
+FINISH_S = 2.0
+
+
+def _empty_scan(begin: Begin) -> TrainingScan:
+    new_id = secrets.choice(range(LOCAL_ONLY + 1, 1 << ID_BITS))
+    return TrainingScan(new_id, element=begin.job.element if begin.job else "")
+
+
+def scan_home(begin: Begin) -> TrainingScan:
+    """Read the record in the job's home. Blocks, and raises OSError."""
+    if begin.home is None:
+        return _empty_scan(begin)
+    home = Path(begin.home)
+    scan = replace(_empty_scan(begin), home=begin.home, directory=training_file.real_path(home))
+    try:
+        file = read_training(home / IN_HOME)
+    except BadFormat as error:
+        return replace(scan, problem=clean(str(error)))
+    if file is None:
+        if begin.local is not None and begin.job is not None:
+            here, elsewhere = attribute_epochs(home, Path(begin.local, begin.node), Path(begin.job.run_dir))
+            scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
+        return replace(scan, lacks_tracker=not (home / TRACKER).exists())
+    is_emptied = file.had_checkpoint and not training_file.has_checkpoints(home)
+    is_copy = training_file.is_copy(home, file.training)
+    return replace(scan, stored=file.training, is_copy=is_copy, is_emptied=is_emptied)
+
+
+def scan_node(begin: Begin, directory: Path) -> TrainingScan:
+    """Read the records in the node's local directory. Blocks, and raises OSError."""
+    scan = replace(
+        _empty_scan(begin), on_node=tuple(file.training for file in training_file.trainings_on_node(directory))
+    )
+    try:
+        if begin.home is None:
+            read_training(directory / name_on_node(LOCAL_ONLY))
+    except BadFormat as error:
+        return replace(scan, problem=clean(str(error)))
+    return scan
+
+
+def combined(begin: Begin, home: TrainingScan | None, node: TrainingScan | None) -> TrainingScan | None:
+    """Merge the scans of the home and of the local directory. None stands for one that has not been made."""
+    if begin.job is None:
+        return None  # a daemon that claims no directory stores no record either
+    home = home or _empty_scan(begin)
+    return replace(home, on_node=node.on_node, problem=home.problem or node.problem) if node else home
+
+
+class TrainingKeeper:
+    """Stores the record that the controller orders, and evicts the local checkpoints of other trainings once.
+
+    Args:
+        check_owner: Called in a worker thread before a tier is changed; see `Ownership.check`.
+        log: Receives the level and the text of a log line, in the trio thread.
+    """
+
+    def __init__(
+        self, begin: Begin, nursery: trio.Nursery, check_owner: Callable[[Tier], None], log: Callable[[str, str], None]
+    ) -> None:
+        self._begin, self._nursery, self._check_owner, self._log = begin, nursery, check_owner, log
+        self._record: TrainingRecord | None = None
+        self._is_confirmed = False
+        self._directories: dict[Tier, Path] = {}
+        if begin.home is not None:
+            self._directories[Tier.DURABLE] = Path(begin.home)
+        if begin.local is not None:
+            self._directories[Tier.LOCAL] = Path(begin.local) / begin.node
+        self._tiers = {tier for tier in self._directories if tier is Tier.LOCAL or begin.durable}
+        """The tiers on which this daemon keeps the record current."""
+        self._mutexes = {tier: threading.Lock() for tier in Tier}
+        self._stored: dict[Tier, tuple[TrainingRecord, bool]] = {}
+        self._storing: set[Tier] = set()
+        self._evicted = trio.Event()
+
+    def order(self, orders: DaemonOrders) -> None:
+        if orders.training is None:
+            return
+        if self._record is None:
+            self._nursery.start_soon(self._evict, orders.training)
+        self._record, self._is_confirmed = orders.training, self._is_confirmed or orders.confirmed
+        if orders.publish and Tier.DURABLE in self._directories:
+            self._tiers.add(Tier.DURABLE)
+        for tier in self._tiers - self._storing:
+            if self._stored.get(tier) != (self._record, True):
+                self._storing.add(tier)
+                self._nursery.start_soon(self._keep, tier)
+
+    def before_change(self, tier: Tier) -> None:
+        """Check the ownership of a tier, and store the record so that no commit precedes it. Blocks."""
+        self._check_owner(tier)
+        if tier is Tier.DURABLE and tier in self._directories:
+            with suppress(OSError):  # a full disk must not prevent a deletion
+                self._store(tier)
+
+    async def finish(self) -> None:
+        """Store the job's last record, and let the eviction finish."""
+        if self._record is None:
+            return
+        with trio.move_on_after(FINISH_S):
+            async with trio.open_nursery() as nursery:
+                for tier in self._tiers:
+                    nursery.start_soon(self._try_to_store, tier)
+            if Tier.LOCAL in self._tiers:
+                await self._try_to_store(Tier.LOCAL)  # for `home_age`
+            await self._evicted.wait()
+
+    async def _keep(self, tier: Tier) -> None:
+        stored, has_logged = None, False
+        while stored != (wanted := (self._record, self._is_confirmed)):
+            if (error := await self._try_to_store(tier)) is None:
+                stored = wanted
+                continue
+            if not has_logged:
+                text = f"cannot store the training's identity in {self._directories[tier]}: {error}; retrying"
+                self._log("warning", f"checkpoint daemon: {text}")
+            has_logged = True
+            await trio.sleep(RETRY_S)
+        self._storing.discard(tier)
+
+    async def _try_to_store(self, tier: Tier) -> OSError | None:
+        try:
+            with suppress(DirectoryInUse):  # `Ownership` reports the conflict
+                await trio.to_thread.run_sync(self._store, tier, abandon_on_cancel=True)
+        except OSError as error:
+            return error
+        if tier is Tier.DURABLE and Tier.LOCAL in self._tiers:
+            self._nursery.start_soon(self._try_to_store, Tier.LOCAL)  # for `home_age`; the local disk may hang
+        return None
+
+    def _store(self, tier: Tier) -> None:
+        with self._mutexes[tier]:
+            record, directory = self._record, self._directories[tier]
+            if record is None:
+                return
+            self._check_owner(tier)
+            if tier is Tier.LOCAL:
+                path, had_checkpoint = directory / name_on_node(record.id), self._is_confirmed
+            elif training_file.real_path(directory) != record.directory:
+                return  # a later stage of the script saves elsewhere, or a symbolic link has been changed
+            else:
+                path, had_checkpoint = directory / IN_HOME, (directory / TRACKER).exists()
+                if self._begin.save is None and tier not in self._stored:
+                    os.makedirs(directory, exist_ok=True)  # the trainer creates it only for its first checkpoint
+            home_age = None
+            if tier is Tier.LOCAL and Tier.DURABLE in self._tiers:
+                home_age = self._stored[Tier.DURABLE][0].age if Tier.DURABLE in self._stored else NEVER_STORED
+            write_training(path, replace(record, home_age=home_age), had_checkpoint=had_checkpoint)
+            self._stored[tier] = record, had_checkpoint
+
+    async def _evict(self, record: TrainingRecord) -> None:
+        if (directory := self._directories.get(Tier.LOCAL)) is not None:
+            with suppress(OSError, DirectoryInUse):  # the scan and the claim report these
+                guard = partial(self._check_owner, Tier.LOCAL)
+                result = await trio.to_thread.run_sync(evict, directory, record, guard, abandon_on_cancel=True)
+                level = "info" if self._begin.durable else "debug"  # thousands of nodes would log the same
+                if result.deleted:
+                    what = f"{counted(result.deleted, 'checkpoint')} of ended trainings from {directory}"
+                    self._log(level, f"checkpoint daemon: deleted {what}; their durable checkpoints are as new")
+                if result.kept:
+                    what = f"{counted(result.kept, 'checkpoint')} ({size(result.kept_bytes)}) in {directory}"
+                    why = "other trainings may still need them; delete them by hand to free the space"
+                    self._log(level, f"checkpoint daemon: keeping {what}, because {why}")
+        self._evicted.set()

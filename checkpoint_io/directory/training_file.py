@@ -1,0 +1,109 @@
+"""The files that hold a training's record (see `protocol/training.py`). All functions block on the file system.
+
+The home has one such file. A node's local directory has one for each training that keeps checkpoints there.
+"""
+
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.host.directory_trial import TRIAL_S, within
+from ...protocol.host.files import sync_directory, write_atomic
+from ...protocol.host.text import clean
+from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
+from ...protocol.training import ID_BITS, VERSION, TrainingRecord
+from ..format.names import TRACKER, committed_steps
+from ..format.sidecar import BadFormat
+
+IN_HOME = ".perdure-training.json"
+_ON_NODE = re.compile(r"\.perdure-training-[0-9a-f]{8}\.json")
+
+
+class TrainingFile(msgspec.Struct, frozen=True):
+    """The content of a training's file.
+
+    had_checkpoint: A home has had a tracker file; on a node, a local checkpoint of the training has been complete.
+    """
+
+    version: int
+    training: TrainingRecord
+    had_checkpoint: bool = False
+
+
+def name_on_node(training_id: int) -> str:
+    return f".perdure-training-{training_id:08x}.json"
+
+
+def read_training(path: Path) -> TrainingFile | None:
+    """Read a training's file, or return None if there is none. Raises BadFormat, OSError."""
+    try:
+        found = decode_versioned(path.read_bytes(), TrainingFile, path, VERSION)
+        if found.training.id >> ID_BITS or any(epoch >> 63 for epoch in found.training.epochs):
+            raise ValueError("a number is out of range")
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except NewerFormat as error:
+        raise BadFormat(str(error)) from None
+    except (msgspec.MsgspecError, ValueError, PermissionError) as error:
+        fix = "repair it, or delete it to forget the training's rollbacks and which local checkpoints it owns"
+        raise BadFormat(f"{path} identifies the training, and cannot be read ({error}); {fix}") from None
+    return found
+
+
+def write_training(path: Path, record: TrainingRecord, *, had_checkpoint: bool) -> None:
+    """Store `record`, unless the file has a newer one. Raises OSError."""
+    stored = None
+    with suppress(BadFormat):
+        stored = read_training(path)
+    if stored is not None and stored.training.id == record.id:
+        had_checkpoint = had_checkpoint or stored.had_checkpoint
+        if record.home_age is not None and stored.training.home_age is not None:
+            record = msgspec.structs.replace(record, home_age=max(record.home_age, stored.training.home_age))
+    content = TrainingFile(VERSION, record, had_checkpoint)
+    if content != stored and record.replaces(stored.training if stored else None):
+        write_atomic(path, encode_readable(content))
+        sync_directory(path.parent)
+
+
+def trainings_on_node(directory: Path) -> list[TrainingFile]:
+    """Return the readable training files in a node's local directory. Raises OSError."""
+    files: list[TrainingFile] = []
+    for name in sorted(filter(_ON_NODE.fullmatch, os.listdir(directory))):
+        with suppress(BadFormat):
+            files += filter(None, [read_training(directory / name)])
+    return files
+
+
+def real_path(home: Path) -> str:
+    return clean(os.path.realpath(home))
+
+
+def has_checkpoints(home: Path) -> bool:
+    """Whether `home` has a committed checkpoint or a tracker file. Raises OSError."""
+    names = os.listdir(home)
+    return TRACKER in names or bool(committed_steps(names))
+
+
+def is_copy(home: Path, record: TrainingRecord) -> bool:
+    """Whether `home`, which holds `record`, is a copy of the directory that the record names, and was not moved.
+
+    An original that cannot be read counts as existing, because a copy takes nothing from it.
+    """
+
+    def find_original() -> str:
+        original = Path(record.directory)
+        try:
+            there = read_training(original / IN_HOME)
+            if there is None or there.training.id != record.id:
+                return ""
+            ours, theirs = home.stat(), original.stat()
+        except (OSError, BadFormat) as error:
+            return str(error)
+        # Two mounts of one directory may have different device numbers.
+        is_alias = (ours.st_ino, ours.st_ctime_ns) == (theirs.st_ino, theirs.st_ctime_ns)
+        return "" if is_alias or os.path.samestat(ours, theirs) else record.directory
+
+    return record.directory != real_path(home) and bool(within(TRIAL_S, find_original, late=record.directory))

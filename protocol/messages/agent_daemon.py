@@ -1,0 +1,276 @@
+"""Messages between a checkpoint daemon (depot) and its agent, and between the daemon and clients that read shards.
+
+The agent and the daemon share a private stream socket pair. Orders describe desired state, so only the newest unsent
+one matters.
+
+A client identifies a file by checkpoint ID, rank and file number, never by path, so it cannot request any other file.
+All input is length-checked and then decoded into typed structs.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, cast
+
+import msgspec
+
+from ..checkpoints import (
+    Certify,
+    CommitOrder,
+    ControllerTerm,
+    DaemonOrders,
+    JobIdentity,
+    Prune,
+    Replicate,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    SaveReports,
+    Tier,
+    UnusableDirectory,
+)
+from ..host.process_id import ProcessId
+from ..host.text import clean
+from ..run_files.keys import JobKeys
+from ..training import TrainingScan
+from .log_line import LogLine
+
+FRAME_LIMIT = 4 << 20
+"""Maximum bytes of a frame between agent and daemon. An agent's orders arrive in a directive of at most 1 MiB."""
+
+REPORTS_AT_ONCE = 2000
+"""Maximum reports per message, because the agent forwards each message unchanged to the controller."""
+
+REPORT_TEXT_AT_ONCE = 500_000
+"""Maximum bytes of node names and error texts per message."""
+
+READ_LIMIT = 1 << 20
+"""Maximum bytes that one read may request."""
+
+REPLY_LIMIT = READ_LIMIT + 1024
+"""Maximum bytes of a reply."""
+
+WINDOW = 8
+"""Maximum outstanding requests per client; further ones are refused."""
+
+SIDECAR = -1
+"""The file number that denotes a shard's sidecar."""
+
+LOCATIONS = -2
+"""The file number that denotes a shard's locations in the daemon's `ShardTable`, as a MessagePack list."""
+
+RANK_LIMIT = 1 << 24
+FILE_LIMIT = 16
+
+# ---- agent -> checkpoint daemon -------------------------------------------------------------------------------
+
+
+class Begin(msgspec.Struct, frozen=True, tag="begin"):
+    """An agent's first message to its checkpoint daemon, which configures the daemon.
+
+    save, local: The durable and the local directory; None for an unused tier.
+    limit_s: The timeout of one order.
+    is_total: `limit_s` also ends a replication that advances.
+    host: The address at which other nodes reach this node.
+    listen: The only address to listen on; empty for all.
+    keys: None if the job runs in plain text.
+    durable: This daemon is one of those that scan the durable tier.
+    job, agent: The owner for which the daemon claims the directories. Without them it claims nothing.
+    lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
+        `resume_candidates`, which include `ckpt_step`.
+    trainer_save_dir: That setting, unless the job has a different `save`.
+    """
+
+    node: str
+    host: str
+    save: str | None
+    local: str | None
+    limit_s: float
+    keys: JobKeys | None
+    durable: bool
+    job: JobIdentity | None = None
+    agent: ProcessId | None = None
+    lists_all: bool = False
+    ckpt_step: int | None = None
+    listen: str = ""
+    trainer_save_dir: str | None = None
+    is_total: bool = False
+
+    @property
+    def home(self) -> str | None:
+        """The shared directory that holds the training's record; None for a job with only local checkpoints."""
+        return self.save or self.trainer_save_dir
+
+
+class Order(msgspec.Struct, frozen=True, tag="order"):
+    """A checkpoint daemon's complete desired state.
+
+    session: A new value means that the controller knows nothing about this daemon, which then rescans its directories
+        and repeats the outstanding orders.
+    term: The controller that has given the orders; None if they are not fenced.
+    """
+
+    session: int
+    orders: DaemonOrders
+    term: ControllerTerm | None = None
+
+
+class FinishDaemon(msgspec.Struct, frozen=True, tag="finish"):
+    """The job is over: the checkpoint daemon must finish the ordered commits within `within_s` seconds, then exit."""
+
+    within_s: float
+
+
+# ---- checkpoint daemon -> agent -------------------------------------------------------------------------------
+
+
+class FoundSaves(msgspec.Struct, frozen=True, tag="found"):
+    """A checkpoint daemon's list of the checkpoints that it has found; see `controller_agent.InventoryPart`."""
+
+    address: str
+    reports: tuple[SaveReport, ...]
+    last: bool = True
+    training: TrainingScan | None = None
+
+
+class DirectoryProblems(msgspec.Struct, frozen=True, tag="tried"):
+    """Checkpoint directories that this node cannot write, or that another job owns. Sent before `FoundSaves`."""
+
+    bad: tuple[UnusableDirectory, ...]
+
+
+AnOrder = CommitOrder | Prune | Certify | Replicate
+ToDaemon = Begin | Order | FinishDaemon
+FromDaemon = FoundSaves | DirectoryProblems | SaveReports | LogLine
+
+# ---- client <-> checkpoint daemon -----------------------------------------------------------------------------
+
+
+class Read(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Request `length` bytes at `offset` in file `number` of a checkpoint shard. The reply repeats `id`."""
+
+    id: int
+    save: SaveId
+    rank: int
+    number: int
+    offset: int
+    length: int
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Part of a shard's file, in reply to Read. `size` is the file's size; at its end, `data` is shorter than asked."""
+
+    id: int
+    size: int
+    data: bytes
+
+
+class ReadRefused(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    id: int
+    why: str
+
+
+# ---- describing orders and their failures ---------------------------------------------------------------------
+
+
+def describe(order: AnOrder) -> str:
+    match order:
+        case CommitOrder():
+            return f"publish {order.save}"
+        case Prune():
+            return f"delete {order.save} from the {order.tier.value} tier"
+        case Certify():
+            return f"mark {order.save} as certified"
+        case Replicate():
+            return f"fetch shard {order.place.rank} of {order.save} from {order.place.node}"
+
+
+def failures(orders: Iterable[AnOrder], node: str, why: str) -> tuple[SaveReport, ...]:
+    """Return reports of a checkpoint daemon's failed commits and replications. A failed deletion needs none."""
+    reports: list[SaveReport] = []
+    for order in orders:
+        if isinstance(order, CommitOrder):
+            reports.append(
+                SaveReport(order.save, SaveEvent.UNPUBLISHED, Tier.DURABLE, world_size=order.world_size, why=why)
+            )
+        elif isinstance(order, Replicate):
+            reports.append(SaveReport(order.save, SaveEvent.FAILED, Tier.LOCAL, order.place.rank, node, why=why))
+    return tuple(reports)
+
+
+# ---- encoding -------------------------------------------------------------------------------------------------
+
+
+class BadFrame(ValueError):
+    """The received bytes are not a valid checkpoint daemon message."""
+
+
+_encoder = msgspec.msgpack.Encoder()
+_to_depot: msgspec.msgpack.Decoder[ToDaemon] = msgspec.msgpack.Decoder(cast(Any, ToDaemon))
+_from_depot: msgspec.msgpack.Decoder[FromDaemon] = msgspec.msgpack.Decoder(cast(Any, FromDaemon))
+_reads = msgspec.msgpack.Decoder(Read)
+_replies: msgspec.msgpack.Decoder[Piece | ReadRefused] = msgspec.msgpack.Decoder(cast(Any, Piece | ReadRefused))
+
+
+def encode(message: ToDaemon | FromDaemon | Read | Piece | ReadRefused) -> bytes:
+    """Encode a checkpoint daemon message, escaping any non-UTF-8 file names in its error texts."""
+    try:
+        return _encoder.encode(message)
+    except UnicodeEncodeError:
+        return _encoder.encode(_cleaned(message))
+
+
+def _cleaned(message: Any) -> Any:
+    if isinstance(message, FoundSaves | SaveReports):
+        reports = tuple(msgspec.structs.replace(report, why=clean(report.why)) for report in message.reports)
+        return msgspec.structs.replace(message, reports=reports)
+    if isinstance(message, DirectoryProblems):
+        return DirectoryProblems(
+            tuple(msgspec.structs.replace(folder, why=clean(folder.why)) for folder in message.bad)
+        )
+    texts = {name: getattr(message, name) for name in ("why", "text") if hasattr(message, name)}
+    return msgspec.structs.replace(message, **{name: clean(text) for name, text in texts.items()})
+
+
+def decode_to_depot(data: bytes) -> ToDaemon:
+    return _decoded(_to_depot, data)
+
+
+def decode_from_depot(data: bytes) -> FromDaemon:
+    return _decoded(_from_depot, data)
+
+
+def decode_read(data: bytes) -> Read:
+    """Decode a request to read part of a checkpoint shard. Raises BadFrame if a number is out of range."""
+    read = _decoded(_reads, data)
+    sane = (
+        0 <= read.rank < RANK_LIMIT
+        and LOCATIONS <= read.number < FILE_LIMIT
+        and read.offset >= 0
+        and 0 < read.length <= READ_LIMIT
+    )
+    if not sane:
+        raise BadFrame(f"read request out of range: {read}")
+    return read
+
+
+def decode_reply(data: bytes) -> Piece | ReadRefused:
+    return _decoded(_replies, data)
+
+
+def _decoded(decoder: "msgspec.msgpack.Decoder[Any]", data: bytes) -> Any:
+    try:
+        return decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise BadFrame(f"{len(data)} bytes are not a valid checkpoint daemon message: {error}") from None
+
+
+def in_parts(reports: Sequence[SaveReport]) -> Iterator[tuple[SaveReport, ...]]:
+    """Split `reports` into chunks that fit into a message, however long their node names and error texts are."""
+    start = size = 0
+    for at, report in enumerate(reports):
+        length = len((report.node + report.why).encode(errors="replace"))
+        if at > start and (at - start == REPORTS_AT_ONCE or size + length > REPORT_TEXT_AT_ONCE):
+            yield tuple(reports[start:at])
+            start, size = at, 0
+        size += length
+    if reports:
+        yield tuple(reports[start:])

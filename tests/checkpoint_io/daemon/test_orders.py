@@ -1,0 +1,117 @@
+"""Orders that fail with transient errors and are retried, and the inventory of the durable tier."""
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from perdure.checkpoint_io.daemon import orders
+from perdure.checkpoint_io.daemon.orders import Work, durable_inventory
+from perdure.checkpoint_io.directory.publish import publish
+from perdure.checkpoint_io.format.names import saving_name
+from perdure.protocol.checkpoints import (
+    RESUME_CANDIDATES,
+    CommitOrder,
+    DaemonOrders,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    Sweep,
+    Tier,
+)
+from perdure.protocol.messages.agent_daemon import Begin
+
+from ..sample_checkpoints import written_save
+
+ORDER = CommitOrder(SaveId(200, 0xAB, 2), 1, b"")
+WITHIN_S = 20.0
+
+
+class FailingWork:
+    """A `Work` whose orders all fail with the same error, with long pauses between retries."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, error: int, save: str) -> None:
+        def fail(*_: object) -> None:
+            raise OSError(error, os.strerror(error))
+
+        monkeypatch.setattr(orders, "carry_out", fail)
+        monkeypatch.setattr(orders, "FIRST_PAUSE_S", orders.LONGEST_PAUSE_S)
+        self.begin = Begin("n0", "127.0.0.1", save, None, 600.0, None, True)
+        self.told: list[SaveEvent] = []
+        self.lines: list[str] = []
+        self._news = trio.Event()
+
+    def start(self, nursery: trio.Nursery) -> Work:
+        return Work(self.begin, nursery, self._tell, self._log)
+
+    def _tell(self, reports: tuple[SaveReport, ...]) -> None:
+        self.told += [report.event for report in reports]
+        self._changed()
+
+    def _log(self, _: str, text: str) -> None:
+        self.lines.append(text)
+        self._changed()
+
+    def _changed(self) -> None:
+        self._news.set()
+        self._news = trio.Event()
+
+    async def until(self, holds: Callable[[], bool]) -> None:
+        with trio.fail_after(WITHIN_S):
+            while not holds():
+                await self._news.wait()
+
+
+@pytest.mark.parametrize(("error", "told"), [(errno.ESTALE, [SaveEvent.DELAYED]), (errno.ENOSPC, [])])
+def test_a_node_local_error_is_reported_as_a_delay_during_retries(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: int, told: list[SaveEvent]
+) -> None:
+    monkeypatch.setattr(orders, "DELAYED_S", 0.0)
+
+    async def main() -> None:
+        failing = FailingWork(monkeypatch, error, str(tmp_path))
+        async with trio.open_nursery() as nursery:
+            failing.start(nursery).order(1, DaemonOrders(publish=(ORDER,)))
+            await failing.until(lambda: bool(failing.lines))
+            assert failing.told == told
+            assert failing.lines[0].endswith("; retrying")
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    left = tmp_path / saving_name(SaveId(100, 0xAB, 0))
+    left.mkdir()
+
+    async def main() -> None:
+        failing = FailingWork(monkeypatch, errno.ESTALE, str(tmp_path))
+        async with trio.open_nursery() as nursery:
+            work = failing.start(nursery)
+            work.order(1, DaemonOrders(publish=(ORDER,), sweep=(Sweep(0xAB, Tier.DURABLE),)))
+            await failing.until(lambda: bool(failing.lines))
+            with trio.fail_after(WITHIN_S):
+                await work.finish()
+            assert failing.told == [SaveEvent.UNPUBLISHED]
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert not left.exists()
+
+
+def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):
+    steps = list(range(1, RESUME_CANDIDATES + 4))
+    for step in steps:
+        publish(tmp_path, written_save(tmp_path, SaveId(step, 7, 0), 1), created=0.0)
+    begin = Begin("n0", "", str(tmp_path), None, 20.0, None, True)
+
+    def listed(**changes):
+        return sorted(report.save.step for report in durable_inventory(replace(begin, **changes)).reports)
+
+    assert listed() == steps[3:]
+    assert listed(ckpt_step=2) == [2, *steps[3:]]
+    assert listed(lists_all=True) == steps

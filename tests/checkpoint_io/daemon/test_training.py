@@ -1,0 +1,296 @@
+"""Series of jobs on one node: the real core, the daemon's scans and records, and real files, without processes."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from perdure.bin.checkpoints.listing import read_rows
+from perdure.bin.checkpoints.pruning import outdated
+from perdure.checkpoint_io.daemon import training
+from perdure.checkpoint_io.daemon.orders import carry_out, durable_inventory, local_inventory
+from perdure.checkpoint_io.directory.publish import publish
+from perdure.checkpoint_io.directory.training_file import IN_HOME, TrainingFile, read_training, write_training
+from perdure.checkpoint_io.format.names import TRACKER, local_save
+from perdure.controller.core.state.events import InventoryReceived, ScriptConfigured
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import JobIdentity, SaveId
+from perdure.protocol.messages.agent_daemon import Begin
+from perdure.protocol.training import Rollback, TrainingRecord
+
+from ...controller.core.harness import RANK
+from ...controller.core.harness_with_saves import DURABLE, LOCAL, SavingHarness
+from ..sample_checkpoints import local_save_of, written_save
+
+STORED = Path(__file__).parents[2] / "stored"
+NODE = Path("local/host0")
+
+
+@pytest.fixture(autouse=True)
+def in_own_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(training, "FINISH_S", 60.0)
+
+
+class Attempt(SavingHarness):
+    """A job of two ranks that has started its first round, or has been refused."""
+
+    def __init__(self, save, element="", *, starts=True, **settings):
+        super().__init__((2,), replace(RANK, save=save, non_persistent_local_ckpt_dir="local", **settings))
+        self.identity = JobIdentity("token", "job", "run", element=element)
+        if save:
+            Path(save).mkdir(exist_ok=True)
+        if starts:
+            self.arrive()
+        if self.phase is JobPhase.RUNNING:
+            self.enter(*self.seats)
+            self.obey()
+
+    @property
+    def daemon(self):
+        settings = self.state.settings
+        begin = Begin("host0", "", settings.save, "local", 60.0, None, True, self.identity)
+        return replace(begin, ckpt_step=settings.ckpt_step, trainer_save_dir=settings.trainer_save_dir)
+
+    @property
+    def step(self):
+        return self.resumed[0] if self.resumed else 0
+
+    def take_stock(self, agent):
+        durable, local = durable_inventory(self.daemon), local_inventory(self.daemon)
+        scan = training.combined(self.daemon, durable.training, local.training)
+        self.do(InventoryReceived(agent, "tcp://n0", (*durable.reports, *local.reports), training=scan))
+
+    def obey(self):
+        async def store():
+            async with trio.open_nursery() as nursery:
+                keeper = training.TrainingKeeper(self.daemon, nursery, lambda tier: None, print)
+                keeper.order(self.orders("n0"))
+                await keeper.finish()
+
+        trio.run(store)
+        for order in self.orders("n0").prune:
+            self.report_saves("n0", *carry_out(order, self.daemon, print, print))
+
+    def train(self, *steps):
+        """Save each step locally, and multiples of 10 durably too."""
+        for step in steps:
+            local_save_of(Path("local"), "host0", self.written(step, LOCAL), (0, 1))
+            if self.settings.save and step % 10 == 0:
+                home, save = Path(self.settings.save), self.written(step, DURABLE)
+                (order,) = self.orders("n0").publish
+                order = replace(written_save(home, save), over=order.over)
+                self.report_saves("n0", *carry_out(order, self.daemon, print, print))
+            self.obey()
+        return self
+
+    def exit_with(self, code):
+        self.state.end(code, "the test ends it")
+        self.take_stock("n0")
+        self.obey()
+
+
+def local_steps():
+    return sorted(local_save(path.name).step for path in NODE.glob("iter_*"))
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", "b"), ("a", None), (None, "b")])
+def test_trainings_on_one_node_resume_only_their_own_checkpoints(first, second):
+    Attempt(first).train(5).exit_with(0)
+    other = Attempt(second)
+    assert other.step == 0
+    other.take_stock("n0")  # as after a failover
+    other.restart("n0/1")
+    assert other.step == 0
+    other.train(1, 2, 3)
+    assert (Attempt(first).step, Attempt(second).step) == (5, 3)
+
+
+def move_across_file_systems(old, new):
+    shutil.copytree(old, new)
+    shutil.rmtree(old)
+
+
+@pytest.mark.parametrize("move", [shutil.move, move_across_file_systems, lambda old, new: Path(new).symlink_to(old)])
+def test_a_moved_directory_keeps_its_local_checkpoints_and_its_rollback(move):
+    Attempt("a").train(10, 20, 30)
+    Attempt("a", ckpt_step=10).train(15).exit_with(0)
+    move("a", "b")
+    Attempt("other")
+    assert Attempt("b", ckpt_step=10).step == 15
+
+
+def test_a_copy_is_a_training_of_its_own():
+    Attempt("a").train(10, 15)
+    shutil.copytree("a", "b")
+    assert Attempt("b").train(16, 17, 18).step == 10
+    assert (Attempt("a").step, Attempt("b").step) == (15, 18)
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_a_restored_backup_gets_none_of_the_later_work(name):
+    Attempt("a").train(10)
+    shutil.copytree("a", "backup")
+    Attempt("a").train(20, 25)
+    shutil.rmtree("a")
+    shutil.move("backup", name)
+    assert [Attempt(name).step for _ in range(2)] == [10, 10]
+
+
+def empty(home):
+    shutil.rmtree(Path(home, "iter_0000010"))
+    Path(home, TRACKER).unlink()
+
+
+def refill(home):
+    empty(home)
+    publish(Path(home), written_save(Path(home), SaveId(7, 1, 0)), created=0.0)
+
+
+@pytest.mark.parametrize(("change", "step"), [(shutil.rmtree, 0), (empty, 0), (refill, 7)])
+def test_deleting_the_durable_checkpoints_starts_a_new_training(change, step):
+    Attempt("a").train(10, 15).exit_with(0)
+    change("a")
+    assert [Attempt("a").step for _ in range(2)] == [step, step]
+    assert local_steps() == [10, 15], "the directory may have been moved instead"
+
+
+@pytest.mark.parametrize(("code", "is_damaged", "left"), [(0, False, [15]), (75, False, [10, 15]), (0, True, [10, 15])])
+def test_eviction_needs_an_ended_training_and_a_durable_copy(code, is_damaged, left):
+    Attempt("a").train(10, 15).exit_with(code)
+    if is_damaged:
+        Path("a/iter_0000010/__1_0.distcp").unlink()
+    Attempt("b")
+    assert local_steps() == left
+
+
+def test_a_directory_that_has_lost_its_training_is_logged():
+    Attempt("a").train(5)
+    shutil.move("a", "unmounted")
+    assert "check its mount" in Attempt("a").logged("training")[0]
+
+
+def test_finished_trainings_leave_nothing_on_the_node():
+    for name in "abc":
+        Attempt(name).train(5, 10).exit_with(0)
+    assert (local_steps(), len(list(NODE.glob(".perdure-training-*")))) == ([5, 10], 1)
+
+
+def test_an_unfinished_first_checkpoint_beside_another_training_blocks_nothing():
+    Attempt("a").train(5)
+    local_save_of(Path("local"), "host0", Attempt("b").save(3), (0,))
+    assert Attempt("b").step == 0
+
+
+def test_the_job_waits_for_the_directory_that_its_script_names():
+    Attempt(None, trainer_save_dir="a").train(5)
+    assert Attempt(None, trainer_save_dir="b").step == 0
+    job = Attempt(None, starts=False)
+    job.attach()
+    job.take_stock("n0")
+    job.do(ScriptConfigured({"trainer_save_dir": "a"}, ()))
+    job.gate(*job.states)
+    assert job.phase is JobPhase.FORMING
+    job.take_stock("n0")
+    assert (job.step, Attempt("a").step) == (5, 5)
+
+
+@pytest.mark.parametrize("save", ["a", None])
+def test_an_array_element_does_not_continue_its_sibling(save):
+    Attempt(save, "80_1").train(10)
+    assert Attempt(save, "80_2").ending[0] == 96
+    assert (Attempt(save, "80_1").step, Attempt(save, "81_2").step) == (10, 10)
+
+
+@pytest.mark.parametrize(
+    ("save", "ckpt_step", "step"),
+    [("a", None, 35), (None, None, 35), ("new", None, 0), ("new", 35, 35), ("one", None, 30)],
+)
+def test_local_checkpoints_of_an_earlier_release(save, ckpt_step, step):
+    shutil.copytree(STORED / "checkpoints/format2-328f39a", "a")
+    shutil.copytree("a/iter_0000030", "one/iter_0000030")
+    shutil.copytree(STORED / "checkpoints/local-328f39a", NODE)
+    assert (Attempt(save, ckpt_step=ckpt_step).step, Attempt(save).step) == (step, step)
+    assert local_steps() == [35]
+
+
+def test_prune_leaves_other_trainings_their_newest_checkpoint():
+    Attempt("a").train(3, 5)
+    Attempt("b").train(7, 9)
+    assert [row.step for row in outdated(read_rows(Path("b"), Path("local")), 1)] == [7]
+    assert [row.step for row in outdated(read_rows(None, Path("local")), 1)] == [3, 7]
+
+
+# ---- rollbacks ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("save", "keep"), [("a", None), ("a", 1), (None, None)])
+def test_a_rollback_happens_once(save, keep):
+    Attempt(save).train(10, 90)
+    resumed = [Attempt(save, ckpt_step=10, most_recent_k=keep).train(step).step for step in (15, 20, 30, 35)]
+    assert resumed == [10, 15, 20, 30]
+
+
+def test_a_rollback_counts_although_the_job_was_killed_before_it_updated_the_record():
+    Attempt("a").train(10, 20)
+    local_save_of(Path("local"), "host0", Attempt("a", ckpt_step=10).save(15), (0, 1))
+    assert Attempt("a", ckpt_step=10).step == 15
+
+
+def test_a_rollback_that_saves_nothing_abandons_nothing():
+    Attempt("a").train(10, 20)
+    assert [Attempt("a", ckpt_step=step).step for step in (10, 10, None)] == [10, 10, 20]
+
+
+@pytest.mark.parametrize("ckpt_step", [10, None])
+def test_no_job_falls_back_to_the_abandoned_branch(ckpt_step):
+    for step in range(10, 400, 10):  # more than an inventory lists
+        publish(Path("a"), written_save(Path("a"), SaveId(step, 1, 0)), created=0.0)
+    Attempt("a", ckpt_step=10).train(15)
+    shutil.rmtree("local")
+    assert Attempt("a", ckpt_step=ckpt_step).step == 10
+    shutil.rmtree("a/iter_0000010")
+    assert Attempt("a", ckpt_step=ckpt_step).ending[0] == 95
+
+
+def test_retention_keeps_the_base_of_a_rollback_before_the_abandoned_steps():
+    Attempt("a").train(10, 50)
+    Attempt("a", ckpt_step=10, most_recent_k=2).train(20)
+    assert (local_steps(), [row.step for row in read_rows(Path("a"), None)]) == ([10, 20], [10, 20])
+
+
+def test_rolling_back_again_and_undoing_a_rollback():
+    Attempt("a").train(10, 50)
+    Attempt("a", ckpt_step=10).train(20)
+    assert "set rollback_id = 1" in Attempt("a", ckpt_step=10).logged("rollback")[0]
+    assert [Attempt("a", ckpt_step=10, rollback_id=1).train(step).step for step in (12, 13)] == [10, 12]
+    assert (Attempt("a").step, Attempt("a", ckpt_step=10, rollback_id=1).train(60).step) == (13, 10)
+    assert Attempt("a", ckpt_step=50).train(55).step == 50
+    shutil.rmtree("local")
+    assert Attempt("a").step == 50
+
+
+# ---- the file -------------------------------------------------------------------------------------------------
+
+
+def test_the_stored_sample_opens():
+    first, second, third = (1 << 62 | seconds << 30 | 77 for seconds in (1000, 2000, 3000))
+    rollbacks = (Rollback(10, first, second),), Rollback(10, first, third, 1)
+    record = TrainingRecord(77, "/ckpt", (first, second, third), 1, *rollbacks, True, True, True, "80_1")
+    assert read_training(STORED / "training-1" / IN_HOME) == TrainingFile(1, record, True)
+
+
+@pytest.mark.parametrize(("content", "fix"), [("{", "repair it"), ('{"version": 2}', "upgrade perdure")])
+def test_a_record_that_cannot_be_read_stops_the_job(content, fix):
+    Attempt("a")
+    Path("a", IN_HOME).write_text(content)
+    code, reason = Attempt("a").ending
+    assert (code, fix in reason) == (78, True)
+
+
+def test_a_daemon_of_an_earlier_attempt_does_not_replace_the_record():
+    old, new = (Attempt("a").orders("n0").training for _ in range(2))
+    write_training(Path("a", IN_HOME), replace(old, revision=9), had_checkpoint=False)
+    assert read_training(Path("a", IN_HOME)).training == new

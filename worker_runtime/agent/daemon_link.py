@@ -1,0 +1,320 @@
+"""The agent's side of its checkpoint daemon: keeps it running, sends it orders, and forwards its replies.
+
+The daemon (`checkpoint_io/daemon`) does the agent's IO on checkpoint file systems, so that a hung file system never
+blocks the agent. If the job saves checkpoints, the daemon starts once a controller has accepted the agent. It has its
+own session, carries the agent's token so that the guard finds it, and exits when its socket closes.
+
+Sending never blocks the agent: the orders are one desired state, and the latest is sent when the daemon can receive it.
+A daemon that dies is replaced and gets the same orders. After too many deaths the restart is delayed, and meanwhile all
+orders are reported as failed, so that the controller does not wait for them.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+
+import trio
+
+from ...checkpoint_io.daemon.stream import Frames, send_frame
+from ...protocol.checkpoints import (
+    NO_ORDERS,
+    CommitOrder,
+    ControllerTerm,
+    DaemonOrders,
+    JobIdentity,
+    Replicate,
+    SaveEvent,
+    SaveReport,
+    SaveReports,
+)
+from ...protocol.host.children import RestartLimiter, exit_code, start
+from ...protocol.host.process_id import this_process
+from ...protocol.host.syscalls import pidfd_open
+from ...protocol.messages.agent_daemon import (
+    BadFrame,
+    Begin,
+    DirectoryProblems,
+    FinishDaemon,
+    FoundSaves,
+    Order,
+    decode_from_depot,
+    encode,
+    failures,
+)
+from ...protocol.messages.controller_agent import InventoryPart, Unwritable
+from ...protocol.messages.log_line import LogLine
+from ...protocol.run_files.keys import JobKeys
+from ...protocol.settings import Settings
+from ...protocol.transport.wire import listen_address
+from .options import AgentOptions
+from .processes.reaper import claim_child, reap
+
+RESTARTS = 5
+"""The maximum number of restarts without backoff within RESTART_WINDOW_S."""
+
+RESTART_WINDOW_S = 60.0
+RESTART_PAUSE_S = 0.2
+BACKOFF_S = 60.0
+"""The restart delay after too many deaths."""
+
+FINISH_S = 5.0
+"""How long the daemon may take to finish its commits and deletions at the end of the job."""
+
+EXIT_WAIT_S = 1.0
+"""How long the daemon may take to exit once it has no work left."""
+
+
+DURABLE_SCANNERS = 4
+"""How many of the job's first agents scan the shared durable tier. More than one, because an agent may be lost."""
+
+
+class DaemonLink:
+    """Supervises one agent's checkpoint daemon. The callbacks run in the trio thread and must not block."""
+
+    def __init__(
+        self,
+        environ: Mapping[str, str],
+        deliver: Callable[[SaveReports | InventoryPart | Unwritable], None],
+        write: Callable[[str, str], None],
+    ) -> None:
+        """
+        Args:
+            environ: The daemon's complete environment, including PERDURE_TOKEN.
+            deliver: Sends a message to the controller.
+            write: Logs a message, given its level and text.
+        """
+        self._environ = dict(environ)
+        self._deliver = deliver
+        self._write = write
+        self._begin: Begin | None = None
+        self._session = 0
+        self._term: ControllerTerm | None = None
+        self._orders_term: ControllerTerm | None = None
+        """The controller that gave `_orders`. It differs from `_term` until a new controller's first directive."""
+        self._orders = NO_ORDERS
+        self._publishing: set[CommitOrder] = set()
+        """The commit orders that have no reply yet."""
+        self._finishing = False
+        self._changed = False
+        """Whether the current daemon was killed because `_begin` changed."""
+        self._wakeup = trio.Event()
+        """Set when there is something to send."""
+        self._drained = trio.Event()
+        """Set when all of the daemon's messages have been read."""
+        self._over = trio.Event()
+        self.pid = 0
+        """The current daemon's pid, or 0 if none is running."""
+
+    # ---- called by the agent ------------------------------------------------------------------------------------
+
+    @property
+    def begun(self) -> bool:
+        return self._begin is not None
+
+    def order(self, orders: DaemonOrders) -> None:
+        """Replace the checkpoint daemon's orders, such as which checkpoints to commit and replicate."""
+        self._orders = orders
+        self._publishing = set(orders.publish)
+        self._wakeup.set()
+
+    def adopt_orders(self) -> None:
+        """Record that the current controller has sent a directive, so that the current orders are its own."""
+        if self._orders_term != self._term:
+            self._orders_term = self._term
+            self._wakeup.set()
+
+    def _current_order(self) -> Order:
+        """Return the daemon's desired state. An older controller's orders must not pass the fence of a newer one."""
+        return Order(self._session, self._orders if self._orders_term == self._term else NO_ORDERS, self._term)
+
+    def begin_session(self, term: ControllerTerm | None = None) -> None:
+        """Make the daemon report its checkpoint inventory to the controller that has just accepted this agent."""
+        self._session += 1
+        self._term = term
+        self._wakeup.set()
+
+    def change(self, begin: Begin) -> None:
+        """Restart the checkpoint daemon if a new controller has changed its settings or this host's address."""
+        if begin == self._begin or self._finishing:
+            return
+        self._begin, self._changed = begin, True
+        if self.pid:
+            os.kill(self.pid, signal.SIGKILL)  # the next daemon gets the same orders
+
+    async def serve(self, begin: Begin) -> None:
+        """Keep a checkpoint daemon running until `finish` or cancellation."""
+        self._begin = begin
+        try:
+            await self._keep_serving()
+        finally:
+            self._over.set()
+
+    async def finish(self) -> None:
+        """At the end of the job, give the checkpoint daemon up to FINISH_S for its last orders, and await its exit."""
+        if self._begin is None:
+            return
+        self._finishing = True
+        self._wakeup.set()
+        works = self._publishing or self._orders.prune or self._orders.sweep or self._orders.training
+        with trio.move_on_after(EXIT_WAIT_S + (FINISH_S if works else 0.0)):
+            await self._over.wait()
+            return
+        left = ", ".join(str(order.save) for order in self._publishing)
+        self._write("error", f"the checkpoint daemon did not exit in time{f'; not committed: {left}' if left else ''}")
+
+    # ---- the daemon process -------------------------------------------------------------------------------------
+
+    async def _keep_serving(self) -> None:
+        restarts = RestartLimiter(RESTARTS, RESTART_WINDOW_S, first_pause_s=BACKOFF_S)
+        while not self._finishing:
+            assert self._begin is not None
+            self._changed = False
+            why = await self._serve_once(self._begin)
+            if self._finishing:
+                return
+            if self._changed:
+                continue
+            now = trio.current_time()
+            restarts.died(now)
+            if restarts.pause_s(now):
+                count = f"{restarts.deaths} failures within {RESTART_WINDOW_S:g} s"
+                await self._back_off(f"the checkpoint daemon {why} ({count})")
+                continue
+            self._write("warning", f"the checkpoint daemon {why}; restarting it")
+            await trio.sleep(RESTART_PAUSE_S)
+
+    async def _back_off(self, why: str) -> None:
+        """Report commit and replication orders as failed for BACKOFF_S, so that the controller does not wait."""
+        pause = f"restarting it in {BACKOFF_S:g} s; until then this agent cannot commit or replicate checkpoints"
+        self._write("error", f"{why}; {pause}")
+        assert self._begin is not None
+        reported: frozenset[CommitOrder | Replicate] = frozenset()
+        until = trio.current_time() + BACKOFF_S
+        while not self._finishing and trio.current_time() < until:
+            orders = (*self._orders.publish, *self._orders.replicate)
+            reports = failures([order for order in orders if order not in reported], self._begin.node, why)
+            reported = frozenset(orders)
+            if reports:
+                self._forward_reports(reports)
+            self._wakeup = trio.Event()
+            with trio.move_on_at(until):
+                await self._wakeup.wait()
+
+    async def _serve_once(self, begin: Begin) -> str:
+        """Run one checkpoint daemon until it exits, and describe how it ended."""
+        self._drained = trio.Event()
+        try:
+            self.pid, ours = self._launch()
+        except OSError as error:
+            return f"could not be started: {error}"
+        pidfd = pidfd_open(self.pid)
+        ours.setblocking(False)
+        stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
+        code: int | None = None
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._send_orders, stream, begin)
+                nursery.start_soon(self._receive_replies, stream)
+                await trio.lowlevel.wait_readable(pidfd)
+                code = exit_code(pidfd, os.WNOWAIT)
+                with trio.move_on_after(EXIT_WAIT_S):
+                    await self._drained.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            stream.socket.close()
+            await reap(self.pid, pidfd)
+            self.pid = 0
+        return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"
+
+    def _launch(self) -> tuple[int, socket.socket]:
+        """Start a checkpoint daemon. Return its pid and the agent's end of its socket. Raises OSError."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            pid = start(
+                [sys.executable, "-P", "-m", "perdure.checkpoint_io.daemon.process", str(theirs.fileno())],
+                env=self._environ,
+                stdout=subprocess.DEVNULL,
+                pass_fds=(theirs.fileno(),),
+                own_session=True,
+            )
+        except OSError:
+            ours.close()
+            raise
+        finally:
+            theirs.close()
+        return claim_child(pid), ours
+
+    async def _send_orders(self, stream: trio.SocketStream, begin: Begin) -> None:
+        """Send the checkpoint daemon its orders whenever they change."""
+        sent: Order | None = None
+        try:
+            await send_frame(stream, encode(begin))
+            while not self._finishing:
+                self._wakeup = trio.Event()
+                order = self._current_order()
+                if order != sent:
+                    await send_frame(stream, encode(order))
+                    sent = order
+                    continue  # the orders may have changed during the send
+                await self._wakeup.wait()
+            order = self._current_order()
+            if order != sent:
+                await send_frame(stream, encode(order))  # new orders may have arrived together with `finish`
+            await send_frame(stream, encode(FinishDaemon(FINISH_S)))
+        except trio.BrokenResourceError:
+            pass  # the daemon died, which `_serve_once` detects through its pidfd
+
+    async def _receive_replies(self, stream: trio.SocketStream) -> None:
+        frames = Frames(stream)
+        try:
+            while (frame := await frames.next()) is not None:
+                self._handle_reply(frame)
+        except BadFrame as error:
+            self._write("error", f"killing the checkpoint daemon, which sent an invalid message: {error}")
+            os.kill(self.pid, signal.SIGKILL)
+        self._drained.set()
+
+    def _handle_reply(self, frame: bytes) -> None:
+        message = decode_from_depot(frame)
+        match message:
+            case FoundSaves():
+                durable = self._begin is not None and self._begin.durable
+                self._deliver(InventoryPart(message.address, message.reports, durable, message.last, message.training))
+            case SaveReports():
+                self._forward_reports(message.reports)
+            case DirectoryProblems():
+                self._deliver(Unwritable(message.bad))
+            case LogLine():
+                self._write(message.level, message.text)
+
+    def _forward_reports(self, reports: tuple[SaveReport, ...]) -> None:
+        answered = {report.save for report in reports if report.event in (SaveEvent.PUBLISHED, SaveEvent.UNPUBLISHED)}
+        self._publishing = {order for order in self._publishing if order.save not in answered}
+        self._deliver(SaveReports(reports))
+
+
+def depot_begin_message(
+    options: AgentOptions, settings: Settings, host: str, keys: JobKeys | None, job: JobIdentity | None = None
+) -> Begin | None:
+    """Return the first message for this agent's daemon, or None if the job saves no checkpoints.
+
+    Args:
+        host: The address at which other nodes reach this host.
+        keys: The keys of the current controller connection, or None if it is not encrypted.
+        job: The identity under which the daemon claims the checkpoint directories.
+    """
+    save, local = settings.save, settings.non_persistent_local_ckpt_dir
+    if save is None and local is None:
+        return None
+    durable = options.order < DURABLE_SCANNERS
+    return Begin(
+        *(options.node, host, save, local, settings.save_timeout, keys, durable, job, this_process() if job else None),
+        lists_all=settings.most_recent_k is not None,
+        ckpt_step=settings.ckpt_step,
+        is_total=settings.save_is_total,
+        listen=listen_address(host, settings.network_interface),
+        trainer_save_dir=settings.trainer_save_dir if save in (None, settings.trainer_save_dir) else None,
+    )
