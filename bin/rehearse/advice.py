@@ -13,6 +13,16 @@ def listed(names: Iterable[str]) -> str:
     return ", ".join(unique[:SHOWN]) + (f" and {len(unique) - SHOWN} more" if unique[SHOWN:] else "")
 
 
+def fix_for_failure(reason: str) -> str:
+    """Return advice for a job that works without faults, but fails for `reason` after one."""
+    if "UnboundLocalError" in reason or "NameError" in reason:
+        return f"A resume skips the step that sets this variable. Keep it in a dict, and pass that {ADD}."
+    return (
+        "The error occurs only after a restart. Check what the failing line needs from earlier steps, or from objects "
+        "that are created outside the resilient function. --keep preserves the full output."
+    )
+
+
 def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Collection[str]) -> str:
     """Return advice for `mismatch`. `changing` has the entries that training changes, `given` the state's objects."""
 
@@ -35,7 +45,7 @@ def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Coll
     if any(name.startswith("random.") for name in differing):
         advice = (
             "The random numbers differ. Use round.steps, or else build the state with exact_state, restore it directly "
-            "before the loop, and save at the very end of a step, after any evaluation. "
+            "before the loop, and move save and should_stop to the end of the step, after any evaluation. "
         )
     if "batch" in differing:
         advice += "The batches differ. Pass the loader to round.steps, or add it to the state as a ResumableLoader. "

@@ -99,8 +99,7 @@ class ScriptLauncher:
         with open(log, errors="replace") as output:
             run.output = "\n".join(excerpt(line.rstrip(), OUTPUT_COLUMNS) for line in deque(output, OUTPUT_LINES))
         ends = [end for path in run_dir.rglob("verdict.json") if (end := JobEnd.read(path))]
-        run.code, run.reason = code or 0, ends[-1].reason if ends else run.output.rpartition("\n")[2]
-        run.reason = run.reason.partition("; no restart is allowed")[0]  # that setting is not the user's
+        run.code, run.reason = code or 0, _reason_of(ends[-1]) if ends else run.output.rpartition("\n")[2]
         if code is None:
             run.code, run.reason = ExitCode.NO_PROGRESS, f"no rank reported a step for {self.timeout_s:g} s (--timeout)"
         return has_stopped and code in (ExitCode.COMPLETED, ExitCode.TERMINATED, ExitCode.REQUEUE)
@@ -153,6 +152,12 @@ class _RunWatch:
             end = "\n" if is_last or not is_terminal else ""
             with suppress(OSError):  # the terminal may have been closed
                 print(f"\r\x1b[K{text}" if is_terminal else text, end=end, file=sys.stderr, flush=True)
+
+
+def _reason_of(end: JobEnd) -> str:
+    if end.code == ExitCode.STATE_MISMATCH and "Traceback" not in end.cause:
+        return end.cause.rstrip().removesuffix(":")  # its further lines list the entries and their fixes
+    return end.reason.partition("; no restart is allowed")[0].removesuffix(":")  # that setting is not the user's
 
 
 def _kill_marked(mark: bytes) -> None:

@@ -46,7 +46,7 @@ class FaultPlanner:
         planned: dict[int, PlannedFault] = {}
         stop_at, kill_at = next(self._places)
         if "stop" in kinds:
-            step = self._quiet_step(self._steps, stop_at)
+            step = self._busy_step(stop_at)
             planned[step] = PlannedFault("stop", step, self._ranks[0])
         if "kill" in kinds and (free := self._free(self._steps, planned)):
             step = self._quiet_step(free, kill_at)
@@ -71,6 +71,12 @@ class FaultPlanner:
         """Return the lines of ordinary steps, beginning a third into a step, which tends to be the forward pass."""
         usual = [each for each in self.lines.values() if len(each) == len(self._steps)]
         return usual[len(usual) // 3 :]
+
+    def _busy_step(self, fraction: float) -> int:
+        """Return a step up to `fraction` of the run that rare lines follow, because a stop there may skip them."""
+        target = int(fraction * len(self._steps))
+        steps = self._steps[min(target, 1) : target + 1]
+        return max(steps, key=lambda step: (sum(step in each for each in self.lines.values()), step))
 
     def _quiet_step(self, steps: Sequence[int], fraction: float) -> int:
         """Return a step near `fraction` of the run that the rare lines do not need."""

@@ -12,7 +12,7 @@ from statistics import median
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
 from ...worker_runtime.rehearsal.records import EndRecord, LeakRecord, PlannedFault, SaveRecord, StepRecord
-from .advice import ADD, likely_fix, listed
+from .advice import ADD, fix_for_failure, likely_fix, listed
 from .comparison import Mismatch, StateEntry, UndisturbedState
 from .planning import FaultPlanner, lines_of
 from .report import FAULT_NAMES, RehearsalReport, ReportedDifference, ReportedFault
@@ -100,8 +100,7 @@ class _Rehearsal:
             return _unusable(run)
         if run.code:
             text = f"the job did not recover, and ended with code {run.code}: {run.reason}"
-            fix = "Make the resilient function safe to call again, and create its models and process groups inside it."
-            return RehearsalReport("differs", text, cause=cause, fix=fix, output=run.output)
+            return RehearsalReport("differs", text, cause=cause, fix=fix_for_failure(run.reason), output=run.output)
         if (text := self._other_end(run)) and not state.is_nondeterministic():
             fix = f"Keep the values that end the loop, such as a count of epochs, in a dict, and pass that {ADD}."
             return RehearsalReport("differs", text, cause=cause, fix=fix)

@@ -58,6 +58,8 @@ class _RoundProgress:
     began: float = 0.0
     """When the running step began, moved forward by the time of its saves."""
     is_saving: bool = False
+    first_save: Saving | None = None
+    """The first checkpoint of a round that began without one."""
 
 
 class RankProbe:
@@ -108,7 +110,7 @@ class RankProbe:
         step = original(checkpointer, state, **options)
         if not self._now.has_loop and self._frameworks.state is None:
             self._now.given = state if self._now.given is None else {**self._now.given, **state}
-        self._tracer.start()
+            self._tracer.start()  # before the first `round.update`, which may chain to it
         return step
 
     def _update(self, original: Any, round: Any, step: Any, state: Any) -> Any:
@@ -138,9 +140,7 @@ class RankProbe:
         seconds = time.monotonic() - began
         self._write(SaveRecord(began, now.round.rank, seconds))
         if self._plan.faults and now.round.resume is None and isinstance(result, Saving):
-            # Otherwise a fast script could have all its faults before any checkpoint is complete.
-            with now.round.pause(max=WAIT_S):
-                result.wait(WAIT_S)
+            now.first_save = now.first_save or result
         now.began += seconds
         return result
 
@@ -165,6 +165,7 @@ class RankProbe:
         sys.settrace(None)
         try:
             self._record_step(number)
+            self._await_first_save(number)
             self._prepare_fault(number)
         finally:
             sys.settrace(tracer)
@@ -224,6 +225,16 @@ class RankProbe:
         raise SystemExit(0)
 
     # ---- faults -----------------------------------------------------------------------------------------------
+
+    def _await_first_save(self, step: int) -> None:
+        """Keep a fast script from having all its faults before any checkpoint is complete.
+
+        A wait within the saved step would make the checkpointer copy the state earlier than in a real job.
+        """
+        now = self._now
+        if now.first_save is not None and now.first_save.save.step < step:
+            with now.round.pause(max=WAIT_S):
+                now.first_save.wait(WAIT_S)
 
     def _prepare_fault(self, step: int) -> None:
         round = self._now.round

@@ -6,9 +6,12 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, cast
+
+import torch
 
 from .records import SourceLine
 from .source import fallible_lines
@@ -36,6 +39,10 @@ class LineTracer:
         self._visits: Counter[tuple[CodeType, int]] = Counter()
         self._target: tuple[SourceLine, int, Callable[[], None]] | None = None
         self._pid = os.getpid()
+        # Inside a compiled model, torch would try to compile the trace functions too.
+        uncompiled: Any = cast("Any", torch.compiler).disable
+        self._on_new_call, self._on_line = uncompiled(self._trace_call), uncompiled(self._trace_line)
+        import_module("torch._dynamo.eval_frame").skip_code(self._on_call.__code__)  # much faster than the wrapper
 
     def start(self) -> None:
         """Trace the running functions and all later calls. Call this after the setup, because tracing is slow."""
@@ -68,6 +75,12 @@ class LineTracer:
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
         code = frame.f_code
+        if self._user_files.get(code.co_filename) is False and code.co_name not in FRAMEWORK_STEPS:
+            return None
+        return self._on_new_call(frame)
+
+    def _trace_call(self, frame: FrameType) -> Any:
+        code = frame.f_code
         is_user = self._user_files.get(code.co_filename)
         if is_user is None:
             is_user = self._user_files[code.co_filename] = self._is_user_code(code)
@@ -76,7 +89,7 @@ class LineTracer:
         is_saving = any(each.f_code.co_filename.startswith(SAVING) for each, _ in traceback.walk_stack(frame))
         return None if is_saving or code.co_name.startswith("<") else self._on_line  # imports and comprehensions
 
-    def _on_line(self, frame: FrameType, event: str, argument: object) -> Any:
+    def _trace_line(self, frame: FrameType, event: str, argument: object) -> Any:
         if event == "line":
             place = frame.f_code, frame.f_lineno
             self._visits[place] += 1

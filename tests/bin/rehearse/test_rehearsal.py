@@ -55,6 +55,10 @@ def test_every_kind_of_fault_fits_into_a_short_script(steps, lines):
     assert {each.kind for each in report.faults} == {"exception", "kill", "stop"}
 
 
+def test_the_stop_precedes_an_evaluation():
+    assert [each.after_step for each in rehearse(Script(), 1).faults if each.kind == "stop"] == [19]
+
+
 def test_further_runs_are_only_for_untested_lines():
     short, long = Script(), Script(lines=40)
     assert rehearse(short, 3).untested_lines == rehearse(long, 3).untested_lines == []
