@@ -108,10 +108,12 @@ def imports_of(path: Path) -> Iterator[str]:
 def test_packages_import_only_allowed_layers() -> None:
     wrong: list[str] = []
     for path in files_of(*PACKAGE_FOLDERS):
-        home = path.relative_to(ROOT).parts[0]
+        allowed = MAY_IMPORT[path.relative_to(ROOT).parts[0]]
+        if path.match("integrations/pytorch/*.py"):  # these implement a part of the public API
+            allowed = allowed | {"worker_runtime"}
         for module in imports_of(path):
             first, _, rest = module.partition(".")
-            if first == "perdure" and rest.split(".")[0] not in MAY_IMPORT[home]:
+            if first == "perdure" and rest.split(".")[0] not in allowed:
                 wrong.append(f"{name_of(path)} imports {module}")
     assert wrong == []
 
