@@ -23,7 +23,10 @@ from perdure.checkpoint_io.saving import rescue
 from perdure.worker_runtime.rescue import state_backups, updates
 
 WIDTH = 160
-"""Makes the weight matrices too large to be copied in each step."""
+"""Makes the weight matrices too large to be copied in each step.
+
+    end: after the step's save.
+    """
 STEPS_OF_A_ROUND = 3
 
 
@@ -143,7 +146,7 @@ def _nothing(*arguments):
     pass
 
 
-def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothing, inside=_nothing):
+def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothing, inside=_nothing, end=_nothing):
     """plans: each round's faults, which occur in its third step. begin, change, inside: before, after, in each step."""
     Training.inside = staticmethod(inside)
     state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
@@ -170,11 +173,13 @@ def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothin
             round.ping(step)
             if round.checkpointer.due(step):
                 round.checkpointer.save(step, training.state)
+            end(training, step)
         digest, reference = training.digest(), Training(round, kind, where)
         for each in range(1, step + 1):
             reference.forward().backward()
             reference.update()
             change(reference, each)
+            end(reference, each)
             round.ping(step)
         emit("finished", round, step=step, digest=digest, reference=reference.digest())
 

@@ -118,6 +118,13 @@ def test_a_rank_that_evaluates_alone_and_dies_is_rescued_only_after_its_evaluati
     assert reasons(job) == ["no surviving replica has the state of rank 0"]
 
 
+def test_a_periodic_checkpoint_includes_the_evaluation_that_follows_its_save(start):
+    evaluate = 'end=lambda training, step: step % 3 or (rescue_kit.Faults.current.at("evaluation"), torch.rand(1))'
+    job = start("ddp", [[("evaluation", "raise", 1)], [("next", "kill", 0)]], evaluate, local=False, save_interval=3)
+    assert_same_bits(job)
+    assert [each.more["step"] for each in job.events("resumed", rank=1)] == [0, 0, 3]
+
+
 def test_a_value_that_first_differs_in_the_last_update_is_not_taken_from_the_replica(start):
     local = "inside=lambda seen: seen['batches'] == 2 and seen.update(loss=torch.distributed.get_rank() / 2)"
     job = start("ddp", [[("forward", "kill", 1)]], local)

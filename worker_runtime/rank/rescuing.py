@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...protocol.checkpoints import SaveId
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
@@ -26,6 +27,7 @@ from .checkpoints import Checkpoints
 from .interrupt import FunctionCall, RoundInterrupted
 
 if TYPE_CHECKING:
+    from ...checkpoint_io.saving.handle import Saving
     from ..rescue.updates import State, Updates
 
 POLL_S = 0.05
@@ -115,6 +117,18 @@ class Rescuing:
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         if self._updates is not None:
             self._updates.compare(step, saved)
+
+    def defer(
+        self, save: SaveId, state: Mapping[str, Any], copy: "Callable[[Mapping[str, Any]], Saving | None]"
+    ) -> "Saving | None":
+        """See `Updates.defer`. A save inside `Round.atomic` stays there."""
+        if self._updates is None or self.call.depth or get_ident() != main_thread().ident:
+            return None
+        return self._updates.defer(save, state, copy)
+
+    def copy_deferred(self) -> None:
+        if self._updates is not None:
+            self._updates.copy_deferred()
 
     @property
     def refusal(self) -> str:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Protocol
 
-from .line_events import report_lines
+from .line_events import are_lines_reported, report_lines
 from .loops import Loop, loops_around
 
 _NO_TRAINERS = ("contextlib", "torch")
@@ -30,6 +30,9 @@ class StepEnd(Protocol):
 
     def record(self) -> None:
         """Record the state, because this may be the boundary."""
+
+    def copy_deferred(self) -> None:
+        """Complete a save that waits for the boundary, because the trainer leaves its loop instead."""
 
     def small_state(self) -> object:
         """Return a value that changes if the state does."""
@@ -67,6 +70,7 @@ class BoundarySearch:
         self._after_loop: object = None
         """The state when the innermost loop ended, or None if the step's own code has left that loop."""
         self._stop_reports: Callable[[], None] | None = None
+        self.has_left_loop = False
         self._pid, self._handled = os.getpid(), sys.exception()
 
     def start(self) -> None:
@@ -80,6 +84,17 @@ class BoundarySearch:
         if self._stop_reports is not None:
             self._stop_reports()
             self._stop_reports = None
+
+    @property
+    def is_nested(self) -> bool:
+        """Whether the state was recorded in an inner loop."""
+        return len(self._loops) > 1 or self._phase is _Phase.AT_OUTER_HEAD
+
+    @property
+    def will_record(self) -> bool:
+        """Whether the boundary is still ahead, and there is evidence that it will be noticed."""
+        is_ahead = self._phase in (_Phase.AFTER_UPDATE, _Phase.AFTER_LOOP)
+        return is_ahead and are_lines_reported() and sys.exception() is self._handled
 
     def note_checkpoint(self) -> None:
         """The trainer saves this step here, if it is due."""
@@ -107,7 +122,10 @@ class BoundarySearch:
                 self._end(is_finished=self._after_loop is not None and self._after_loop == self._step.small_state())
 
     def _leave_loop(self, frame: FrameType, offset: int) -> None:
+        if sys.exception() is self._handled or isinstance(sys.exception(), SystemExit):
+            self._step.copy_deferred()
         del self._loops[0]
+        self.has_left_loop = True
         if not self._loops:
             self.stop()
             self._step.abandon("has left its loop before the end of the step")

@@ -10,16 +10,15 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from inspect import currentframe
+from inspect import currentframe, isfunction
 from types import FrameType
 from typing import Any
 
 RETURNED = -1
-"""Reported instead of an offset when the frame returns."""
+"""Reported instead of an offset when the frame returns, but not when it yields or raises."""
 
 _monitoring: Any = getattr(sys, "monitoring", None)
 _UNASSIGNED_TOOLS = (4, 3)
-_YIELD = dis.opmap["YIELD_VALUE"]
 _TRACE_NOTHING: Any = ().__init__
 """Accepts any arguments and returns None. Unlike a Python function, it has no frame for `torch.compile` to capture."""
 
@@ -31,6 +30,15 @@ def report_lines(frame: FrameType, report: Callable[[int], None]) -> Callable[[]
     """
     tool = _tool()
     return _Tracer(frame, report).stop if tool is None else _monitor(tool, frame, report)
+
+
+def are_lines_reported() -> bool:
+    """Whether no tracer that may be written in C suppresses the reports."""
+    return _tool() is not None or sys.gettrace() is _TRACE_NOTHING or isfunction(_function_of(sys.gettrace()))
+
+
+def _function_of(method: object) -> object:
+    return getattr(method, "__func__", method)
 
 
 @cache
@@ -72,7 +80,7 @@ class _Tracer:
             self._other = self._other(frame, event, argument) or self._other
         if event == "line":
             self._report(frame.f_lasti)
-        elif event == "return" and frame.f_code.co_code[frame.f_lasti] != _YIELD:
+        elif event == "return" and dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_"):
             self._report(RETURNED)
 
     def stop(self) -> None:

@@ -11,7 +11,7 @@ buffers or its hyperparameters are pickled, and `rewound` writes them back into 
 import ctypes
 import io
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
@@ -168,9 +168,13 @@ def _parts(module: nn.Module) -> ModuleParts:
         for name in owner._buffers
         if name not in owner._non_persistent_buffers_set
     }
-    # FSDP1's state dict gathers the parameters, which must not happen in every step.
-    is_deferred = is_ordinary(module) or any(type(m).__name__ == "FullyShardedDataParallel" for m in inside.values())
+    is_deferred = is_ordinary(module) or has_fsdp1(inside.values())
     return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_deferred)
+
+
+def has_fsdp1(modules: Iterable[nn.Module]) -> bool:
+    """Its state dict gathers the parameters, which must not happen in every step, and depends on a context manager."""
+    return any(type(each).__name__ == "FullyShardedDataParallel" for each in modules)
 
 
 def _structure(parts: ModuleParts) -> object:

@@ -69,7 +69,8 @@ class _OptimizerWatch:
 class _Identity(weakref.ref[Tensor]):
     """Equal to a reference to the same living tensor. An `id` would be reused by the next gradient."""
 
-    __hash__ = weakref.ref.__hash__
+    def __hash__(self) -> int:
+        return id(self())
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Identity) and self() is other()
@@ -110,6 +111,15 @@ class Modes:
         return is_new and _modes(snapshot) != self._at_update
 
 
+def modules_of(snapshot: Snapshot) -> Snapshot:
+    """Return the part that `Modes` needs: the modules, and the entry of `exact_state` that saves their modes."""
+    savers = {name: each for name, each in snapshot.wrappers.items() if hasattr(each, "at_boundary")}
+    return Snapshot(modules=snapshot.modules, wrappers=savers)
+
+
 def _modes(snapshot: Snapshot) -> list[bool]:
+    if saver := next(iter(snapshot.wrappers.values()), None):
+        # Before a boundary, `ModuleState` does not save that a whole model is in evaluation mode.
+        return [] if saver.at_boundary else [parts.module.training for parts in snapshot.modules]
     modes = [each.training for parts in snapshot.modules for each in parts.submodules]
     return modes + [each.requires_grad for parts in snapshot.modules for each in parts.parameters]

@@ -21,6 +21,8 @@ from typing import Any, Protocol, cast
 
 import torch.distributed as dist
 
+from ...checkpoint_io.saving.handle import Saving
+from ...protocol.checkpoints import SaveId
 from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
@@ -28,11 +30,12 @@ from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
 from .backup_links import Capsule
 from .boundary import BoundarySearch
-from .differences import differences
+from .deferred_save import DeferredSaving
 from .loops import Loop
-from .snapshot import Snapshot, Snapshots, rewound
+from .own_checkpoints import OwnCheckpoints
+from .snapshot import Snapshot, Snapshots, has_fsdp1, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
-from .unsaved import Modes, PendingGradients
+from .unsaved import Modes, PendingGradients, modules_of
 from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
@@ -51,7 +54,6 @@ HOST_BYTES_PER_S = 50e6
 """The first update gets more time for parameters on the CPU. One core runs a first AdamW step several times as fast."""
 
 _FALLS_BACK = "faults lose the steps since the last checkpoint while the trainer"
-_SAVE_LAST = "make these calls the last statements of the loop, or use round.steps"
 _MODES = "has changed requires_grad or a module's training mode, which a resume might not repeat"
 
 
@@ -93,8 +95,6 @@ class _Step:
     recorded: its state at the boundary.
     is_inferred: the boundary is searched for in the trainer's loop.
     is_asked: the trainer has called `due` or `save` for it.
-    checkpointed: the small state at such a call before the boundary.
-    saved: the tensors at a call of `save` before the boundary.
     """
 
     number: int
@@ -104,8 +104,6 @@ class _Step:
     recorded: tuple[Snapshot, TensorWatch] | None = None
     is_inferred: bool = False
     is_asked: bool = False
-    checkpointed: bytes = b""
-    saved: TensorWatch | None = None
 
 
 class Updates:
@@ -116,6 +114,7 @@ class Updates:
         self._snapshots = Snapshots()
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
         self._gradients, self._modes = PendingGradients(), Modes()
+        self._own = OwnCheckpoints(hooks.refuse, hooks.warn)
         self._surveyed = Snapshot()
         """Has only the modules."""
         self._exchange: BackupExchange | None = None
@@ -132,6 +131,7 @@ class Updates:
     def close(self) -> None:
         """Stop observing the trainer and the replicas. A rescue is still possible."""
         self._stop_search()
+        self._own.forget_step()
         self._gradients.close()
         if self._exchange is not None:
             self._exchange.close()
@@ -143,6 +143,7 @@ class Updates:
             return
         if self._search is not None:
             self.abandon("was not seen to return to the top of its loop, as under a debugger or a coverage tool")
+        self._own.forget_step()
         self._hooks.call.await_device()
         if self._count % SURVEY_EVERY == 0:
             self._survey(state)
@@ -169,7 +170,7 @@ class Updates:
         hooks = self._hooks
         self._snapshots.forget_modules()
         snapshot = self._take(state)
-        self._surveyed = Snapshot(modules=snapshot.modules)
+        self._surveyed = modules_of(snapshot)
         self._gradients.watch(snapshot)
         if self._exchange is not None:
             return
@@ -266,6 +267,11 @@ class Updates:
         else:
             self._hooks.call.await_device()
         self._hooks.call.shield(self._shield_s, even_if_wanted=True)  # an evaluation may have used it up
+        search, self._search = self._search, None  # this copy needs no comparison with the boundary
+        try:
+            self.copy_deferred()
+        finally:
+            self._search = search
         snapshot = self._take(step.state)
         step.recorded = snapshot, TensorWatch(snapshot)
 
@@ -281,7 +287,10 @@ class Updates:
         assert self._exchange is not None
         snapshot, watch = step.recorded
         self._modes.note_boundary(self._surveyed)
-        obstacle = self._compare_with_checkpoint(step, snapshot, watch) or (_MODES if self._modes.have_changed else "")
+        obstacle = self._own.compare(step.number, snapshot, watch) or (_MODES if self._modes.have_changed else "")
+        is_nested = self._search is not None and self._search.is_nested
+        if is_nested and not step.is_asked and not self._own.resumes_in_inner_loop(snapshot):
+            obstacle = "has called neither due nor save in its inner loop, so it may be unable to resume there"
         if self._gradients.exist():
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         if not obstacle and not self._hooks.refusal:
@@ -323,30 +332,39 @@ class Updates:
                 numbers = f"step {step.number} to round.update, and then step {number} to due or save"
                 self._hooks.refuse(f"passes {numbers}: use the same number")
             return
+        if not step.is_asked:
+            is_after_loop = self._search is not None and self._search.has_left_loop
+            self._own.after_inner_loop |= is_after_loop
+            self._own.in_inner_loop |= self._search is not None and not is_after_loop
         step.is_asked = True
-        if self._search is None:
-            return
-        self._search.note_checkpoint()
-        if step.saved is None and (saved is not None or self._count <= EARLY_STEPS):
-            snapshot = self._take(step.state)
-            step.checkpointed, step.saved = snapshot.data, None if saved is None else TensorWatch(snapshot)
+        if self._search is not None:
+            self._search.note_checkpoint()
+            if saved is not None or self._count <= EARLY_STEPS:
+                self._own.note_call(self._take(step.state), copies=saved is not None)
 
-    def _compare_with_checkpoint(self, step: _Step, snapshot: Snapshot, watch: TensorWatch) -> str:
-        """Report changes between `due` or `save` and the boundary. Return the obstacle to a rescue, if any."""
-        found = differences(step.checkpointed, snapshot.data) if step.checkpointed else []
-        for name, then, now in found:
-            if type(then) is type(now) is int and (then, now) == (step.number, step.number + 1):
-                # A resumed trainer probably adds one to the saved counter, which would be wrong for a rescue.
-                self._hooks.refuse(f"advances {name!r} after its call of due or save: {_SAVE_LAST}")
-        if found:
-            what = "its random number generators" if ".random.generators" in found[0][0] else repr(found[0][0])
-        elif step.saved is not None and step.saved.fingerprint != watch.fingerprint:
-            what = "a parameter or another large tensor"
+    def defer(
+        self, save: SaveId, state: Mapping[str, Any], copy: Callable[[Mapping[str, Any]], Saving | None]
+    ) -> Saving | None:
+        """Call `copy` at the boundary, and return a handle for its result. Return None if it must be called now."""
+        step, search = self._step, self._search
+        if step is None or search is None or not search.will_record or step.number != save.step:
+            return None
+        if self._hooks.refusal or self._own.deferred or any(has_fsdp1(m.submodules) for m in self._surveyed.modules):
+            return None
+        given, watched = dict(state), entries_of_state(step.state)
+        if isinstance(step.state, Mapping):
+            is_same = all(name in given and given[name] is each for name, each in watched.items())
         else:
-            return ""
-        change = f"changes {what} after its call of due or save"
-        self._hooks.warn(f"the trainer {change}, and a resume from that checkpoint skips the change: {_SAVE_LAST}")
-        return "" if step.saved is None else change  # the shards of a rescue would be mixed with the saved ones
+            is_same = {name: type(each) for name, each in watched.items()} == {k: type(v) for k, v in given.items()}
+        if not is_same or not self._own.may_defer(step.number, lambda: self._take(step.state)):
+            return None
+        self.compare(step.number, None)
+        self._own.deferred = DeferredSaving(save, lambda: copy({**given, **entries_of_state(step.state)}))
+        return self._own.deferred
+
+    def copy_deferred(self) -> None:
+        if self._own.deferred is not None:
+            self._own.deferred.copy()
 
     # ---- after a fault --------------------------------------------------------------------------------------------
 

@@ -6,13 +6,9 @@ Hashing them in every step would cost as much as a checkpoint. Three cheaper che
 - A sample of every tensor, spread over its rows and columns. It misses such a write to a few other elements.
 - A hash of the large buffers, which must not change at all, at the first update of a round and after a fault. Their
   version counters are useless, because DDP broadcasts them in each forward pass.
-
-The samples are views, which one `cat` for each device and type collects. So the host waits for a GPU once.
 """
 
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
-from math import gcd
 from typing import Any, cast
 
 import torch
@@ -23,10 +19,9 @@ from xxhash import xxh3_64_intdigest
 from ...checkpoint_io.restore.allocate import tensors_held_by
 from ..results.reading import read
 from ..results.signature import signature
-from .snapshot import ModuleParts, Snapshot, is_copied, read_bytes
+from .sampling import sample
+from .snapshot import ModuleParts, Snapshot, is_copied
 
-SAMPLED_ELEMENTS = 64
-"""The approximate size of a tensor's sample. Each element costs a cache miss."""
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _PLAIN = (Tensor, nn.Parameter)
 
@@ -43,7 +38,7 @@ class TensorWatch:
         self._versions = versions(self._tensors)
         self._addresses = [each.data_ptr() for each in parts]
         self._optimized = [[id(each) for each in group["params"]] for group in _parameter_groups(snapshot)]
-        self.fingerprint = xxh3_64_intdigest(_sample([*parts, *_readable(_large_buffers(snapshot).values())]))
+        self.fingerprint = xxh3_64_intdigest(sample([*parts, *_readable(_large_buffers(snapshot).values())]))
 
     def changed(self, snapshot: Snapshot) -> str:
         """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
@@ -111,7 +106,7 @@ def has_nan(snapshot: Snapshot) -> bool:
 
 def are_zero(tensors: Sequence[Tensor]) -> bool:
     """Whether the samples of all tensors are zero."""
-    return all(each.layout is torch.strided for each in tensors) and not _sample(_readable(tensors)).strip(b"\0")
+    return all(each.layout is torch.strided for each in tensors) and not sample(_readable(tensors)).strip(b"\0")
 
 
 def host_bytes(snapshot: Snapshot) -> int:
@@ -129,30 +124,6 @@ def _hash(tensors: Sequence[Tensor]) -> int:
     return xxh3_64_intdigest(f"{[(each.dtype, each.shape) for each in parts]} {values}".encode()) >> 1
 
 
-def _sample(parts: Sequence[Tensor]) -> bytes:
-    views: dict[object, list[Tensor]] = {}
-    with torch.no_grad():
-        for each in parts:
-            view = each.as_strided(*_sample_layout(each.shape, each.stride()))
-            views.setdefault((each.device, each.dtype), []).append(view)
-        return b"".join(read_bytes([torch.cat(group) for group in views.values()]))
-
-
-@lru_cache(maxsize=4096)
-def _sample_layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[tuple[int], tuple[int]]:
-    """Return the size and the stride of a tensor's sample. If its memory has gaps, that is of its longest even run."""
-    runs = [(min(shape.numel(), 1), 1)]
-    for stride, length in sorted(zip(strides, shape, strict=True)) if shape.numel() else ():
-        count, unit = runs[-1]
-        if stride and length > 1:
-            runs.append((count * length, unit) if stride == count * unit else (length, stride))
-    count, unit = max(runs)
-    spacing = max(count // SAMPLED_ELEMENTS, 1)
-    while gcd(spacing, count) > 1:  # or all elements might be in one column
-        spacing -= 1
-    return (-(-count // spacing),), (spacing * unit,)
-
-
 def _readable(tensors: Iterable[Any]) -> list[Tensor]:
     """Return the plain tensors that hold the data, such as a DTensor's shard, or the codes of a quantized tensor."""
     parts: list[Tensor] = []
@@ -167,6 +138,7 @@ def _readable(tensors: Iterable[Any]) -> list[Tensor]:
 
 
 def _inner_tensors(tensor: Any) -> list[Tensor]:
+    inside: list[Any]
     if hasattr(tensor, "__tensor_flatten__"):
         inside = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
     elif nn.parameter.is_lazy(tensor):
@@ -174,7 +146,7 @@ def _inner_tensors(tensor: Any) -> list[Tensor]:
     elif tensor.__torch_dispatch__ is cast("Any", Tensor).__torch_dispatch__:
         inside = [tensor.as_subclass(Tensor)]
     else:
-        inside = [each for each in vars(tensor).values() if type(each) in _PLAIN]
+        inside = [each for each in tensor.__dict__.values() if type(each) in _PLAIN]
     return [each for each in inside if isinstance(each, Tensor)]
 
 

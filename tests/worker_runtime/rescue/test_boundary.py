@@ -29,6 +29,9 @@ class Trace:
     def abandon(self, why):
         self("X")
 
+    def copy_deferred(self):
+        pass
+
     def small_state(self):
         return self.text.count("c")
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from perdure.protocol.checkpoints import SaveId
 from perdure.worker_runtime.rescue.boundary import enclosing_loops
 from perdure.worker_runtime.rescue.updates import Updates
 
@@ -89,7 +90,7 @@ REFUSED = [
     ("end3", Trainer.backward, "gradients that no optimizer has used"),
     ("start2", lambda t: t.layer.requires_grad_(False), "requires_grad"),
     ("end3", lambda t: t.model.eval(), "training mode"),
-    ("end3", lambda t: (t.updates.compare(3, t.state), t.set_rate(1.0)), "changes 'optimizer.0.lr' after its call"),
+    ("end3", lambda t: (t.updates.compare(3, t.state), t.set_rate(1.0)), "changes 'optimizer.0.lr' after its save"),
 ]
 
 
@@ -137,3 +138,68 @@ def test_state_dict_hooks_run_at_the_boundary(name):
     trainer.state[name].register_state_dict_post_hook(lambda owner, state, *_: state.update(at=trainer.step))
     assert trainer.offer().refusal == ""
     assert trainer.updates.state_of(0)[name].state_dict()["at"] == 3
+
+
+class Saver(Trainer):
+    """Records the tokens of each copy."""
+
+    def __init__(self):
+        super().__init__()
+        self.copies = []
+
+    def save(self):
+        self.saving = self.updates.defer(SaveId(self.step, 0, 0), self.state, lambda s: self.copies.append(s["tokens"]))
+
+    def count(self):
+        self.state["tokens"] = 100
+
+
+@pytest.mark.parametrize(
+    ("rest", "copies"), [(Saver.count, [100]), (fail, []), (lambda t: (t.saving.wait(0), t.count()), [0])]
+)
+def test_a_save_copies_at_the_boundary_unless_it_is_waited_for(rest, copies):
+    trainer = Saver()
+    trainer.offer(after1=Saver.save, end1=rest)
+    assert (trainer.copies, trainer.saving.step, trainer.saving.done) == (copies, 1, True)
+
+
+def test_a_save_before_a_break_copies_before_the_code_after_the_loop():
+    def loop(actions):
+        for trainer.step in (1, 2):
+            with trainer.update(trainer.step):
+                pass
+            trainer.save()
+            if trainer.step == 1:
+                break
+        trainer.count()
+
+    trainer = Saver()
+    trainer.loop = loop
+    trainer.offer()
+    assert trainer.copies == [0]
+
+
+def test_a_save_is_not_deferred_past_what_may_be_the_step_counter():
+    trainer = Saver()
+    trainer.offer(start1=lambda t: t.state.update(step=1), after1=Saver.save)
+    assert trainer.saving is None
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_due_inside", "is_rescued"), [(4, False, True), (5, False, False), (5, True, True)]
+)
+def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault, is_due_inside, is_rescued):
+    def loop(actions):
+        for epoch in ((1, 2, 3), (4, 5, 6)):
+            for step in epoch:
+                if step == fault:
+                    raise Fault
+                with trainer.update(step):
+                    pass
+                if is_due_inside:
+                    trainer.updates.compare(step, None)
+            trainer.updates.compare(step, trainer.state)
+
+    trainer = Trainer()
+    trainer.loop = loop
+    assert (trainer.offer().refusal == "") == is_rescued

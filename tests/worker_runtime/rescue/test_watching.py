@@ -39,5 +39,5 @@ def test_a_sample_covers_the_last_rows_and_stays_inside_its_view():
     watch = TensorWatch(snapshot)
     memory.data[1, :, 8:] = 1
     assert not watch.changed(snapshot)
-    memory.data[0, -32:, 1:] = 1
+    memory.data[0, -64:, 1:] = 1
     assert watch.changed(snapshot)

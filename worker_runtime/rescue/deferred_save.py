@@ -1,0 +1,53 @@
+"""A call of `save` whose copy waits for the step boundary, so that a resume skips none of the code after the call."""
+
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+from ...checkpoint_io.saving.handle import Saving
+from ...protocol.checkpoints import SaveId, Tier
+
+
+class DeferredSaving(Saving):
+    """Stands in for the handle of such a save. If the main thread asks for a result, the copy is made at once."""
+
+    def __init__(self, save: SaveId, copy: Callable[[], Saving | None]) -> None:
+        self.save = save
+        self._copy: Callable[[], Saving | None] | None = copy
+        self._handle = Saving(save, [Tier.DURABLE])
+        self._decided = threading.Event()
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    def __getattr__(self, name: str) -> Any:
+        self.copy()
+        return getattr(self._handle, name)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.copy()
+        began = monotonic()
+        return self._decided.wait(timeout) and self._handle.wait(timeout and timeout - (monotonic() - began))
+
+    def copy(self) -> None:
+        """Copy the state now, unless that has happened or this is not the main thread."""
+        if self._copy is None or threading.current_thread() is not threading.main_thread():
+            return
+        copy, self._copy, handle = self._copy, None, None
+        try:
+            handle = copy()
+        finally:
+            self._decide(handle, "the checkpoint was skipped")
+
+    def drop(self) -> None:
+        if self._copy is not None:
+            self._copy = None
+            self._decide(None, "its step did not finish")
+
+    def _decide(self, handle: Saving | None, failure: str) -> None:
+        if handle is None:
+            self._handle.settle(Tier.DURABLE, failure)
+        else:
+            self._handle = handle
+        self._decided.set()

@@ -1,0 +1,83 @@
+"""Relates the calls of `due` and `save` in a trainer's own loop to its step boundaries.
+
+A checkpoint should hold the state of the boundary, so the copy of a `save` before it is deferred if possible. The
+places of the calls also show from where the trainer can resume.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from ...checkpoint_io.state.kinds import entries_of
+from .deferred_save import DeferredSaving
+from .differences import differences
+from .snapshot import Saved, Snapshot, small_tree
+from .watching import TensorWatch
+
+_SAVE_LAST = "move due and save to the end of the loop, or use round.steps"
+
+
+class OwnCheckpoints:
+    """The trainer's checkpoints in one round.
+
+    deferred: the latest save whose copy was deferred.
+    in_inner_loop, after_inner_loop: where the trainer has called `due` or `save`.
+    """
+
+    def __init__(self, refuse: Callable[[str], None], warn: Callable[[str], None]) -> None:
+        self._refuse, self._warn = refuse, warn
+        self.deferred: DeferredSaving | None = None
+        self.in_inner_loop = self.after_inner_loop = False
+        self._at_call = b""
+        """The small state at a call before this step's boundary."""
+        self._copied: int | None = None
+        """The fingerprint of the tensors, if that call has copied them."""
+        self._has_compared = False
+
+    def forget_step(self) -> None:
+        if self.deferred is not None:
+            self.deferred.drop()
+        self.deferred, self._at_call, self._copied = None, b"", None
+
+    def note_call(self, snapshot: Snapshot, *, copies: bool) -> None:
+        if self._copied is None and (copies or not self._at_call):
+            self._at_call, self._copied = snapshot.data, TensorWatch(snapshot).fingerprint if copies else None
+
+    def may_defer(self, step: int, take: Callable[[], Snapshot]) -> bool:
+        """False until an earlier step has shown that no step counter advances after the call; see `compare`."""
+        if self._has_compared:
+            return True
+        snapshot = take()
+        others = {*snapshot.schedules, *_loaders(snapshot), "perdure"}
+        return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
+
+    def compare(self, step: int, snapshot: Snapshot, watch: TensorWatch) -> str:
+        """Report changes between the call and the boundary. Return the obstacle to a rescue, if any."""
+        if not self._at_call:
+            return ""
+        self._has_compared, found = True, differences(self._at_call, snapshot.data)
+        for name, then, now in found:
+            is_own = not any(name.startswith(f"{each}.") for each in (*snapshot.schedules, *_loaders(snapshot)))
+            if is_own and type(then) is type(now) is int and (then, now) == (step, step + 1):
+                # A resumed trainer probably adds one to the saved counter, which is wrong for a state of the boundary.
+                self._refuse(f"advances {name!r} after its call of due or save: {_SAVE_LAST}")
+        if self._copied is None or (not found and self._copied == watch.fingerprint):
+            return ""
+        what = repr(found[0][0]) if found else "a parameter or another large tensor"
+        change = f"changes {'its random number generators' if '.random.generators' in what else what} after its save"
+        self._warn(f"the trainer {change}, and a resume from that checkpoint skips the change: {_SAVE_LAST}")
+        return change  # the shards of a rescue would be mixed with the saved ones
+
+    def resumes_in_inner_loop(self, snapshot: Snapshot) -> bool:
+        return self.in_inner_loop or (not self.after_inner_loop and bool(_loaders(snapshot)))
+
+
+def _loaders(snapshot: Snapshot) -> list[str]:
+    return [name for name, each in snapshot.wrappers.items() if "Loader" in each.__class__.__name__]
+
+
+def _holds(value: Any, number: int) -> bool:
+    if isinstance(value, Saved):
+        return _holds(value.value, number)
+    if isinstance(value, tuple | int):  # the first includes modules and optimizers
+        return value == number
+    return any(_holds(each, number) for each in (entries_of(value) or getattr(value, "__dict__", {})).values())
