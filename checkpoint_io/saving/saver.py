@@ -186,6 +186,11 @@ class Saver:
         self._check_step(number, context)
         only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
         is_last = last or context.is_last(number)
+        if not is_last and into is None:
+            copy = partial(Saver.save, self, number)
+            if (deferred := context.defer(SaveId(number, context.epoch, context.round), state, copy)) is not None:
+                return deferred
+        context.copy_deferred()
         only_local = only_local and not (is_last or context.spills(number))  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}

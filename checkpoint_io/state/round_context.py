@@ -10,6 +10,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
 
 Around = Callable[[], AbstractContextManager[None]]
+Defer = Callable[[SaveId, Mapping[str, Any], Callable[[Mapping[str, Any]], Any]], Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,5 +60,8 @@ class RoundContext:
     """Whether a step's local checkpoint also goes to the durable tier, because the local tier is full."""
     node_ranks: int = 1
     """The number of this round's ranks on this node, which share its memory."""
+    defer: Defer = lambda save, state, copy: None
+    """Makes the copy of a save at the step boundary and returns its handle, or returns None if it cannot."""
+    copy_deferred: Callable[[], None] = lambda: None
     is_tentative: Callable[[], bool] = lambda: False
     must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False

@@ -93,6 +93,9 @@ class Checkpoints:
         self._enter: Enter | None = None
         self._stop = AgreedStop()
         self._compare: Compare = lambda step, state: None
+        self.defer: Callable[[SaveId, Any, Any], Any] = lambda save, state, copy: None
+        self.copy_deferred: Callable[[], None] = lambda: None
+        """Both are set before `begin`; see `RoundContext`."""
         self._checkpointer: Checkpointer | None = None
         self._round: CheckpointRound | None = None
         self._bound_round: CheckpointRound | None = None
@@ -279,6 +282,8 @@ class Checkpoints:
                 cancelled=self._cancelled,
                 called=self._note_save,
                 compare=self._compare,
+                defer=self.defer,
+                copy_deferred=self.copy_deferred,
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,

@@ -491,14 +491,14 @@ class Round:
     def update(self, step: SupportsIndex, state: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> Update:
         """Mark the optimizer update of a step, so that a fault loses no finished step.
 
-        After a fault, the surviving ranks save the state as it was at the end of the last such block, and the next
+        After a fault, the surviving ranks save the state as it was when the loop last returned to its top, and the next
         round resumes from that checkpoint. The state of a dead rank comes from a data-parallel replica. If the state
         may be wrong, or a dead rank has no replica, the job resumes from the last checkpoint and logs why.
 
-        Enter the block on all ranks, after the backward pass and gradient clipping. Everything that completes the step
-        belongs inside: the optimizer, the scheduler, a gradient scaler, a moving average, counters. Entering runs a
-        small collective. On a GPU, entering and leaving wait for the current stream. Without a checkpoint directory,
-        the block runs as it is.
+        Enter the block on all ranks, after the backward pass and before the optimizer's step. The rest of the loop's
+        body is part of the step, and a periodic `save` of the same state copies it after that code. Entering runs a
+        small collective. On a GPU, the entry and the end of the step wait for the current stream. Without a checkpoint
+        directory, the block runs as it is.
 
         Args:
             step: The number under which `checkpointer.save` would save this step.

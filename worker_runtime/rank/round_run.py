@@ -213,6 +213,8 @@ class RoundRun:
             call.stop.park = partial(self.stop_orders.park, round)
             call.stop.confirm = partial(self.stop_orders.confirm, round)
             call.stop.must_repeat = self.stop_orders.must_repeat
+            self._around.checkpoints.defer = self.rescuing.defer
+            self._around.checkpoints.copy_deferred = self.rescuing.copy_deferred
             self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
@@ -248,6 +250,7 @@ class RoundRun:
             if not is_orderly or self.call.wanted is not None or os.getpid() != self._around.pid:
                 raise
             self.exit = error
+        self.rescuing.copy_deferred()
         if stop.step is not None or stop.signalled:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):

@@ -79,6 +79,7 @@ class StopOrders:
         Raises:
             RoundInterrupted: If the round ends meanwhile.
         """
+        self._checkpoints.copy_deferred()
         call, stop, saved = self._call, self._call.stop, self._checkpoints.saved_step
         called_off, stop.passed = stop.called_off, step  # a further stop must agree on a later step
         with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller
@@ -120,7 +121,10 @@ class StopOrders:
         call, stop = self._call, self._call.stop
         assert stop.step is not None
         finished = stop.step - 1
-        if not (unusual or self._is_in_long_work()) or not self._checkpoints.can_be_last(finished):
+        if not (unusual or self._is_in_long_work()):
+            return
+        self._checkpoints.copy_deferred()
+        if not self._checkpoints.can_be_last(finished):
             return
         self._send(Parked(call.index, repeat))
         with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller

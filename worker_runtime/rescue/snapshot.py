@@ -26,6 +26,7 @@ from ...checkpoint_io.state.comparing import bytes_of
 from ...checkpoint_io.state.kinds import UnsavableState, is_ordinary
 from ...checkpoint_io.state.plain_objects import PlainObject
 from ...checkpoint_io.state.statefuls import map_statefuls, without_side_effects
+from ...checkpoint_io.state.subclasses import address_of
 
 
 class Saved(NamedTuple):
@@ -179,7 +180,8 @@ def has_fsdp1(modules: Iterable[nn.Module]) -> bool:
 
 def _structure(parts: ModuleParts) -> object:
     owners = {name: id(owner) for name, (owner, _) in parts.buffers.items()}
-    return list(map(id, parts.parameters)), owners, parts.has_custom_state
+    # By address, because `parameters` may return new views, as it does behind Megatron Bridge.
+    return list(map(address_of, parts.parameters)), owners, parts.has_custom_state
 
 
 def _state_dict_of(value: Any) -> Any:
