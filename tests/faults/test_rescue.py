@@ -125,6 +125,23 @@ def test_a_periodic_checkpoint_includes_the_evaluation_that_follows_its_save(sta
     assert [each.more["step"] for each in job.events("resumed", rank=1)] == [0, 0, 3]
 
 
+def test_a_preemption_in_the_evaluation_after_a_save_keeps_that_checkpoint(start):
+    evaluate = 'end=lambda training, step: rescue_kit.Faults.current.at("evaluation")'
+    job = start("ddp", [[("evaluation", "node", 0)]], evaluate, nproc=1, local=False, save_interval=3, preempt_time=20)
+    job.wait_event("strikes")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_end() == 128 + signal.SIGTERM
+    assert [each["step"] for each in job.log("checkpoint")] == [3]
+
+
+def test_an_evaluation_that_always_fails_does_not_prevent_the_checkpoint_before_it(start):
+    write = "rescue_kit.perdure.current_round().checkpointer.finish()"
+    evaluate = f"end=lambda training, step: step == 3 and ({write}, 1 / 0)"
+    job = start("ddp", [], evaluate, nproc=1, local=False, save_interval=3, num_in_job_restarts=2)
+    job.wait_end()
+    assert job.log("checkpoint")[0]["step"] == 3
+
+
 def test_a_value_that_first_differs_in_the_last_update_is_not_taken_from_the_replica(start):
     local = "inside=lambda seen: seen['batches'] == 2 and seen.update(loss=torch.distributed.get_rank() / 2)"
     job = start("ddp", [[("forward", "kill", 1)]], local)

@@ -34,6 +34,8 @@ POLL_S = 0.05
 """The wait for the order returns to the interpreter this often, so that the automatic heartbeat continues."""
 DOUBTED_UPDATE_S = 60.0
 """How long an update that the controller has ordered after a fault may run."""
+FRUITLESS_ROUNDS = 3
+"""After this many rounds without a checkpoint, the next save is not deferred, because the code after it may fail."""
 WARNINGS_OF_A_ROUND = 16
 _EARLIER_RESCUES = (
     ". If the run has resumed from a RESCUE of a step at which the trainer did the same, the results differ from a run "
@@ -124,7 +126,17 @@ class Rescuing:
         """See `Updates.defer`. A save inside `Round.atomic` stays there."""
         if self._updates is None or self.call.depth or get_ident() != main_thread().ident:
             return None
-        return self._updates.defer(save, state, copy)
+        return None if self._needs_checkpoint() else self._updates.defer(save, state, copy)
+
+    def _needs_checkpoint(self) -> bool:
+        """Whether a failure in the rest of this step might end the job without its work. All ranks answer alike."""
+        enter, restarts = self._enter, self._enter.settings.num_in_job_restarts
+        if restarts == 0 or enter.round + 1 == enter.settings.max_iterations:
+            return True
+        resumed = enter.resume.save if enter.resume is not None else None
+        fruitless = enter.round - (resumed.round + 1 if resumed is not None and resumed.epoch == enter.epoch else 0)
+        limit = FRUITLESS_ROUNDS if restarts is None else min(FRUITLESS_ROUNDS, max(restarts - 1, 1))
+        return fruitless >= limit and self._services.checkpoints.saved_step < 0
 
     def copy_deferred(self) -> None:
         if self._updates is not None:
@@ -175,11 +187,17 @@ class Rescuing:
         updates = self._updates
         if updates is None:
             return
+        is_stopping = self.call.stop.step is not None
+        is_cut_short = is_stopping and self._order is None and updates.accept_deferred()
         order = self._order or self._ask(has_raised=has_raised)
         if order.step < 0 or self.rank in order.absent:
             return
         ranks = [self.rank, *(absent for absent, replica in order.stand_ins if replica == self.rank)]
         try:
+            if is_cut_short and order.joins:
+                raise RuntimeError("other ranks have saved the end of that step, which it has not reached")
+            if is_cut_short:
+                self.warn(f"the stop has interrupted step {order.step} after its save; a resume skips the rest of it")
             if not updates.can_save(order.step):
                 raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
             replicas = updates.replicas(on_this_node=self._services.checkpoints.stays_local(order))

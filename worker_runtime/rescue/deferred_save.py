@@ -25,6 +25,10 @@ class DeferredSaving(Saving):
         self.copy()
         return getattr(self._handle, name)
 
+    @property
+    def is_pending(self) -> bool:
+        return self._copy is not None
+
     def wait(self, timeout: float | None = None) -> bool:
         self.copy()
         began = monotonic()

@@ -42,11 +42,10 @@ class OwnCheckpoints:
         if self._copied is None and (copies or not self._at_call):
             self._at_call, self._copied = snapshot.data, TensorWatch(snapshot).fingerprint if copies else None
 
-    def may_defer(self, step: int, take: Callable[[], Snapshot]) -> bool:
+    def may_defer(self, step: int, snapshot: Snapshot) -> bool:
         """False until an earlier step has shown that no step counter advances after the call; see `compare`."""
         if self._has_compared:
             return True
-        snapshot = take()
         others = {*snapshot.schedules, *_loaders(snapshot), "perdure"}
         return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
 

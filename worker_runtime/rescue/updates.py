@@ -36,7 +36,7 @@ from .own_checkpoints import OwnCheckpoints
 from .snapshot import Snapshot, Snapshots, has_fsdp1, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
 from .unsaved import Modes, PendingGradients, modules_of
-from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced
+from .watching import TensorWatch, has_nan, hash_inputs, hash_large_buffers, host_bytes, referenced, sample_trained
 
 State = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
 
@@ -92,9 +92,10 @@ class _Step:
     """The step whose update has begun last.
 
     obstacle: why it cannot be rescued, as in `RescueOffer.refusal`; empty once it is finished.
-    recorded: its state at the boundary.
+    recorded: its state at the boundary, or until then at a deferred `save`.
     is_inferred: the boundary is searched for in the trainer's loop.
     is_asked: the trainer has called `due` or `save` for it.
+    weights: a sample from the end of the block.
     """
 
     number: int
@@ -104,6 +105,7 @@ class _Step:
     recorded: tuple[Snapshot, TensorWatch] | None = None
     is_inferred: bool = False
     is_asked: bool = False
+    weights: bytes = b""
 
 
 class Updates:
@@ -252,7 +254,8 @@ class Updates:
             self.finish()
             self._hooks.call.raise_if_wanted()
             return
-        step.is_inferred = True
+        self._await_device()
+        step.is_inferred, step.weights = True, sample_trained(self._surveyed)
         step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
         self._search = BoundarySearch(loops, self)
         self._search.start()
@@ -262,10 +265,7 @@ class Updates:
     def record(self) -> None:
         step = self._step
         assert step is not None
-        if self._gate_error is not None:  # the abort was complete before the update, so a collective would have raised
-            await_queued_work()
-        else:
-            self._hooks.call.await_device()
+        self._await_device()
         self._hooks.call.shield(self._shield_s, even_if_wanted=True)  # an evaluation may have used it up
         search, self._search = self._search, None  # this copy needs no comparison with the boundary
         try:
@@ -274,6 +274,12 @@ class Updates:
             self._search = search
         snapshot = self._take(step.state)
         step.recorded = snapshot, TensorWatch(snapshot)
+
+    def _await_device(self) -> None:
+        if self._gate_error is not None:  # the abort was complete before the update, so a collective would have raised
+            await_queued_work()
+        else:
+            self._hooks.call.await_device()
 
     def small_state(self) -> object:
         assert self._step is not None
@@ -356,8 +362,13 @@ class Updates:
             is_same = all(name in given and given[name] is each for name, each in watched.items())
         else:
             is_same = {name: type(each) for name, each in watched.items()} == {k: type(v) for k, v in given.items()}
-        if not is_same or not self._own.may_defer(step.number, lambda: self._take(step.state)):
+        self._await_device()
+        if not is_same or step.weights != sample_trained(self._surveyed):
             return None
+        snapshot = self._take(step.state)
+        if not self._own.may_defer(step.number, snapshot):
+            return None
+        step.recorded = snapshot, TensorWatch(snapshot)
         self.compare(step.number, None)
         self._own.deferred = DeferredSaving(save, lambda: copy({**given, **entries_of_state(step.state)}))
         return self._own.deferred
@@ -367,6 +378,13 @@ class Updates:
             self._own.deferred.copy()
 
     # ---- after a fault --------------------------------------------------------------------------------------------
+
+    def accept_deferred(self) -> bool:
+        """Let a rescue hold the state of a `save` whose step was cut short. Return whether there is such a save."""
+        if self._step is None or self._own.deferred is None or not self._own.deferred.is_pending:
+            return False
+        self._step.obstacle = ""
+        return True
 
     def offer(self, round: int, *, has_raised: bool) -> RescueOffer:
         """Return what this rank can save. Reads tensors, and so raises an error if the device is broken.

@@ -109,6 +109,13 @@ def are_zero(tensors: Sequence[Tensor]) -> bool:
     return all(each.layout is torch.strided for each in tensors) and not sample(_readable(tensors)).strip(b"\0")
 
 
+def sample_trained(snapshot: Snapshot) -> bytes:
+    """Sample the first and last trained parameter of each module, which shows whether other weights are swapped in."""
+    orders = (order for parts in snapshot.modules for order in (parts.parameters, reversed(parts.parameters)))
+    ends = (next((each for each in order if each.requires_grad), None) for order in orders)
+    return sample(_readable(each for each in ends if each is not None))
+
+
 def host_bytes(snapshot: Snapshot) -> int:
     return sum(each.nbytes for each in _readable(referenced(snapshot)) if each.is_cpu)
 

@@ -179,6 +179,12 @@ def test_a_save_before_a_break_copies_before_the_code_after_the_loop():
     assert trainer.copies == [0]
 
 
+def test_a_save_of_weights_that_are_swapped_in_is_not_deferred():
+    trainer = Saver()
+    trainer.offer(after1=lambda t: ([each.data.fill_(0.5) for each in t.model.parameters()], t.save()))
+    assert trainer.saving is None
+
+
 def test_a_save_is_not_deferred_past_what_may_be_the_step_counter():
     trainer = Saver()
     trainer.offer(start1=lambda t: t.state.update(step=1), after1=Saver.save)
