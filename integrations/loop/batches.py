@@ -17,12 +17,12 @@ class StepBatches:
     """The batches of `epochs` epochs, or of any number if that is None.
 
     Attributes:
-        epoch, starts_epoch: Describe the latest result of `take`.
+        epoch, index, starts_epoch: Describe the latest result of `take`.
     """
 
     def __init__(self, loader: Iterable[Any], epochs: int | None) -> None:
         self.loader: ResumableLoader[Any] = loader if isinstance(loader, ResumableLoader) else ResumableLoader(loader)
-        self.epoch, self.starts_epoch = 0, False
+        self.epoch, self.index, self.starts_epoch = 0, 0, False
         self._epochs = 1 if is_one_shot(loader) else epochs
         self._running: Iterator[Any] | None = None
 
@@ -34,11 +34,11 @@ class StepBatches:
             if self._running is None:
                 self._set_epoch()
                 self._running = iter(loader)
-            batches = list(islice(self._running, count))
+            index, batches = loader.position, list(islice(self._running, count))
             if len(batches) < count:
                 self._running = None
             if batches:
-                self.epoch, self.starts_epoch = epoch, starts
+                self.epoch, self.index, self.starts_epoch = epoch, index, starts
                 return batches
             if starts:
                 raise ValueError(

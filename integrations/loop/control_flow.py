@@ -43,6 +43,16 @@ def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool
     )
 
 
+def is_at_last_line(frame: FrameType | None, statements: list[ForStatement]) -> bool:
+    """Return whether the trainer's frame is at the last line of its loop's body, so that a `break` skips no code."""
+    _, code, start = statements[-1]
+    if dis.opname[code.co_code[start]] != "FOR_ITER":
+        return False
+    end = _flow(code)[start].instruction.argval
+    last = max(line or 0 for offset, _, line in code.co_lines() if offset < end)
+    return any(each.f_code is code and each.f_lineno >= last for each in _consumers(frame))
+
+
 def line_of_later_loop(frame: FrameType | None) -> int | None:
     """Return the line of a call of `round.steps` that can follow the running `for` statement of `frame`, if any."""
     for each in _consumers(frame):

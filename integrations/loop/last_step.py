@@ -35,7 +35,8 @@ def confirm_last_step(round: Round, step: int) -> None:
     if round.world_size == 1 or not dist.is_initialized():
         return
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-    store: Any = dist.PrefixStore("perdure/last-step", dist.TCPStore(address, port, timeout=STORE_TIMEOUT))
+    stores: Any = dist
+    store = stores.PrefixStore("perdure/last-step", stores.TCPStore(address, port, timeout=STORE_TIMEOUT))
     first_rank, first_step = map(int, store.compare_set("first", "", f"{round.rank} {step}").split())
     if first_step != step:
         raise StepsDiffer(f"rank {first_rank} ends at step {first_step} and rank {round.rank} at step {step}: {RULE}")

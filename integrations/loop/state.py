@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ... import Checkpointer
+from ... import Round
 from ..common.updates import StateParts
 from ..pytorch.random_state import RandomSnapshot
 from ..pytorch.resizing import GlobalBatch
 from ..pytorch.state import ADDED, exact_state
 from .carryover import Carryover
+from .values import DictOptions, stateful_dicts
 
 ENTRY = "perdure_loop"
 FORMAT = 1
@@ -39,13 +40,15 @@ class _Record:
     progress: LoopProgress
     batch: GlobalBatch
     carryover: Carryover
+    options: DictOptions
     loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
 
     def state_dict(self) -> dict[str, Any]:
         if self.loaded is not None:
             return self.loaded
         progress = FORMAT, dict(vars(self.progress))
-        return {"progress": progress, "batch": self.batch.state_dict(), **self.carryover.record()}
+        record = {"progress": progress, "batch": self.batch.state_dict(), "options": (self.options.digests,)}
+        return record | self.carryover.record()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.loaded = dict(state)
@@ -57,54 +60,20 @@ class _Record:
             self.batch.load_state_dict(state["batch"])
 
 
-@dataclass
-class _Values:
-    """A dict that starts with plain data. As a stateful object, it also receives the tensors that it has gained."""
-
-    values: dict[Any, Any]
-
-    def state_dict(self) -> dict[Any, Any]:
-        return dict(self.values)
-
-    def load_state_dict(self, state: Mapping[Any, Any]) -> None:
-        _refilled(self.values, dict(state))
-
-
-def _is_plain(value: Any) -> bool:
-    kind = value.__class__
-    if kind in (dict, list):
-        return all(map(_is_plain, value.values() if kind is dict else value))
-    return value is None or isinstance(value, int | float | str)
-
-
-def _refilled(present: Any, saved: Any) -> Any:
-    """Return `saved`, in the dicts and lists of `present`, to which the trainer may have other references."""
-    if present.__class__ is saved.__class__ is list:
-        present[:] = [*map(_refilled, present, saved), *saved[len(present) :]]
-    elif present.__class__ is saved.__class__ is dict:
-        entries = {key: _refilled(present.get(key), each) for key, each in saved.items()}
-        present.clear()
-        present.update(entries)
-    else:
-        return saved
-    return present
-
-
 class LoopState:
     """A loop's `StepSource` and `UpdateSource`."""
 
     def __init__(
         self, entries: Mapping[str, Any], progress: LoopProgress, batch: GlobalBatch, carryover: Carryover
     ) -> None:
-        self._record = _Record(progress, batch, carryover)
-        plain = {name: _Values(each) for name, each in entries.items() if each.__class__ is dict and _is_plain(each)}
-        self._state: dict[str, Any] = {**exact_state(**entries), **plain, ENTRY: self._record}
+        self._record = _Record(progress, batch, carryover, DictOptions(entries))
+        self._state: dict[str, Any] = {**exact_state(**entries), **stateful_dicts(entries), ENTRY: self._record}
         self._state[ADDED]["modules"].at_boundary = True
 
-    def restore(self, checkpointer: Checkpointer) -> int:
+    def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
         restored, record = dict(self._state), self._record
-        step = checkpointer.restore(restored) or 0
+        step = round.checkpointer.restore(restored) or 0
         for name, entry in self._state.items():
             if restored[name] is not entry:
                 raise TypeError(
@@ -113,6 +82,13 @@ class LoopState:
                 )
         if record.loaded:
             record.carryover.restore(record.loaded)
+        if round.resume is not None:
+            initial: dict[str, int] = (
+                record.loaded["options"][0] if record.loaded and "options" in record.loaded else {}
+            )
+            lines = record.options.keep(initial, same_job=round.resume.save.epoch == round.attempt_id)
+            if lines and round.rank == 0:
+                round.log(f"restore: {'; '.join(lines)}", "warning")
         record.loaded = None
         return step
 

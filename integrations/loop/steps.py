@@ -30,7 +30,7 @@ from ..pytorch.resizing import GlobalBatch
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
-from .control_flow import is_breaking, line_of_later_loop, running_statements
+from .control_flow import is_at_last_line, is_breaking, line_of_later_loop, running_statements
 from .last_step import confirm_last_step
 from .observer import StepObserver, uncompiled
 from .state import ENTRY, LoopProgress, LoopState
@@ -52,6 +52,7 @@ class Scope(Protocol):
     kept: dict[str, Any]
     has_loop: bool
     is_leaving: Callable[[], bool]
+    is_in_step: Callable[[], bool]
 
     def push(self, exit: Any, /) -> Any: ...
 
@@ -112,6 +113,10 @@ class TrainingLoop:
         return self._progress.epoch
 
     @property
+    def batch_index(self) -> int:
+        return self.step - 1 if self._batches is None else self._batches.index
+
+    @property
     def starts_epoch(self) -> bool:
         return self._batches is not None and self._batches.starts_epoch
 
@@ -131,16 +136,19 @@ class TrainingLoop:
         self._continues = True
 
     def finish(self) -> None:
+        self._leave(is_step_finished=False)
+
+    def _leave(self, *, is_step_finished: bool) -> None:
         if self._stage is not _Stage.IN_STEP or self._error is not None:
             return
         if not self._scope.is_leaving():
             self._progress.was_left = True
             self._end()
-        elif self._observer.applied or not self._contents.optimizers:
+        elif is_step_finished and not self._observer.is_accumulating:
             self._end()  # the trainer is following a stop, so the next launch continues
         else:
             self._stage = _Stage.ENDED
-            self._warn_unsaved("leaves its loop for a stop before the update", "let round.steps stop by itself")
+            self._warn_unsaved("leaves its loop for a stop in mid-step", "let round.steps stop by itself")
 
     def __iter__(self) -> Generator[tuple[int, Any]]:
         statements = running_statements(_consumer())
@@ -157,7 +165,7 @@ class TrainingLoop:
                 self._end_step()
         if is_left:
             try:
-                self.finish()
+                self._leave(is_step_finished=is_at_last_line(_consumer(), statements))
             except BaseException as error:
                 self._error = error
         elif self._stage is not _Stage.ENDED:
@@ -171,6 +179,7 @@ class TrainingLoop:
             self._refuse(f"the function begins a second loop over round.steps, but {ONE_LOOP}")
         scope.has_loop, self._stage = True, _Stage.BETWEEN_STEPS
         scope.push(self._at_exit)
+        self._hooks.replace(scope, "is_in_step", lambda: self._stage is _Stage.IN_STEP)
         if later_loop is not None and self._round.rank == 0:
             text = f"the job will fail if it reaches round.steps in line {later_loop} after this loop"
             self._round.log(f"{text}: {ONE_LOOP}", "warning")
@@ -205,11 +214,14 @@ class TrainingLoop:
         carryover = Carryover(self._contents, lambda: observer.applied)
         self._state = LoopState(entries, progress, self._global_batch, carryover)
         if training.saves:
-            self.step = self._resumed = self._state.restore(round.checkpointer)
+            self.step = self._resumed = self._state.restore(round)
         if round.supervised and round.rank == 0 and not (training.saves and training.has_interval):
             unsaved = "saves nothing, so each restart begins with step 1: set save, or --save of perdure run"
             rare = "saves only at a fault, at a stop and at the end: set save_interval"
             round.log(f"round.steps {rare if training.saves else unsaved}", "warning")
+        if (count := self._global_batch.accumulation) != (self._accumulate or 1) and round.rank == 0:
+            text = f"each step now has {count} batches instead of {self._accumulate}, to keep the global batch"
+            round.log(f"{text}: the loss must be divided by len(batches), not by a constant", "warning")
         if self._continues and round.resume is not None and round.resume.save.epoch != round.attempt_id:
             progress.was_left = False
         if progress.was_left:

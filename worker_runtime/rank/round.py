@@ -613,7 +613,8 @@ class Round:
         briefly while the ranks agree on the last step.
 
         Save before this call. At a planned restart, the call then waits for that checkpoint. If it fails, the restart
-        is called off and the call returns False.
+        is called off and the call returns False. In the body of `steps` it always returns False, because that loop
+        stops by itself when the step has finished.
 
         Args:
             step: The number of the step that has just finished.
@@ -634,6 +635,8 @@ class Round:
             ```
         """
         number = _number(step, "should_stop(step)")
+        if self._scope.is_in_step():
+            return False
         return not self._stop.passes(number) and self._is_last(number) and self._is_confirmed(number)
 
     def must_save(self, step: SupportsIndex) -> bool:

@@ -39,6 +39,11 @@ class Steps(Protocol[Batch]):
         ...
 
     @property
+    def batch_index(self) -> int:
+        """The index in its epoch of the running step's first batch. The first is 0."""
+        ...
+
+    @property
     def starts_epoch(self) -> bool:
         """Whether the running step has the first batch of its epoch."""
         ...
@@ -111,7 +116,8 @@ class FunctionScope(ExitStack):
     Attributes:
         kept: Values that last for all rounds of the function in this process.
         has_loop: Whether a loop has begun in this round.
-        is_leaving: Returns whether the trainer has learned of a stop, from `should_stop` or in a signal handler.
+        is_leaving: Returns whether the trainer has learned of a stop, from `must_save` or in a signal handler.
+        is_in_step: Returns whether the body of the loop is running.
         keep_random: Implements `Round.keep_initial_random`.
     """
 
@@ -119,5 +125,6 @@ class FunctionScope(ExitStack):
         super().__init__()
         self.kept: dict[str, Any] = {}
         self.has_loop = False
+        self.is_in_step: Callable[[], bool] = lambda: False
         self.keep_random: Callable[[], None] = lambda: None
         self.is_leaving = is_leaving

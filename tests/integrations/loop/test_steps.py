@@ -210,7 +210,7 @@ class Stream:
 def test_groups_end_with_their_epoch(loader, count):
     def train(round):
         loop = round.steps(epochs=count, accumulate=2, loader=loader())
-        return [(batches, loop.starts_epoch, loop.ends_epoch) for _, batches in loop]
+        return [(each, loop.starts_epoch, loop.ends_epoch) for _, each in loop if loop.batch_index == each[0]]
 
     calm = Run(train)
     assert calm.result == [([0, 1], True, False), ([2, 3], False, False), ([4], False, True)] * (count or 1)
@@ -289,14 +289,50 @@ def test_an_error_of_the_save_at_a_break_fails_the_function():
         Run(train)
 
 
-def test_a_break_for_should_stop_does_not_end_the_training():
+def test_should_stop_in_the_body_lets_the_step_finish():
     def train(round):
-        round._stop.limit = 9 if round.resume else 2
-        for step, _ in round.steps(5):
+        round._stop.limit, stats = 2, {"finished": 0}
+        for step, _ in round.steps(5, stats=stats):
             if round.should_stop(step):
                 break
+            stats["finished"] = step
 
-    assert Run(train, Run(train).saved, 2).last == [5]
+    with pytest.raises(SystemExit):
+        Run(train, saved := {})
+    assert saved[max(saved)]["stats"] == {"finished": 2}
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_break_for_a_stop_signal_saves_only_a_whole_step_and_does_not_end_the_training(is_early):
+    def train(round):
+        stats = {"finished": []}
+        for step, _ in round.steps(3, stats=stats):
+            round._stop.signalled = stops = step == 2 and not round.resume
+            if stops and is_early:
+                break
+            stats["finished"].append(step)
+            if stops:
+                break
+        return stats["finished"]
+
+    saved = Run(train).saved
+    assert (max(saved), Run(train, saved, max(saved)).result) == (2 - is_early, [1, 2, 3])
+
+
+def test_a_later_job_keeps_its_options_and_new_keys():
+    def train(steps, **values):
+        def function(round):
+            for _ in round.steps(steps, values=values):
+                values["sum"] += values["options"]["rate"]
+                values.pop("once", None)
+            return values
+
+        return function
+
+    saved = Run(train(1, sum=0, once=1, options={"rate": 1})).saved
+    for step in (1, 2):
+        later = Run(train(2, sum=5, once=1, options={"rate": 10}, new={"a": []}), saved, step)
+        assert later.result == {"sum": 11, "options": {"rate": 10}, "new": {"a": []}}
 
 
 @pytest.mark.parametrize("missing", ["model", "optimizer", "scheduler", "scaler"])
