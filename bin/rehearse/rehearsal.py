@@ -11,7 +11,15 @@ from statistics import median
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
-from ...worker_runtime.rehearsal.records import EndRecord, LeakRecord, PlannedFault, SaveRecord, StepRecord
+from ...worker_runtime.rehearsal.records import (
+    EndRecord,
+    LeakRecord,
+    LoopRecord,
+    PlannedFault,
+    RestoreRecord,
+    SaveRecord,
+    StepRecord,
+)
 from .advice import ADD, fix_for_failure, likely_fix, listed
 from .comparison import Mismatch, StateEntry, UndisturbedState
 from .planning import FaultPlanner, lines_of
@@ -157,7 +165,14 @@ class _Rehearsal:
             unrestored = {entry for run in self._runs for entry in state.unrestored(run)}
             unrestored |= {entry for entry in state.varying & state.changing if entry.group == "outside"}
             names = (each.name if each.variable in report.compared else each.variable for each in unrestored)
-            report.not_restored = sorted(set(names))
+            reloaded = {name for run in self._runs for each in run.of(RestoreRecord) for name in each.differing}
+            report.not_restored = sorted(reloaded.union(names))
+            unreached = {
+                line for each in self._undisturbed.of(LoopRecord) for line in each.lines
+            } - self._planner.lines.keys()
+            report.unreached_lines = [f"{_short(line.file)}:{line.number}" for line in sorted(unreached)]
+            if unreached:
+                report.summary += f"; these steps did not reach {counted(len(unreached), 'line')} of the loop"
             untested = self._planner.loop_lines - lines_of([each.fault for each in self._faults])
             report.untested_lines = [f"{_short(line.file)}:{line.number}" for line in sorted(untested)]
         leaks = sorted((each.copies, each.name) for run in self._runs for each in run.of(LeakRecord))

@@ -64,6 +64,7 @@ class RehearsalReport(msgspec.Struct):
     not_restored: list[str] = []
     faults: list[ReportedFault] = []
     untested_lines: list[str] = []
+    unreached_lines: list[str] = []
     leaks: dict[str, int] = {}
     seconds: dict[str, float] = {}
     notes: list[str] = []
@@ -91,6 +92,7 @@ def _details(report: RehearsalReport) -> Iterator[tuple[str, str]]:
         ("not compared", report.varying, " (they differ between runs without faults)"),
         ("not restored", report.not_restored, " (harmless if they are only logged)"),
         ("not tested", report.untested_lines, " (raise --steps or --sweeps)"),
+        ("not reached", report.unreached_lines, " (shorten the script's epochs and intervals, or raise --steps)"),
     ):
         if names:
             yield label, listed(names) + remark

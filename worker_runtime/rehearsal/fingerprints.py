@@ -34,6 +34,7 @@ LOGGED_ELEMENTS = 8
 """A tensor outside the state with at most this many elements is taken for a statistic, such as a sum of losses."""
 
 OPTIONAL_INTERNALS = ("_non_persistent_buffers_set",)
+_MODULE_FIELDS = fields_of(nn.Module()).keys() - {"training"}
 _PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic)
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _OURS = ("perdure.integrations.", "perdure.worker_runtime.", "perdure.checkpoint_io.", "perdure.protocol.")
@@ -128,7 +129,7 @@ class Fingerprinter:
             return ((key if isinstance(key, str | int) else at, each) for at, (key, each) in enumerate(value.items()))
         if _is(value, list | tuple | deque):
             return enumerate(cast("Iterable[Any]", value))
-        if kind is SimpleNamespace or self._is_user_class(kind):
+        if kind is SimpleNamespace or self._is_user_class(kind) or _has_state_dict(kind):
             return list(getattr(value, "__dict__", {}).items())
         return ()
 
@@ -150,7 +151,7 @@ class Fingerprinter:
         if is_tensor:
             into[name] = _tensor_digest(value)
         elif not value.dtype.hasobject:
-            into[name] = "#" + xxh3_64_hexdigest(value.tobytes())
+            into[name] = f"#{xxh3_64_hexdigest(value.tobytes())} ({value.dtype})"
 
     def _add_module(self, name: str, model: nn.Module, into: Digests, depth: int) -> None:
         self.models[name] = model
@@ -166,7 +167,7 @@ class Fingerprinter:
                     self._walk(f"{path}.{key}", each, into, True, depth)
             if self._is_user_class(_kind(module)) or module is model:
                 keys = attributes if self._is_user_class(_kind(module)) else attributes.keys() & {"training"}
-                others += [(f"{path}.{key}", attributes[key]) for key in keys if not key.startswith("_")]
+                others += [(f"{path}.{key}", attributes[key]) for key in keys if key not in _MODULE_FIELDS]
         for path, each in others:
             self._walk(path, each, self.result.outside, False, depth + 1)
 
@@ -180,6 +181,10 @@ def _is(value: object, kinds: Any) -> bool:
     return issubclass(type(value), kinds)
 
 
+def _has_state_dict(kind: Any) -> bool:
+    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
+
+
 def _state_items(value: Any, *, is_given: bool) -> Items | None:
     """Return the entries of an object that has a state of its own, or None for any other value."""
     kind = _kind(value)
@@ -187,7 +192,7 @@ def _state_items(value: Any, *, is_given: bool) -> Items | None:
         return _optimizer_items(value)
     if str(kind.__module__).startswith(_OURS) or _is(value, DataLoader):
         return ()  # their records depend on prefetching and on earlier resumes; the batches show their effect
-    if not (hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")):
+    if not _has_state_dict(kind):
         return None
     is_torch = any(each.__module__.startswith(("torch.optim", "torch.amp")) for each in kind.__mro__)
     if not is_given and not is_torch:

@@ -23,8 +23,20 @@ from . import PLAN_VARIABLE
 from .fingerprints import Fingerprinter
 from .frameworks import RehearsedFrameworks
 from .leaks import ModelLeaks
-from .records import AnyRecord, EndRecord, FaultRecord, LeakRecord, PlannedFault, RehearsalPlan, SaveRecord, StepRecord
-from .source import loop_variables
+from .records import (
+    AnyRecord,
+    EndRecord,
+    FaultRecord,
+    LeakRecord,
+    LoopRecord,
+    PlannedFault,
+    RehearsalPlan,
+    RestoreRecord,
+    SaveRecord,
+    SourceLine,
+    StepRecord,
+)
+from .source import loop_lines, loop_variables
 from .tracing import OURS, LineTracer, running_frames
 
 WAIT_S = 60.0
@@ -108,6 +120,8 @@ class RankProbe:
 
     def _restore(self, original: Any, checkpointer: Any, state: Any, **options: Any) -> Any:
         step = original(checkpointer, state, **options)
+        if differing := sorted(checkpointer.differing_values):
+            self._write(RestoreRecord(time.monotonic(), self._now.round.rank, differing))
         if not self._now.has_loop and self._frameworks.state is None:
             self._now.given = state if self._now.given is None else {**self._now.given, **state}
             self._tracer.start()  # before the first `round.update`, which may chain to it
@@ -184,6 +198,10 @@ class RankProbe:
         reader = self._read_state(frames)
         if not now.steps:
             self._leaks.watch(now.round.index, reader.models)
+        if not now.steps and self._plan.last_step is None:
+            places = [(frame.f_code.co_filename, frame.f_lineno) for frame in frames]
+            lines = [SourceLine(file, each) for file, line in places for each in loop_lines(file, line)]
+            self._write(LoopRecord(reported, now.round.rank, lines))
         seconds = reported - now.began if now.steps else None
         visits = visits if now.steps and self._plan.last_step is None else []
         now.step, now.steps = step, now.steps + 1

@@ -86,6 +86,18 @@ class SaveRecord(RankRecord):
     seconds: float
 
 
+class LoopRecord(RankRecord):
+    """The lines of the loop, including those that never run."""
+
+    lines: list[SourceLine]
+
+
+class RestoreRecord(RankRecord):
+    """The values that their objects report differently after a restore."""
+
+    differing: list[str]
+
+
 class LeakRecord(RankRecord):
     """A model of which `copies` from earlier rounds are still in memory."""
 
@@ -100,4 +112,4 @@ class EndRecord(RankRecord):
     note: str = ""
 
 
-AnyRecord = StepRecord | FaultRecord | SaveRecord | LeakRecord | EndRecord
+AnyRecord = StepRecord | FaultRecord | SaveRecord | LoopRecord | RestoreRecord | LeakRecord | EndRecord

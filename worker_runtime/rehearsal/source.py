@@ -63,6 +63,16 @@ def loop_variables(file: str, line: int) -> LoopVariables | None:
     return LoopVariables(frozenset(_bound(earlier)) - targets, targets)
 
 
+def loop_lines(file: str, line: int) -> list[int]:
+    """Return the fallible lines in the body of the outermost loop around `line`, except those that handle errors."""
+    loops = (node for node in ast.walk(_parsed(file)) if isinstance(node, ast.For | ast.While))
+    body = next((loop.body for loop in loops if loop.lineno <= line <= (loop.end_lineno or 0)), list[ast.stmt]())
+    nodes = [node for statement in body for node in ast.walk(statement)]
+    handling = {each for node in nodes if isinstance(node, ast.ExceptHandler) for each in ast.walk(node)}
+    lines = {node.lineno for node in nodes if isinstance(node, ast.stmt) and node not in handling}
+    return sorted(lines & fallible_lines(file))
+
+
 def _bound(nodes: Iterable[ast.AST]) -> Iterator[str]:
     for node in nodes:
         if isinstance(node, ast.arg):

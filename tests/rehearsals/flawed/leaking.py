@@ -23,6 +23,8 @@ def train(round):
         optimizer.zero_grad()
         F.cross_entropy(model(x), y).backward()
         optimizer.step()
+        if step % 50 == 0:
+            print("validation", toy.validate(model))
         if step == 2:
             perdure.checkpoint_io.save({"model": model}, checkpoint_id="real/export")
             perdure.checkpoint_io.load({"model": model}, checkpoint_id="real/export")

@@ -40,6 +40,13 @@ def test_a_change_shows_inside_and_outside_the_state(make, change):
     assert fingerprint(hidden=value).outside != outside.outside
 
 
+def test_private_attributes_and_stateful_objects_of_libraries_are_read():
+    model = type("Model", (torch.nn.Module,), {})()
+    average = type("Average", (), {"__module__": "library", "state_dict": None, "load_state_dict": None})()
+    model._center, average.shadow = torch.ones(9), [torch.ones(9)]
+    assert fingerprint(model, average=average).outside.keys() == {"given._center", "average.shadow.0"}
+
+
 def test_a_dataset_is_read_only_in_part():
     rows = [list(range(300)) for _ in range(300)]
     rows.insert(0, rows)

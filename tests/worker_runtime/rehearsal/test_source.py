@@ -1,6 +1,6 @@
 """Where a rehearsal injects exceptions, and which variables it follows."""
 
-from perdure.worker_runtime.rehearsal.source import fallible_lines, loop_variables
+from perdure.worker_runtime.rehearsal.source import fallible_lines, loop_lines, loop_variables
 
 SCRIPT = """\
 def train(round):
@@ -19,5 +19,6 @@ def train(round):
 def test_cleanup_never_fails_and_temporaries_are_not_carried(tmp_path):
     (file := tmp_path / "train.py").write_text(SCRIPT)
     assert fallible_lines(str(file)) == {2, 3, 6, 10}
+    assert loop_lines(str(file), 10) == [6, 10]
     assert loop_variables(str(file), 10) == ({"round", "hidden"}, {"x", "y"})
     assert loop_variables(str(file), 2) is None
