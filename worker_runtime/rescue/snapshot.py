@@ -70,6 +70,7 @@ class Snapshot:
     objects: the ordinary modules, as `ModuleParts`, and the ordinary optimizers.
     modules, optimizers: all modules and optimizers.
     large: the other tensors that are kept by reference.
+    copied: the addresses of the tensors in `data`.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
     """
@@ -79,6 +80,7 @@ class Snapshot:
     modules: list[ModuleParts] = field(default_factory=list[ModuleParts])
     optimizers: list[Optimizer] = field(default_factory=list[Optimizer])
     large: list[Tensor] = field(default_factory=list[Tensor])
+    copied: list[int] = field(default_factory=list[int])
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
 
@@ -132,6 +134,7 @@ class Snapshots:
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise UnsavableState(f"round.update: values in the state must be picklable: {error}") from error
         snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
+        snapshot.copied = [each.data_ptr() for each in pickler.small]
         return snapshot
 
     def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:

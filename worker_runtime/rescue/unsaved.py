@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ...checkpoint_io.state.subclasses import address_of
 from .snapshot import Snapshot
 from .watching import are_zero, versions
 
@@ -37,14 +38,15 @@ class PendingGradients:
             if each.has_stepped:
                 each.has_stepped, each.used = False, _marks(each.gradients())
 
-    def exist(self) -> bool:
+    def exist(self, snapshot: Snapshot) -> bool:
+        """Whether there are any that `snapshot` lacks. The state of `Round.steps` includes them."""
         for each in self._optimizers:
             gradients = each.gradients()
             if each.has_stepped:  # after the block
                 each.has_stepped, each.used = False, _marks(gradients)
             elif not gradients:
                 each.used = None
-            elif _marks(gradients) != each.used and not are_zero(gradients):
+            elif _marks(gradients) != each.used and not are_zero(_unsaved(gradients, snapshot)):
                 return True
         return False
 
@@ -74,6 +76,11 @@ class _Identity(weakref.ref[Tensor]):
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Identity) and self() is other()
+
+
+def _unsaved(gradients: list[Tensor], snapshot: Snapshot) -> list[Tensor]:
+    saved = {*snapshot.copied, *map(address_of, snapshot.large)} - {0}
+    return [each for each in gradients if address_of(each) not in saved]
 
 
 def _marks(gradients: list[Tensor]) -> object:

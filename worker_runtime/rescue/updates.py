@@ -297,7 +297,7 @@ class Updates:
         is_nested = self._search is not None and self._search.is_nested
         if is_nested and not step.is_asked and not self._own.resumes_in_inner_loop(snapshot):
             obstacle = "has called neither due nor save in its inner loop, so it may be unable to resume there"
-        if self._gradients.exist():
+        if self._gradients.exist(snapshot):
             obstacle = "has gradients that no optimizer has used yet, and a checkpoint does not hold them"
         if not obstacle and not self._hooks.refusal:
             self._exchange.send(Capsule(step.number, watch.fingerprint, snapshot.data))

@@ -109,6 +109,7 @@ def test_a_step_counter_that_advances_after_the_checkpoint_is_refused():
     [
         {"end3": lambda t: t.model.eval(), "start4": lambda t: t.model.train()},
         {"start4": lambda t: t.model.eval()},
+        {"after3": lambda t: (t.backward(), t.state.update(pending=[each.grad for each in t.model.parameters()]))},
         {"start2": lambda t: t.layer.requires_grad_(False), "end2": lambda t: t.updates.compare(2, t.state)},
         {"end3": lambda t: t.optimizer.zero_grad(set_to_none=False)},
         {"start3": lambda t: nn.init.zeros_(t.layer.bias), "after3": lambda t: t.layer.bias.data.add_(1)},
