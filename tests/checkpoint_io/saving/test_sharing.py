@@ -108,6 +108,17 @@ def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
     save(group, 2, [state_of(2), state_of(2) | state_of(3, 1)], at_once=1)
 
 
+def test_a_late_rank_gets_back_what_its_neighbour_has_left_to_another_node(world, monkeypatch, tmp_path):
+    monkeypatch.setattr(sharing, "WAIT_S", 0.0)
+    *punctual, late = world("baa")
+    late.saver._abstain(SaveId(1, 7, 0))
+    monkeypatch.setattr(late.saver._replicas, "compare", lambda hashed: False)
+    save([*punctual, late], 1, [state_of(1)] * 3, at_once=1)
+    other, _, own = (decode_sidecar(path.read_bytes()) for path in sorted(tmp_path.glob("*/*.shard")))
+    assert other.items
+    assert own.writers == (1,) * 12
+
+
 def test_a_rank_that_misses_the_agreement_stages_everything(world, monkeypatch):
     group = world("aa")
     exchange = group[1].saver._buffers.sharing._exchange

@@ -136,8 +136,11 @@ def _check_script_errors(attempt: Attempt, code: int, text: str) -> None:
 def _check_stored(attempt: Attempt, code: int, text: str) -> None:
     training, last = attempt.training, attempt.rounds[-1]
     current = (each for each in training.stored() if each.branch == training.branch or each is last.resume)
-    final = [each for each in current if each.step >= last.step]
-    is_stored = last.step == 0 or any(each.is_intact for each in final)
+    step, planned = last.step, attempt.controller.job.state.round
+    if last.has_failed and planned.index > last.index:  # the job has fallen back, although no rank has entered yet
+        step = planned.resumes_from.resume.step if planned.resumes_from else 0
+    final = [each for each in current if each.step >= step]
+    is_stored = step == 0 or any(each.is_intact for each in final)
     if code == ExitCode.COMPLETED:
         # Until a script has restored or saved a checkpoint, perdure must assume that it saves by other means.
         is_unknown = last.has_failed and last.resume is None and not attempt.has_written

@@ -43,6 +43,7 @@ REGRESSIONS = {
     1_000_804: "an agent is replaced while the last checkpoint is being written",
     1_001_149: "a requeue continues a fallback",
     1_000_845: "a preemption during a fallback, with most_recent_k=1",
+    2_000_181: "a stop after a round that no rank has entered",
 }
 """Seeds that have found a bug in the core or in the checks."""
 
