@@ -13,12 +13,14 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cache
 from typing import Any, NamedTuple
 
 from ...checkpoint_io.random_state import Streams, digest_of, seeded_like
 from ...worker_runtime.rank.process_hooks import current_round
 from .fingerprints import fingerprint
 from .loader_parts import LoaderParts
+from .resizing import log_once
 
 STATES = 128
 READ_LIMIT_S = 600.0
@@ -127,6 +129,7 @@ class Recorder:
         if len(states) >= STATES:
             self._latest[name] = seeded_like(after, digest_of(after))
             states, separate = (*states, (read + 1, name, self._latest[name])), (*separate, name)
+            _log_separate_stream(name)
         self.recording = self.recording._replace(states=states, separate=separate)
 
     def _counted(self, item: Any) -> Any:
@@ -135,6 +138,16 @@ class Recorder:
             head += (fingerprint(item),)
         self.recording = Recording(reads + 1, fingerprint(item, digest or 0), states, separate, head)
         return item
+
+
+@cache  # once per process, not in every epoch
+def _log_separate_stream(name: str) -> None:
+    log_once(
+        f"the loader and the trainer both draw from the generator {name!r}. So that it can resume exactly, the loader "
+        "continues its epochs with a separate stream, in another order than without perdure. To keep the order, give "
+        "the dataset or sampler its own generator",
+        "warning",
+    )
 
 
 def _is_same(one: Any, other: Any) -> bool:

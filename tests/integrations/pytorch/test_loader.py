@@ -295,10 +295,14 @@ def test_the_position_of_a_long_shuffled_stream_is_bounded_and_exact(monkeypatch
         return DataLoader(Buffered(100), 2)
 
     monkeypatch.setattr(replay, "STATES", 8)
+    logged = []
+    monkeypatch.setattr(replay, "log_once", lambda text, level: logged.append(text))
+    replay._log_separate_stream.cache_clear()
     assert steps(make, 12, restarts=True) == steps(make, 12, restarts=False)
     loader = perdure.ResumableLoader(make())
     sizes = [(noise(), len(pickle.dumps(loader.state_dict())))[1] for _ in loader]
     assert sizes[-1] < sizes[10] + 100
+    assert sum("generator 'torch'" in text for text in logged) == 1
 
 
 def test_a_generator_continues_across_epochs_that_take_a_part_of_it():
