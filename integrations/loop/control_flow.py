@@ -12,7 +12,7 @@ import dis
 import functools
 from collections.abc import Iterator
 from inspect import CO_GENERATOR
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -51,6 +51,27 @@ def is_at_last_line(frame: FrameType | None, statements: list[ForStatement]) -> 
     end = _flow(code)[start].instruction.argval
     last = max(line or 0 for offset, _, line in code.co_lines() if offset < end)
     return any(each.f_code is code and each.f_lineno >= last for each in _consumers(frame))
+
+
+def uses_length(statements: list[ForStatement]) -> bool:
+    """Return whether the loop's body divides by `len()` of its item, or assigns that length to a variable.
+
+    A list that records calls of `len` would also count those of tqdm, and torch's `tree_map` would not traverse it.
+    """
+    _, code, start = statements[-1]
+    if dis.opname[code.co_code[start]] != "FOR_ITER":
+        return False
+    flow = _flow(code)
+    inside = (each for each, _ in flow.values() if start < each.offset < flow[start].instruction.argval)
+    body = [each for each in inside if each.opname not in ("PRECALL", "PUSH_NULL", "EXTENDED_ARG")]
+    stores = takewhile(lambda each: each.opname.startswith(("UNPACK", "STORE")), body)
+    targets = {name for each in stores for name in each.argrepr.split(", ")}
+    return any(
+        (function.argval, call.opname) == ("len", "CALL")
+        and argument.argrepr in targets
+        and (use.opname.startswith("STORE") or use.argrepr in ("/", "/="))
+        for function, argument, call, use in zip(body, body[1:], body[2:], body[3:], strict=False)
+    )
 
 
 def line_of_later_loop(frame: FrameType | None) -> int | None:

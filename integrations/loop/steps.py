@@ -30,7 +30,7 @@ from ..pytorch.resizing import GlobalBatch
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
-from .control_flow import is_at_last_line, is_breaking, line_of_later_loop, running_statements
+from .control_flow import is_at_last_line, is_breaking, line_of_later_loop, running_statements, uses_length
 from .last_step import confirm_last_step
 from .observer import StepObserver, uncompiled
 from .state import ENTRY, LoopProgress, LoopState
@@ -152,7 +152,9 @@ class TrainingLoop:
 
     def __iter__(self) -> Generator[tuple[int, Any]]:
         statements = running_statements(_consumer())
-        self._begin(line_of_later_loop(_consumer()))
+        self._begin(
+            line_of_later_loop(_consumer()), adjustable=self._accumulate is not None and uses_length(statements)
+        )
         is_left = False
         while not is_left and (batch := self._begin_step()):
             try:
@@ -173,7 +175,7 @@ class TrainingLoop:
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
-    def _begin(self, later_loop: int | None) -> None:
+    def _begin(self, later_loop: int | None, *, adjustable: bool) -> None:
         training, scope = self._training, self._scope
         if scope.has_loop:
             self._refuse(f"the function begins a second loop over round.steps, but {ONE_LOOP}")
@@ -184,7 +186,7 @@ class TrainingLoop:
             text = f"the job will fail if it reaches round.steps in line {later_loop} after this loop"
             self._round.log(f"{text}: {ONE_LOOP}", "warning")
         self._refuse_used_iterator()
-        self._restore()
+        self._restore(adjustable=adjustable)
         for module in () if self.step else self._contents.modules.values():
             self._initial.check(module)
         training.begin_steps(lambda: self.step - (self._stage is _Stage.IN_STEP and not self._observer.has_updated))
@@ -204,12 +206,13 @@ class TrainingLoop:
             self._refuse("the loader is an iterator that an earlier round has advanced: create it inside the function")
         kept["iterator"] = weakref.ref(loader) if type(loader).__weakrefoffset__ else lambda: loader
 
-    def _restore(self) -> None:
+    def _restore(self, *, adjustable: bool) -> None:
+        """adjustable: the body scales its loss by the number of batches, so that number may change."""
         round, training, progress = self._round, self._training, self._progress
         loader = None if self._batches is None else self._batches.loader
         self._contents = StateContents(self._entries)
         self._observer = observer = StepObserver(self._contents)
-        self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=self._accumulate is not None)
+        self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=adjustable)
         entries = self._entries if loader is None else {**self._entries, "loader": loader}
         carryover = Carryover(self._contents, lambda: observer.applied)
         self._state = LoopState(entries, progress, self._global_batch, carryover)
@@ -219,9 +222,13 @@ class TrainingLoop:
             unsaved = "saves nothing, so each restart begins with step 1: set save, or --save of perdure run"
             rare = "saves only at a fault, at a stop and at the end: set save_interval"
             round.log(f"round.steps {rare if training.saves else unsaved}", "warning")
-        if (count := self._global_batch.accumulation) != (self._accumulate or 1) and round.rank == 0:
-            text = f"each step now has {count} batches instead of {self._accumulate}, to keep the global batch"
-            round.log(f"{text}: the loss must be divided by len(batches), not by a constant", "warning")
+        if (count := self._global_batch.accumulation) != (self._accumulate or 1):
+            training.log(f"len(batches) is now {count} instead of {self._accumulate}, to keep the global batch")
+        elif self._accumulate is not None and training.saves and not adjustable:
+            training.log(
+                f"accumulate={count} applies in a world of any size; to let round.steps keep the global batch instead, "
+                "divide the loss by len(batches) in the loop's body"
+            )
         if self._continues and round.resume is not None and round.resume.save.epoch != round.attempt_id:
             progress.was_left = False
         if progress.was_left:

@@ -87,6 +87,7 @@ def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
             dist.init_process_group("gloo")
             loader = DataLoader(range(24), 2, sampler=DistributedSampler(range(24)))
             for step, batches in round.steps(epochs=1, accumulate=2, loader=loader):
+                weight = 1 / len(batches)
                 emit("step", round, step=step, samples=[each.item() for batch in batches for each in batch])
 
         train()
@@ -97,7 +98,7 @@ def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
         assert job.wait_end() == 0, job.output()
         for each in job.events("step"):
             steps.setdefault(each.more["step"], []).extend(each.more["samples"])
-    assert "4 batches instead of 2" in job.output()
+    assert "len(batches) is now 4 instead of 2" in job.output()
     assert {step: len(samples) for step, samples in steps.items()} == {1: 8, 2: 8, 3: 8}
     assert {each for samples in steps.values() for each in samples} == set(range(24))
 

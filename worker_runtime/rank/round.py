@@ -291,7 +291,8 @@ class Round:
             total: The number of the last step. The first is 1. None means no limit.
             epochs: The number of passes over `loader`. None means no limit.
             accumulate: Yield a list of this many batches in each step, or fewer at the end of an epoch. In a world of
-                another size, the number changes so that the global batch stays the same, if the sizes allow that.
+                another size, the number changes so that the global batch stays the same, if the sizes allow that
+                and the body divides by `len(batches)`.
             loader: A DataLoader or any other iterable. The loop saves its position and calls its sampler's
                 `set_epoch`. Without a loader, each batch is None.
             **state: Everything that training changes, under any names: models, optimizers, schedulers, scalers,

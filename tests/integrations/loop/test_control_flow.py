@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 import pytest
 from tqdm import tqdm
 
-from perdure.integrations.loop.control_flow import is_breaking, line_of_later_loop, running_statements
+from perdure.integrations.loop.control_flow import is_breaking, line_of_later_loop, running_statements, uses_length
 
 
 class Probe:
@@ -77,3 +77,24 @@ def test_an_exception_from_a_debugger_at_an_inner_break_is_no_break():
 )
 def test_a_later_loop_is_found_when_the_first_begins(body, line):
     assert run(body).later[0] == line
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("for each in batches: each / len(batches)", True),
+        ("step /= len(batches)", True),
+        ("count = len(batches)", True),
+        ("step / 4", False),
+        ("is_last = step == len(batches) - 1", False),
+        ("step / len(found)", False),
+    ],
+)
+def test_only_a_body_that_scales_by_its_batches_uses_their_length(body, expected):
+    def steps():
+        names["found"].append(uses_length(running_statements(sys._getframe(1))))
+        yield 1, [1]
+
+    names = {"steps": steps, "found": []}
+    exec(f"def train():\n for step, batches in steps():\n  {body}\ntrain()", names)
+    assert names["found"] == [expected]
