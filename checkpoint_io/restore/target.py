@@ -223,7 +223,8 @@ class Target:
         self._entry(container, key, given.state_dict(), node, place._replace(owner=given, inner=(), flexible=True))
         loading.is_reshaped = self._reshapes > reshapes
         loader = self.loader  # a step that referred to `self` would keep the state alive in a cycle
-        self._steps.append(lambda: loader.load(loading, container[key]))
+        add = self._steps.appendleft if isinstance(given, OptionalState) and given.loads_first else self._steps.append
+        add(lambda: loader.load(loading, container[key]))
 
     def _subclass(self, container: Any, key: Any, given: Tensor, node: Node | None, place: _Place) -> bool:
         """Match a tensor that is, or was saved as, a subclass. Returns False if it must be created anew."""

@@ -43,6 +43,9 @@ class UnsavableState(PerdureError, TypeError, ValueError):
 class OptionalState:
     """Base class of entries that perdure adds. A checkpoint may lack them, and a restore does not check them."""
 
+    loads_first = False
+    """The entry prepares other objects for their state dicts."""
+
 
 def is_stateful(value: Any) -> bool:
     """Like `isinstance(value, Stateful)`, but False for a class.

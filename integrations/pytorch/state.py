@@ -4,6 +4,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from .added_groups import AddedGroups
 from .ddp_models import DdpModels, bucket_layouts
 from .module_state import ModuleState
 from .random_state import RandomState
@@ -48,4 +49,12 @@ def exact_state(**entries: Any) -> dict[str, Any]:
                 f"{name!r} is a DataLoader, which does not know its position: wrap it in perdure.ResumableLoader, and "
                 "iterate over the wrapper"
             )
-    return {**entries, ADDED: {"random": RandomState(), "buckets": DdpModels(entries), "modules": ModuleState(entries)}}
+    return {
+        **entries,
+        ADDED: {
+            "random": RandomState(),
+            "buckets": DdpModels(entries),
+            "modules": ModuleState(entries),
+            "groups": AddedGroups(entries),
+        },
+    }

@@ -42,7 +42,7 @@ def test_changes_are_restored(saved):
 def test_a_later_job_keeps_its_own_choices(saved, is_old_checkpoint):
     state, new = perdure.exact_state(model=build()), build().requires_grad_(False)
     if is_old_checkpoint:
-        del state["perdure"]["modules"]
+        del state["perdure"]["modules"], state["perdure"]["groups"]
     new.mask += 1
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     assert (new[0].weight.requires_grad, new.mask[0]) == (False, 1)
@@ -64,3 +64,24 @@ def test_a_buffer_may_return_to_its_initial_value(saved):
     state["model"].count.zero_()
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     assert new.count == 0
+
+
+def test_a_parameter_group_that_training_has_added_is_created(saved):
+    def state_of():
+        model = nn.Linear(2, 2)
+        model.weight.requires_grad_(False)
+        return perdure.exact_state(model=model, optimizer=torch.optim.Adam([model.bias]))
+
+    def learn(state):
+        state["model"].zero_grad()
+        state["model"](torch.ones(2)).square().sum().backward()
+        state["optimizer"].step()
+        return state["model"].state_dict()
+
+    old = state_of()
+    old["optimizer"].add_param_group({"params": [old["model"].weight.requires_grad_()], "lr": 0.3})
+    learn(old)
+    for _ in range(2):
+        checkpoint_io.load(saved(old), new := state_of())
+        equal(learn(new), learn(old))
+        old = new
