@@ -19,7 +19,7 @@ from ..restore.restore import ShardLocations, fill
 from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat, Uninitialized
-from ..state.options import INITIAL, Attribute, InitialValues, possible_options
+from ..state.options import INITIAL, Attribute, InitialValues, KnownObjects
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import without_side_effects
@@ -40,7 +40,7 @@ class Checkpointer(Saver):
         self.restored_entries: tuple[str, ...] = ()
         """For perdure's own use: the top-level keys of the state of this round's latest `restore`."""
         self._early = EarlyCheck()
-        self._initial = InitialValues()
+        self._initial, self._known = InitialValues(), KnownObjects()
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
         self.differing_values: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ class Checkpointer(Saver):
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         resume = context.resume
         self.restored_entries = tuple(state) if isinstance(cast("object", state), Mapping) else ()
-        options = dict(possible_options(state))
+        options = self._known.options_of(state)
         if resume is None:
             self._initial.keep_options(options, same_job=True)
             if self._keeps:
@@ -134,8 +134,8 @@ class Checkpointer(Saver):
                 state[INITIAL] = self._initial
                 added.callback(state.pop, INITIAL)
             flat = self._read(state, trust=trust, wrappers=self._wrappers)
-        same_job = (context.resume.save.epoch, context.resume.world_size) == (context.epoch, context.world_size)
-        for text in self._initial.keep_options(options, same_job=same_job):
+        same_job, resized = context.resume.save.epoch == context.epoch, context.resume.world_size != context.world_size
+        for text in self._initial.keep_options(options, same_job=same_job, resized=resized):
             if context.rank == 0:
                 self._log("warning", f"restore: {text}")
         return flat

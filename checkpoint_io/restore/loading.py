@@ -177,7 +177,9 @@ class Loader:
         doubts: dict[str, bytes | None] = {}
         for name in wrong:
             now = reported.get(name)
-            if not self._same_world or (not self._same_job and (is_migrated or self._is_built_so(loading, name, now))):
+            is_cast = _is_dense(now) and same_bits(tensors[name], cast("Tensor", now), cast("Tensor", now).dtype)
+            is_resharded = not self._same_world and not is_cast
+            if is_resharded or (not self._same_job and (is_migrated or self._is_built_so(loading, name, now))):
                 self._converted.append(name)
             elif not self._repair(loading, name, now) and not _is_deferred(loading, name):
                 doubts[name] = sample_of(cast("Tensor", now)) if _is_dense(now) else None

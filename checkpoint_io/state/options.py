@@ -5,11 +5,15 @@ steps. A checkpoint therefore records a digest of each attribute's value from be
 had that value when it was saved is an *option*: if a later job starts with another value, that value stays.
 
 Within one job, a different initial value was drawn at random or read from a clock, and the saved one is restored. The
-exception is an option that names the process's device, because a rank may move to another GPU.
+exceptions are the process's device, and after a change of the world size the numbers that may derive from it. A seed
+or a list beside changed attributes belongs to that progress, as a shuffled order does to its cursor, and is restored.
+An object that has outlived a round shows that round's progress instead of initial values, so it has no new options.
 """
 
 import copy
-from collections.abc import Iterator, Mapping
+import weakref
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -19,6 +23,7 @@ import xxhash
 
 from ..format.names import named
 from .kinds import SCALARS, OptionalState, attributes_of, entries_of, is_plain_object, is_stateful, nested_entries
+from .plain_objects import needs_adapter
 
 INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""
@@ -33,6 +38,7 @@ class Attribute(NamedTuple):
     owner: object
     key: str
     value: Any
+    is_new: bool = True
 
 
 def possible_options(value: Any, name: str = "", depth: int = _DEPTH) -> Iterator[tuple[str, Attribute]]:
@@ -60,6 +66,29 @@ def _digest(value: object) -> int:
     return xxhash.xxh3_64_intdigest(repr(value).encode()) if _is_simple(value, _DEPTH) else 0
 
 
+class KnownObjects:
+    """Recognizes the plain objects that an earlier restore of this process has seen, without keeping models alive."""
+
+    def __init__(self) -> None:
+        self._owners: dict[str, Callable[[], object]] = {}
+
+    def options_of(self, state: object) -> dict[str, Attribute]:
+        found = dict(possible_options(state))
+        references = {key: _reference(each) for key, each in {id(e.owner): e.owner for e in found.values()}.items()}
+        for name, each in found.items():
+            found[name] = each._replace(is_new=name not in self._owners or self._owners[name]() is not each.owner)
+            self._owners[name] = references[id(each.owner)]
+        return found
+
+
+def _reference(owner: object) -> Callable[[], object]:
+    try:
+        return weakref.ref(owner)
+    except TypeError:
+        kept = None if needs_adapter(owner) else owner
+        return lambda: kept
+
+
 class InitialValues(OptionalState):
     """The digests of one training, as an entry of a state."""
 
@@ -72,20 +101,27 @@ class InitialValues(OptionalState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.digests = state["digests"][0] | self.digests
 
-    def keep_options(self, attributes: Mapping[str, Attribute], *, same_job: bool) -> list[str]:
+    def keep_options(self, attributes: Mapping[str, Attribute], *, same_job: bool, resized: bool = False) -> list[str]:
         """Give the options their values from before the restore, record new attributes, and return log lines."""
         kept, overridden = list[str](), list[str]()
-        for name, (owner, key, value) in attributes.items():
-            own, restored, initial = _digest(value), _digest(getattr(owner, key, None)), self.digests.get(name)
+        saved = {name: _digest(getattr(each.owner, each.key, None)) for name, each in attributes.items()}
+        changed = {id(attributes[name].owner) for name, each in saved.items() if self.digests.get(name, each) != each}
+        for name, (owner, key, value, is_new) in attributes.items():
+            own, restored, initial = _digest(value), saved[name], self.digests.get(name)
             self.digests.setdefault(name, own)
-            if own in (restored, initial) or (same_job and key not in _DEVICE_OPTIONS):
+            if own in (restored, initial):
                 continue
-            if restored == initial:
+            if same_job:
+                is_option = resized and type(value) in (int, float) and "seed" not in key
+            else:
+                is_order = "seed" in key or (type(value) is list and not isinstance(owner, Namespace))
+                is_option = not (is_order and id(owner) in changed)
+            if stays := restored == initial and (key in _DEVICE_OPTIONS or (is_new and is_option)):
                 object.__setattr__(owner, key, value)
                 self.digests[name] = own
-            (kept if restored == initial else overridden).append(name)
+            (kept if stays else overridden).append(name)
         texts = (
             (kept, "not restored, because this job starts with other values, and training had not changed them"),
             (overridden, "restored, although this job starts with other values; change them after the restore"),
         )
-        return [f"{named(names)}: {text}" for names, text in texts if names and not same_job]
+        return [f"{named(names)}: {text}" for names, text in texts if names and (resized or not same_job)]

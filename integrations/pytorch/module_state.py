@@ -5,6 +5,7 @@ the model as the trainer has built it are saved. Constant masks thus cost no sto
 model with other frozen layers keeps its own choice.
 """
 
+import io
 from collections.abc import Mapping
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -12,6 +13,8 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
+from ... import current_round
+from ...checkpoint_io.format.names import named
 from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.state.comparing import blocks_of, bytes_of, overlaps_itself, sample_of
 from ...checkpoint_io.state.kinds import OptionalState, objects_in
@@ -26,10 +29,10 @@ class _BufferWatch:
         self._signs, self._contents = _signs_of(buffer), _contents_of(buffer)
         self._has_changed = False
 
-    def has_changed(self, buffer: Tensor | None) -> bool:
+    def has_changed(self, buffer: Tensor | None, small: Mapping[int, bytes]) -> bool:
         if not self._has_changed and ((signs := _signs_of(buffer)) is None or signs != self._signs):
             # DDP's broadcast writes to every buffer in every step, so a write is not yet a change.
-            self._signs, self._has_changed = signs, _contents_of(buffer) != self._contents
+            self._signs, self._has_changed = signs, _contents_of(buffer, small.get(id(buffer))) != self._contents
         return self._has_changed
 
 
@@ -39,11 +42,11 @@ def _signs_of(buffer: Any) -> object:
     return buffer.data_ptr(), buffer._version, sample_of(buffer)  # a write through `.data` keeps the version
 
 
-def _contents_of(buffer: Tensor | None) -> object:
+def _contents_of(buffer: Tensor | None, data: bytes | None = None) -> object:
     if buffer is None:
         return None
     if buffer.nbytes <= SMALL_BYTES:
-        return buffer.shape, buffer.dtype, bytes_of(buffer).cpu().numpy().tobytes()
+        return buffer.shape, buffer.dtype, data or bytes_of(buffer).cpu().numpy().tobytes()
     blocks = map(bytes_of, blocks_of(buffer))
     words = (each if len(each) % 8 or each.storage_offset() % 8 else each.view(torch.int64) for each in blocks)
     return buffer.shape, buffer.dtype, sample_of(buffer), int(sum(each.sum() for each in words))
@@ -64,21 +67,25 @@ class _Built:
         self._watches = {name: _BufferWatch(each) for name, each in hidden.items() if _is_plain(each)}
         self._numbers = _numbers_of(layer)
 
-    def changes(self, layer: Any) -> dict[str, Any]:
+    def small_buffers(self, layer: Any) -> list[Tensor]:
+        watched = (each for name in self._watches if (each := layer._buffers.get(name)) is not None)
+        return [each for each in watched if _is_plain(each) and 0 < each.nbytes <= SMALL_BYTES]
+
+    def changes(self, layer: Any, small: Mapping[int, bytes]) -> dict[str, Any]:
         found: dict[str, Any] = {} if layer.training == self._training else {"training": layer.training}
         for name, each in layer._parameters.items():
             if each is not None and each.requires_grad != self._trained.get(name, each.requires_grad):
                 found.setdefault("requires_grad", {})[name] = each.requires_grad
         for name, each in layer._buffers.items():
-            if self._is_hidden_change(layer, name, each):
+            if self._is_hidden_change(layer, name, each, small):
                 found.setdefault("buffers", {})[name] = None if each is None else each.detach()
         if "buffers" in found:  # a cache must stay consistent with its recorded length, and a queue with its position
             found["numbers"] = {k: each for k, each in _numbers_of(layer).items() if each != self._numbers.get(k)}
         return found
 
-    def _is_hidden_change(self, layer: Any, name: str, buffer: Tensor | None) -> bool:
+    def _is_hidden_change(self, layer: Any, name: str, buffer: Tensor | None, small: Mapping[int, bytes]) -> bool:
         if name in layer._non_persistent_buffers_set:
-            return _is_plain(buffer) and (name not in self._watches or self._watches[name].has_changed(buffer))
+            return _is_plain(buffer) and (name not in self._watches or self._watches[name].has_changed(buffer, small))
         # `load_state_dict` would round a buffer that an assignment has promoted to a wider dtype.
         return (
             buffer is not None and buffer.itemsize > self._dtypes.get(name, buffer.dtype).itemsize and _is_plain(buffer)
@@ -112,9 +119,10 @@ class ModuleState(OptionalState):
     def state_dict(self) -> dict[str, Any]:
         changes: dict[str, dict[str, Any]] = {}
         for layers in self._models.values():
+            small = _read_small([each for _, layer, built in layers for each in built.small_buffers(layer)])
             is_evaluating = not self.at_boundary and not any(layer.training for _, layer, _ in layers)
             for name, layer, built in layers:
-                found = built.changes(layer)
+                found = built.changes(layer, small)
                 if is_evaluating:
                     found.pop("training", None)
                 if found:
@@ -125,10 +133,29 @@ class ModuleState(OptionalState):
         version, changes = state["changes"]
         if version != FORMAT:
             raise ValueError(f"the state of the modules has format {version}, not {FORMAT}: upgrade perdure")
+        _log_flags([name for name, each in changes.items() if "requires_grad" in each])
         for layers in self._models.values():
             for name, layer, _ in layers:
                 if name in changes:
                     _apply(changes[name], layer, layers[0][1])
+
+
+def _log_flags(layers: list[str]) -> None:
+    """A flag that a script sets after the restore looks like a change by training, and a later job may not want it."""
+    round = current_round()
+    if layers and round and round.rank == 0 and round.resume and round.resume.save.epoch != round.attempt_id:
+        fix = "to train other parameters, set it after the restore"
+        round.log(f"restore: {named(layers)}: requires_grad is as the earlier job had changed it; {fix}", "warning")
+
+
+def _read_small(buffers: list[Tensor]) -> dict[int, bytes]:
+    """Return the contents of small buffers by `id`, with one copy from each device, because each copy waits for it."""
+    found: dict[int, bytes] = {}
+    for device in {each.device for each in buffers}:
+        here = [each for each in buffers if each.device == device]
+        data = io.BytesIO(torch.cat([bytes_of(each) for each in here]).cpu().numpy().tobytes())
+        found |= {id(each): data.read(each.nbytes) for each in here}
+    return found
 
 
 def _as_built(layer: nn.Module) -> _Built:
