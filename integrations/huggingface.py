@@ -119,11 +119,11 @@ class _TrainerAdapter:
         is_fsdp1 = isinstance(trainer.model, FullyShardedDataParallel) or getattr(plugin, "fsdp_version", 2) == 1
         if training.saves and (trainer.is_deepspeed_enabled or is_fsdp1):
             training.use_native_checkpoints("perdure cannot save the state of DeepSpeed or FSDP1")
-        if not training.saves:
+        if not training.resumes:  # an earlier round may have fallen back to the trainer's checkpoints
             return training.record(trainer.args.output_dir).latest() or requested
-        if training.resumes and requested:
+        if requested:
             training.note_ignored(f"resume_from_checkpoint={requested!r}")
-        return None if training.resumes else requested
+        return None
 
     # ---- saving -----------------------------------------------------------------------------------------------
 

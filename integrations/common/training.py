@@ -16,8 +16,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import torch
+import torch.distributed as dist
 
-from ... import Round, resilient
+from ... import Round, UnsavableState, resilient
 from ...protocol.patching.patches import Patches
 from ..pytorch.random_state import preserved_random
 from .files import FrameworkSaves
@@ -51,7 +52,18 @@ class FrameworkRound:
         step: The step of the latest boundary, or at which training began.
     """
 
-    def __init__(self, round: Round, framework: str, call: int, initial: InitialWeights, *, rescue: bool) -> None:
+    def __init__(
+        self,
+        round: Round,
+        framework: str,
+        call: int,
+        initial: InitialWeights,
+        *,
+        rescue: bool,
+        can_fall_back: bool = False,
+    ) -> None:
+        """can_fall_back: the framework has its own checkpoints, for a state that perdure cannot save."""
+        self._can_fall_back = can_fall_back
         settings = round.settings
         self.round = round
         self.patches = Patches()
@@ -145,13 +157,12 @@ class FrameworkRound:
         self._updates.end(step)
         self.phases.end_step()
         round.ping(step)
+        if self.saves and not self._is_checked:
+            self._check(source)
         stops = round.must_save(step)
         if self.saves:
             if stops or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
                 self._save(source)
-            elif not self._is_checked:
-                self._check(source)
-            self._is_checked = True
         elif stops and not self.framework_saved:
             source.save_natively()
         if round.should_stop(step):  # a planned restart is called off if its checkpoint fails
@@ -178,11 +189,23 @@ class FrameworkRound:
         self.phases.end_training()
 
     def _check(self, source: StepSource) -> None:
-        """Fail after the first step, and not hours later at the first checkpoint, if the state cannot be saved."""
+        """Fall back or fail after the first step, and not hours later, if any rank's state cannot be saved."""
+        self._is_checked, reason = True, ""
         with preserved_random():
             with self.phases.saving():
                 state = source.state()
-            self.round.checkpointer.check(state)
+            try:
+                self.round.checkpointer.check(state)
+            except UnsavableState as error:
+                if not self._can_fall_back:
+                    raise
+                reason = str(error)
+        reasons = [reason]
+        if self._can_fall_back and dist.is_initialized():
+            reasons *= dist.get_world_size()
+            vars(dist)["all_gather_object"](reasons, reason)
+        if any(reasons):
+            self.use_native_checkpoints(max(reasons))
 
     def _save(self, source: StepSource, *, last: bool = False) -> None:
         with self.phases.saving():  # collecting the state runs the framework's and the user's hooks
@@ -240,7 +263,9 @@ def resilient_main(
                 call = functools.partial(_call_with_round, function, round, args, kwargs)
             if not round.supervised:
                 return call()
-            return _run(FrameworkRound(round, framework, number, initial, rescue=rescue), attach, call)
+            return _run(
+                FrameworkRound(round, framework, number, initial, rescue=rescue, can_fall_back=True), attach, call
+            )
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
         return resilient(**hooks)(attempt)()
