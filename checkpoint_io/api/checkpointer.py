@@ -19,7 +19,7 @@ from ..restore.restore import ShardLocations, fill
 from ..saving.saver import Note, OnReport, Saver
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat, Uninitialized
-from ..state.options import INITIAL, Attribute, InitialValues, KnownObjects
+from ..state.options import INITIAL, Attribute, InitialValues, KnownObjects, possible_options
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import without_side_effects
@@ -135,14 +135,22 @@ class Checkpointer(Saver):
                 added.callback(state.pop, INITIAL)
             flat = self._read(state, trust=trust, wrappers=self._wrappers)
         same_job, resized = context.resume.save.epoch == context.epoch, context.resume.world_size != context.world_size
-        for text in self._initial.keep_options(options, same_job=same_job, resized=resized):
+        notes: list[str] = []
+        if self._initial.is_loaded:
+            notes = self._initial.keep_options(options, same_job=same_job, resized=resized)
+        elif not self._wrappers:
+            now = dict(possible_options(state))
+            if names := [name for name in options if name in now and now[name].value != options[name].value]:
+                notes = [f"{named(names)}: read these from the state, because their objects may have been replaced"]
+        for text in notes:
             if context.rank == 0:
                 self._log("warning", f"restore: {text}")
         return flat
 
     def _flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
-        added = {INITIAL: self._initial.state_dict()} if self._initial.digests else None
-        return ShardedState(state, self._wrappers).flatten(rank, added)
+        sharded = ShardedState(state, self._wrappers)
+        is_new = self._current_context().resume is None and not sharded.entries
+        return sharded.flatten(rank, self._initial.entry_for(state, is_new_training=is_new))
 
     def _read(
         self,

@@ -127,7 +127,8 @@ class Target:
         """The caller's values that may contain tensors."""
         self._parameters: dict[int, list[Tensor]] = {}
         # Without their initial values, command-line options look like progress; see `options.py`.
-        kept = (object,) if keep_objects else () if INITIAL in state and INITIAL in saved.root.entries else (Namespace,)
+        keep_objects = keep_objects or (INITIAL in state and INITIAL not in saved.root.entries)
+        kept = (object,) if keep_objects else () if INITIAL in state else (Namespace,)
         self.loader = Loader(same_world=saved.same_world, same_job=saved.same_job, kept=kept)
         self._loading = Loading("", None)
         """The stateful object that is being matched."""

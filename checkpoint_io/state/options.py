@@ -5,7 +5,7 @@ steps. A checkpoint therefore records a digest of each attribute's value from be
 had that value when it was saved is an *option*: if a later job starts with another value, that value stays.
 
 Within one job, a different initial value was drawn at random or read from a clock, and the saved one is restored. The
-exceptions are the process's device, and after a change of the world size the numbers that may derive from it. A seed
+exceptions are command-line options, the process's own place, and numbers that may derive from a new world size. A seed
 or a list beside changed attributes belongs to that progress, as a shuffled order does to its cursor, and is restored.
 An object that has outlived a round shows that round's progress instead of initial values, so it has no new options.
 """
@@ -27,7 +27,10 @@ from .plain_objects import needs_adapter
 
 INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""
-_DEVICE_OPTIONS = frozenset({"device", "gpu", "local_rank"})
+_OF_PROCESS = frozenset(
+    {"addr", "device", "devices", "gpu", "gpus", "host", "node", "pid", "port", "rank", "tmp", "url"}
+)
+"""Words in the names of attributes that describe the process and not the training."""
 _DEPTH, _WIDTH = 6, 1000
 """Deeper objects and longer containers are data."""
 
@@ -94,12 +97,23 @@ class InitialValues(OptionalState):
 
     def __init__(self) -> None:
         self.digests: dict[str, int] = {}
+        self.is_loaded = False
 
     def state_dict(self) -> dict[str, Any]:
         return {"digests": (self.digests,)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.digests = state["digests"][0] | self.digests
+        self.is_loaded = True
+
+    def entry_for(self, state: object, *, is_new_training: bool) -> dict[str, Any]:
+        """Return what to save beside `state`. Without that entry, a restore replaces pickled objects.
+
+        A trainer may call `restore` only if it resumes. Its objects then have no initial values, and count as progress.
+        """
+        options = possible_options(state) if is_new_training and not self.digests else ()
+        is_progress = {isinstance(each.owner, Namespace) for _, each in options} == {False}
+        return {INITIAL: self.state_dict()} if self.digests or is_progress else {}
 
     def keep_options(self, attributes: Mapping[str, Attribute], *, same_job: bool, resized: bool = False) -> list[str]:
         """Give the options their values from before the restore, record new attributes, and return log lines."""
@@ -112,11 +126,15 @@ class InitialValues(OptionalState):
             if own in (restored, initial):
                 continue
             if same_job:
-                is_option = resized and type(value) in (int, float) and "seed" not in key
+                is_option = "seed" not in key and (
+                    isinstance(owner, Namespace) or (resized and type(value) in (int, float))
+                )
             else:
                 is_order = "seed" in key or (type(value) is list and not isinstance(owner, Namespace))
                 is_option = not (is_order and id(owner) in changed)
-            if stays := restored == initial and (key in _DEVICE_OPTIONS or (is_new and is_option)):
+            if stays := restored == initial and (
+                not _OF_PROCESS.isdisjoint(key.lower().split("_")) or (is_new and is_option)
+            ):
                 object.__setattr__(owner, key, value)
                 self.digests[name] = own
             (kept if stays else overridden).append(name)

@@ -108,6 +108,9 @@ def _named(value: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield from value.named_buffers(name)
     elif is_stateful(value) or isinstance(value, nn.Parameter):
         yield name, value
+        for key, each in getattr(value, "__dict__", {}).items():
+            if issubclass(each.__class__, DataLoader):  # its wrapper saves the position
+                yield f"{name}.{key}", each
     elif isinstance(value, Mapping | list):
         for key, each in nested_entries(value).items():
             yield from _named(each, f"{name}.{key}" if name else str(key))

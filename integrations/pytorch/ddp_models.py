@@ -1,8 +1,8 @@
 """Finds the DistributedDataParallel wrappers of a state's models, however those were passed.
 
 Trainers often pass the inner model, so that the checkpoint's names have no prefix. A module has no reference to its
-wrapper, so the garbage collector is asked for the instances of DDP. That scans the heap, and is skipped if the wrappers
-in the state already cover all its parameters.
+wrapper, so the garbage collector is asked for the instances of DDP. That scans the heap, once per process and not if
+the wrappers in the state already cover all its parameters.
 
 Other trainers restore first and wrap the model afterwards. Such a wrapper is noticed when it registers its module, and
 receives its saved state just before its first forward pass, when its communication hook is registered.
@@ -11,7 +11,7 @@ receives its saved state just before its first forward pass, when its communicat
 import gc
 import weakref
 from collections.abc import Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 import torch.distributed as dist
@@ -40,15 +40,19 @@ def _modules_in(entry: Any, name: str = "") -> Iterator[tuple[str, Any]]:
             yield "/".join(filter(None, (path, *inner.split(".")))), each
 
 
-def _live_wrappers() -> list[Any]:
-    """Return this process's DDP models, except those that earlier rounds have left behind."""
+@cache
+def _all_wrappers() -> "weakref.WeakKeyDictionary[Any, None]":
+    """Return this process's DDP models, and keep the result up to date from now on."""
     kinds: list[Any] = [DistributedDataParallel]
     for kind in kinds:
         kinds.extend(kind.__subclasses__())
-    return [each for each in gc.get_referrers(*kinds) if _is_ddp(each) and _has_live_group(each)]
+    found = gc.get_referrers(*kinds) if dist.is_initialized() else []
+    register_module_module_registration_hook(_on_registration)
+    return weakref.WeakKeyDictionary(dict.fromkeys(filter(_is_ddp, found)))
 
 
 def _has_live_group(wrapper: Any) -> bool:
+    """False for a model that an earlier round has left behind."""
     try:
         dist.get_backend(wrapper.process_group)
     except (ValueError, AttributeError):
@@ -75,12 +79,9 @@ class DdpModels(dict[str, BucketLayout], OptionalState):
         self._takes_all = not modules
         """The state hides its models, for example in closures, so any wrapper may belong to it."""
         if self._owners or self._takes_all:
-            for wrapper in _live_wrappers() if dist.is_initialized() else ():
+            for wrapper in filter(_has_live_group, list(_all_wrappers())):
                 self._add(wrapper, wrapper.module)
-            hook = register_module_module_registration_hook(partial(_on_registration, weakref.ref(self)))
-            weakref.finalize(self, _finished.append, hook)
-        while _finished:
-            _finished.pop().remove()
+            _waiting[id(self)] = self
 
     def state_dict(self) -> dict[str, Any]:
         return {name: layout.state_dict() for name, layout in sorted(self.items())} | self._pending
@@ -111,10 +112,12 @@ class DdpModels(dict[str, BucketLayout], OptionalState):
             before_next_forward(wrapper, partial(self._load, name))
 
 
-_finished: list[Any] = []
-"""Hooks of collected states. The collector may run while torch iterates over its hooks, so it must not remove them."""
+_waiting: "weakref.WeakValueDictionary[int, DdpModels]" = weakref.WeakValueDictionary()
+"""The states whose models may still be wrapped."""
 
 
-def _on_registration(models: "weakref.ref[DdpModels]", parent: nn.Module, name: str, module: nn.Module | None) -> None:
-    if name == "module" and module is not None and _is_ddp(parent) and (found := models()) is not None:
-        found.add_new(parent, module)
+def _on_registration(parent: nn.Module, name: str, module: nn.Module | None) -> None:
+    if name == "module" and module is not None and _is_ddp(parent):
+        _all_wrappers()[parent] = None
+        for models in list(_waiting.values()):
+            models.add_new(parent, module)

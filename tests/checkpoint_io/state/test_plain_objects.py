@@ -13,8 +13,9 @@ import pytest
 import torch
 from torch import nn
 
-from perdure import checkpoint_io
+from perdure import ResumableLoader, checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
+from perdure.checkpoint_io.state.options import INITIAL, InitialValues
 from perdure.checkpoint_io.state.sharded import ShardedState
 
 from ..restore.test_target import Bundle, equal, saved  # noqa: F401
@@ -120,3 +121,16 @@ def test_a_record_of_metrics_may_have_grown(saved):
     checkpoint_io.load(saved({"stats": later}), {"stats": fresh})
     equal(fresh, later)
     assert fresh["history"] is history
+
+
+def test_a_checkpoint_of_an_earlier_release_leaves_a_configuration_alone(saved):
+    state = {"config": (config := Bundle(200)), INITIAL: InitialValues()}
+    checkpoint_io.load(saved({"config": Bundle(100)}), state)
+    assert (config.inside, state["config"].inside) == (200, 100)
+
+
+def test_an_object_may_refer_to_the_wrapped_loader(saved):
+    loader = torch.utils.data.DataLoader(range(4))
+    state = {"trainer": Bundle(loader), "loader": ResumableLoader(loader)}
+    checkpoint_io.load(saved(state), state)
+    assert state["trainer"].inside is loader

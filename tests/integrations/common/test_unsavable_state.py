@@ -6,11 +6,13 @@ import pytest
 
 from perdure import UnsavableState
 from perdure.integrations.common.training import FrameworkRound
+from perdure.protocol.settings import Settings
 
 
 def training_with(**options):
     round = MagicMock(resume=None, rank=0, **{"should_stop.return_value": False, "must_save.return_value": True})
     round.checkpointer.check.side_effect = UnsavableState("'odd' is sparse")
+    round.settings = Settings(save="/checkpoints")
     training = FrameworkRound(round, "Trainer", 0, MagicMock(), rescue=False, **options)
     training.phases = MagicMock()
     return training
