@@ -6,6 +6,7 @@ A tracer that is written in C, or one that starts later, can suppress the report
 """
 
 import dis
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -86,5 +87,12 @@ class _Tracer:
     def stop(self) -> None:
         if self._frame.f_trace is self:
             self._frame.f_trace = self._other
-        if sys.gettrace() is _TRACE_NOTHING:
-            sys.settrace(None)
+        _stop_tracing()
+
+
+def _stop_tracing() -> None:
+    if sys.gettrace() is _TRACE_NOTHING:
+        sys.settrace(None)
+
+
+os.register_at_fork(after_in_child=_stop_tracing)  # or a DataLoader's workers would be slow for their whole life

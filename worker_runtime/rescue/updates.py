@@ -46,8 +46,8 @@ EARLY_STEPS = 3
 """In this many steps of a round, further checks look for habits that would prevent every rescue."""
 MISSES_LOGGED = 10
 """A warning is logged when this many steps in a row could not have been rescued."""
-SEARCHES = 4
-"""How often replicas are searched for in a round. They are searched for again when those found have diverged."""
+SEARCHES, SEARCH_PERIOD = 4, 1000
+"""How often replicas may be searched for within that many updates, as when they diverge or a connection fails."""
 FIRST_SHIELD_S, LEAST_SHIELD_S, SHIELD_FACTOR = 10.0, 1.0, 4
 """How long an interrupt waits for the first boundary, and for a later one: a multiple of the fastest, plus a second."""
 HOST_BYTES_PER_S = 50e6
@@ -225,6 +225,8 @@ class Updates:
         # A rank's own large tensor often starts as zeros, and then changes in too few elements for a sample.
         may_differ = self._count == 1 and bool(previous and previous.recorded and previous.recorded[0].large)
         outdated = not self._count or (may_differ and len(exchange.replicas) > 1)
+        if self._count % SEARCH_PERIOD == 0:
+            outdated, self._searches = outdated or self._searches > SEARCHES, 0
         gate = exchange.pass_gate(step, outdated=outdated, refused=bool(hooks.refusal))
         if gate.outdated and hooks.world_size > 1:
             self._searches += 1
@@ -233,6 +235,10 @@ class Updates:
                 exchange.find_replicas(identity, hooks.master_addr, hooks.secret)
             else:
                 exchange.forget_replicas()
+                hooks.warn(
+                    f"for up to {SEARCH_PERIOD} steps, the death of a rank loses the steps since the last checkpoint, "
+                    "because replicas keep diverging or losing their connections"
+                )
         return gate
 
     def leave(self, *, failed: bool, loops: list[tuple[FrameType, Loop]] | None = None) -> None:

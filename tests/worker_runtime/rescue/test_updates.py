@@ -10,7 +10,8 @@ from torch import nn
 
 from perdure.protocol.checkpoints import SaveId
 from perdure.worker_runtime.rescue.boundary import enclosing_loops
-from perdure.worker_runtime.rescue.updates import Updates
+from perdure.worker_runtime.rescue.state_backups import UpdateBarrierResult
+from perdure.worker_runtime.rescue.updates import SEARCH_PERIOD, SEARCHES, Updates
 
 
 class Fault(Exception):
@@ -210,3 +211,13 @@ def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault,
     trainer = Trainer()
     trainer.loop = loop
     assert (trainer.offer().refusal == "") == is_rescued
+
+
+def test_replicas_that_were_given_up_are_searched_for_again_later():
+    trainer, exchange = Trainer(), Mock()
+    trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
+    exchange.pass_gate = lambda step, outdated, refused: UpdateBarrierResult(step, step, outdated or step < 5, refused)
+    for step in range(SEARCH_PERIOD + 1):
+        trainer.updates.enter(step, {})
+        trainer.updates.leave(failed=False)
+    assert (exchange.find_replicas.call_count, trainer.warn.call_count) == (SEARCHES + 1, 1)
