@@ -243,6 +243,8 @@ GENERATED = {
 
 @pytest.mark.parametrize("name", GENERATED)
 def test_generated_pages_are_current(name: str, request: pytest.FixtureRequest) -> None:
+    if name == "api.md":
+        pytest.importorskip("transformers")  # this page includes the framework modules
     page = stored = (DOCS / name).read_text()
     for part in GENERATED[name]:
         before, begin, rest = page.partition(f"<!-- {part.__name__} -->\n")

@@ -47,7 +47,7 @@ def test_the_checkpointer_shows_only_its_public_interface():
     with closing(Checkpointer(CheckpointSettings(node=""), print, print)) as checkpointer:
         assert isinstance(checkpointer, perdure.Checkpointer)
         shown = [name for name in dir(checkpointer) if name[0] != "_"]
-    assert shown == ["due", "finish", "prepare", "restore", "save", "settings"]
+    assert shown == ["check", "due", "finish", "postpone", "prepare", "restore", "save", "settings"]
 
 
 def test_the_package_runs_as_a_module(tmp_path):

@@ -13,7 +13,7 @@ from perdure.protocol.config.rules import ConfigurationError, size_violations, v
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("bin", "checkpoint_io", "controller", "worker_runtime")
+FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "worker_runtime")
 
 NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 10}
 

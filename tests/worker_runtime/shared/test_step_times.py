@@ -33,7 +33,7 @@ class Rank:
             world_size=1,
             local_rank=0,
             local_world_size=1,
-            checkpoints=nowhere,
+            checkpoints=SimpleNamespace(check_optimizers=lambda: None),
             results=nowhere,
         )
 
