@@ -296,9 +296,7 @@ class _TrainerAdapter:
 
     def _get_batches(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         self._training.end_step(self._trainer.state.global_step, self)
-        result = original(*args, **kwargs)
-        self._data.note_batches(len(result[0]))
-        return result
+        return self._data.fetch(partial(original, *args, **kwargs))
 
     def _begin_update(self) -> None:
         self._training.begin_update(self._trainer.state.global_step + 1, self)

@@ -49,7 +49,7 @@ class TrainerData:
     def __init__(self, training: FrameworkRound, trainer: Any, loader: Any) -> None:
         self._training, self._trainer, self.loader = training, trainer, loader
         self.epoch = self.batches = self._batches_per_epoch = self._steps_per_epoch = 0
-        self.is_tracked = self._is_shifted = self._was_exhausted = False
+        self.is_tracked = self._is_shifted = self._was_exhausted = self._is_fetching = False
         self.schedule: StretchedSchedule | None = None
         self._unused = self._used = 0
         """The batches of the tracked loader that accelerate has loaded ahead, and those that the epoch has used."""
@@ -70,6 +70,8 @@ class TrainerData:
 
     def _iterate(self) -> Iterator[Any]:
         assert self._position is not None
+        if not self._is_fetching:  # a callback iterates over the training data
+            return iter(self._inner)
         self.is_tracked, self._unused = True, 0
         return map(self._note_loaded, self._position)
 
@@ -77,9 +79,16 @@ class TrainerData:
         self._unused += 1
         return batch
 
-    def note_batches(self, count: int) -> None:
+    def fetch(self, get_batches: Callable[[], Any]) -> Any:
+        """Call `Trainer.get_batch_samples`, and count its batches."""
+        was_at_end = bool(self.batches) and getattr(self.loader, "end_of_dataloader", False)  # after a callback's pass
+        self._is_fetching = True
+        result = get_batches()
+        self._is_fetching, count = False, len(result[0])
+        self._was_exhausted |= getattr(self.loader, "end_of_dataloader", False) and not was_at_end
         self.batches, self._used = self.batches + count, self._used + count * self._reads
         self._unused = max(self._unused - count * self._reads, 0)
+        return result
 
     def position(self) -> dict[str, Any] | None:
         """Return this rank's position."""
@@ -96,7 +105,7 @@ class TrainerData:
             "batches_per_epoch": self._batches_per_epoch,
             "steps_per_epoch": self._steps_per_epoch,
             "used": self._used,
-            "exhausted": bool(self.batches and getattr(self.loader, "end_of_dataloader", False)),
+            "exhausted": bool(self.batches and self._was_exhausted),
             "global_batch": self._batch.state_dict(),
             "epochs": self._trainer.args.num_train_epochs,
             "shifted": self._is_shifted,

@@ -5,7 +5,7 @@ world size, and at a step boundary the ranks have together used a prefix of it. 
 that a new world needs, however often the size changes. The rest is padded or cut as the sampler does at an epoch's end.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -48,10 +48,10 @@ class Division(NamedTuple):
         size = self.batch_size or 1
         return (self.share(used) + (not self.drops) * (size - 1)) // size
 
-    def deal(self, order: Sequence[Any], used: int) -> Iterator[Any]:
+    def deal(self, order: Sequence[Any], used: int) -> Iterable[Any]:
         """Return this rank's batches of indices after the first `used` samples of `order`."""
-        own = (order[(used + self.rank + n * self.replicas) % len(order)] for n in range(self.share(used)))
-        return own if self.batch_size is None else iter(BatchSampler(own, self.batch_size, self.drops))
+        own = [order[(used + self.rank + n * self.replicas) % len(order)] for n in range(self.share(used))]
+        return own if self.batch_size is None else BatchSampler(own, self.batch_size, self.drops)
 
     def explains(self, order: Sequence[Any], head: Sequence[int]) -> bool:
         """Whether this division of `order` begins with the batches that have the hashes `head`."""

@@ -10,6 +10,7 @@ The order of an epoch depends on the generators and counters when its iterator i
 that are drawn while it is read (`replay.py`). A resume repeats both, and then puts the generators back.
 """
 
+import copy
 import pickle
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -22,9 +23,9 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from ... import current_round
 from ...checkpoint_io.random_state import launched_world_size
 from ...checkpoint_io.random_streams import reseeded
-from ...worker_runtime.rank.process_hooks import current_round
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .loader_parts import LoaderParts, samplers_of
 from .positions import LoaderShape, Method, Position, continuation, decoded, from_format_1
@@ -53,6 +54,7 @@ class EpochReader:
         self._selection = self.parts.selection()
         self._seeking, self._recorder = SeekingLoader(loader), Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
+        self._torchdata_iterator: Any = None
         self._seeds: dict[str, int] = {}
         self._has_failed = False
         start = getattr(loader.__class__, "__iter__", None)
@@ -65,6 +67,22 @@ class EpochReader:
     def close(self) -> None:
         self._seeking.close()
         self._batches = self._recorder.items = iter(())
+
+    @property
+    def has_separate_iterators(self) -> bool:
+        """Whether a new iterator leaves an older one alone. torch resets the one iterator of persistent workers."""
+        return not hasattr(self._loader, "__next__") and not getattr(self._loader, "persistent_workers", False)
+
+    def fork(self) -> "EpochReader":
+        """Return a reader for further epochs. This one keeps the running epoch, until `reinstate` continues it."""
+        self._torchdata_iterator = getattr(self._loader, "_iterator", None)
+        other = copy.copy(self)
+        other._seeking, other._torchdata_iterator = SeekingLoader(self._loader), None
+        return other
+
+    def reinstate(self) -> None:
+        if is_torchdata_loader(self._loader):
+            self._loader._iterator, self._torchdata_iterator = self._torchdata_iterator, None
 
     def begin(self) -> None:
         """Begin the epoch with the number `at.epoch`."""
@@ -194,7 +212,7 @@ class EpochReader:
             problem = "the sampler's order depends on the world size or the batch size"
             outcome = f"Epoch {at.epoch} continues after {at.deal.used} samples of the new order"
             refuse_unless_allowed(problem, "use the saved run's batch size", outcome, saved_size)
-        return partial(at.division.deal, order, at.deal.used)
+        return partial(iter, at.division.deal(order, at.deal.used))
 
     def _from_format_1(self, state: dict[str, Any], now: Position) -> Position:
         loader, round = self._loader, current_round()
@@ -217,6 +235,7 @@ class EpochReader:
                 recorder.items = dealt() if dealt else iter(sampler)
                 return recorder
 
+            recorder.parts = self.parts.for_sampling(samplers_of(self._loader))
             start = at.position - (at.deal.first if at.deal else 0)
             recorder.skip = start - (discarded := seeking.discarded(start))
             self._batches = seeking.open(indices, discarded, is_first_epoch=not at.epoch)

@@ -23,8 +23,8 @@ def fingerprint(value: Any, seed: int = 0) -> int:
 
 
 def _sample(value: Any, depth: int) -> bytes:
-    if value.__class__ is int:
-        return b"%d" % value
+    if depth and value.__class__ is list and set(map(type, some := value[:: len(value) // _ENTRIES | 1])) == {int}:
+        return repr(some)[1:-1].replace(" ", "").encode()  # as below, but fast for the indices of a long epoch
     kind = cast("type[object]", type(value))
     if issubclass(kind, int | float | str | bytes):
         return f"{value[:_ELEMENTS]!a}".encode() if isinstance(value, str | bytes) else str(value).encode()

@@ -3,19 +3,25 @@
 `epochs.py` reads the loader and advances it to a saved position. This module adds what depends on how the trainer
 iterates: where epochs begin and end, and batches that were loaded but not yet used. Such batches are saved as the
 position before them, and are loaded again with the random numbers that they had.
+
+A new iterator begins a new epoch. But a trainer may also iterate inside its loop, for a training accuracy or a sample
+batch. So an older iterator keeps its epoch, which becomes the loader's again when that iterator is read, or when the
+inner one ends without a training step in between.
 """
 
 import copy
 import pickle
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...checkpoint_io.random_state import Streams
 from .epochs import EpochReader
-from .loader_parts import samplers_of
+from .loader_parts import has_exact_length, samplers_of
 from .positions import Position, encoded
 from .prefetching import PrefetchWatch, ReadingHabits
 from .replay import END
@@ -31,18 +37,37 @@ class _Operation(NamedTuple):
     is_batch: bool
 
 
-class _EpochIterator(Iterator[T]):
-    """Unlike a generator, this continues after an exception, as a DataLoader's iterator does."""
+_OF_EPOCH = ("_reader", "epoch", "position", "running", "_operations", "_refetch", "_peeked")
 
-    def __init__(self, take: Callable[[], T]) -> None:
-        self._take = take
+
+class _EpochIterator(Iterator[T]):
+    """Unlike a generator, this continues after an exception, as a DataLoader's iterator does.
+
+    Attributes:
+        suspended: The loader's attributes for this iterator's epoch, while another iterator is read.
+        is_training: Whether the iterator is known to serve more than the inspection of a first batch.
+    """
+
+    def __init__(self, take: Callable[[Any], T], finish: Callable[[Any], None], *, is_training: bool) -> None:
+        self._take, self._finish, self.is_training = take, finish, is_training
+        self.suspended: dict[str, Any] = {}
+        self._has_begun = self._has_ended = False
 
     def __next__(self) -> T:
-        batch = self._take()
+        batch = END if self._has_ended else self._take(self)
+        self.is_training, self._has_begun = self.is_training or self._has_begun, True
         if batch is END:
-            self._take = lambda: END
+            self.__del__()
             raise StopIteration
         return batch
+
+    def __del__(self) -> None:
+        if not getattr(self, "_has_ended", True):  # an interrupt may have ended `__init__`
+            self._has_ended = True
+            self._finish(self)
+
+
+_Reference = Callable[[], _EpochIterator[Any] | None]
 
 
 class ResumableLoader(Generic[T]):
@@ -90,6 +115,7 @@ class ResumableLoader(Generic[T]):
         self._continues = False
         """Whether the next iterator continues the restored epoch."""
         self._loaded: Position | None = None
+        self._current: _Reference | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -100,7 +126,9 @@ class ResumableLoader(Generic[T]):
         return len(self._loader)
 
     def __iter__(self) -> Iterator[T]:
-        if self._watch.note_iterator(is_running=self.running) and self._loaded is not None:
+        was_inspected = self._watch.note_iterator(is_running=self.running)
+        outer = self._current if self._suspend() and not was_inspected else None
+        if was_inspected and self._loaded is not None:
             self._reader.return_to(self._loaded)  # the trainer has only inspected a batch
             self._return_to(self._loaded)
             self._advance()
@@ -112,7 +140,12 @@ class ResumableLoader(Generic[T]):
             self._reader.at = replace(self._reader.at, epoch=self.epoch)
             self._operate(self._reader.begin, is_read=False, records=self._lookahead > 0)
             self.running = True
-        return _EpochIterator(self._take)
+        steps = self._watch.steps()
+        iterator = _EpochIterator[T](
+            self._take, partial(self._finish, outer, steps), is_training=continues or steps > 0
+        )
+        self._current = weakref.ref(iterator)
+        return iterator
 
     def cycle(self) -> Iterator[T]:
         """Yield the batches of one epoch after another, and call the sampler's `set_epoch` before each epoch.
@@ -138,14 +171,14 @@ class ResumableLoader(Generic[T]):
                 each.set_epoch(self.epoch)
 
     def has_next(self) -> bool:
-        """Return whether the running epoch has another batch. For a stream, this loads that batch."""
+        """Return whether the running epoch has another batch. For a stream or a custom sampler, this loads it."""
         if not self.running:
             return False
         if self._restored is not None:
             self.set_sampler_epoch()
             self._advance()
         shape = self._reader.at.shape
-        if shape.length is not None and not shape.is_stream:
+        if shape.length is not None and not shape.is_stream and has_exact_length(self._loader):
             return self.position < shape.length
         if not self._peeked:
             self._peeked = [self._operate(self._reader.read, is_read=True, records=True)]
@@ -203,7 +236,7 @@ class ResumableLoader(Generic[T]):
         self._return_to(at)
 
     def _return_to(self, at: Position) -> None:
-        self._peeked, self._continues = [], at.running
+        self._peeked, self._continues, self._current = [], at.running, None
         self.epoch, self.position, self.running = at.epoch, at.position, at.running
         self._operations.clear()
 
@@ -211,7 +244,35 @@ class ResumableLoader(Generic[T]):
         self._reader.resume()
         self._restored, self._refetch = None, deque(self._reader.at.refetch)
 
-    def _take(self) -> Any:
+    def _suspend(self) -> bool:
+        """Leave the running epoch to its iterator if that still exists, and go on with a copy."""
+        iterator = self._current() if self._current else None
+        if iterator is None or not self.running or not self._reader.has_separate_iterators:
+            return False
+        iterator.suspended = {name: getattr(self, name) for name in _OF_EPOCH}
+        self._reader, self._operations, self._refetch = self._reader.fork(), self._operations.copy(), deque()
+        return True
+
+    def _reinstate(self, iterator: _EpochIterator[Any]) -> None:
+        self._suspend()
+        self.__dict__.update(iterator.suspended)
+        self._reader.reinstate()
+        self._watch.note_nested()
+        self._current, iterator.suspended = weakref.ref(iterator), {}
+
+    def _finish(self, outer: _Reference | None, steps: int, inner: _EpochIterator[Any]) -> None:
+        """Return to the outer iterator's epoch at once, because the trainer may save before it reads from that."""
+        iterator = outer() if outer else None
+        is_current = self._current is not None and self._current() in (inner, None)
+        if not (is_current and iterator and iterator.suspended and steps == self._watch.steps()):
+            return
+        if iterator.is_training or self.running:  # otherwise this may be a whole epoch of a trainer that rarely pings
+            self._current = None
+            self._reinstate(iterator)
+
+    def _take(self, iterator: _EpochIterator[Any]) -> Any:
+        if iterator.suspended:
+            self._reinstate(iterator)
         reader = self._reader
         if not self.running:
             return END

@@ -5,6 +5,7 @@ shuffled in place, whose order depends on all earlier epochs. A part is named by
 between world sizes. State that is not found here makes a resume fail its check (`replay.py`).
 """
 
+import copy
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -33,6 +34,7 @@ _INNER = ("sampler", "dataset", "loader", "transform", "augment", "collat")
 """An attribute with one of these words in its name holds a part."""
 _LAZY = ("generator", "rng")
 """The endings of attributes that may be None until their generator is first used."""
+_WATCHED = 8
 _PARTS, _SHUFFLED = 256, 100_000
 """The most parts, and the longest sequence whose order is saved."""
 
@@ -62,6 +64,14 @@ class LoaderParts:
             for key, value in attributes.items():
                 if is_generator(value) or (value is None and key.endswith(_LAZY)):
                     self._slots[f"{name}.{key}"] = attributes, key
+
+    def for_sampling(self, samplers: Iterable[object]) -> "LoaderParts":
+        """Return a view that is cheap to read for each batch: among many generators, only those of `samplers`."""
+        if len(self._slots) <= _WATCHED:
+            return self
+        view, own = copy.copy(self), {id(getattr(each, "__dict__", None)) for each in samplers}
+        view._slots = {name: slot for name, slot in self._slots.items() if id(slot[0]) in own or "Sampler" in name}
+        return view
 
     def name_of(self, generator: object) -> str:
         return next((name for name, (where, key) in self._slots.items() if where.get(key) is generator), "")
@@ -136,6 +146,13 @@ def samplers_of(loader: object) -> list[Any]:
             if inner is not None and not any(inner is each for each in parts):
                 parts.append(inner)
     return parts[1:]
+
+
+def has_exact_length(loader: object) -> bool:
+    """Whether only well-known code decides the number of batches. A packing sampler's length may be an estimate."""
+    methods = (getattr(each.__class__, "__iter__", None) for each in (loader, *samplers_of(loader)))
+    packages = {getattr(each, "__module__", "builtins").partition(".")[0] for each in methods}
+    return packages <= {"builtins", "torch", "torchdata", "accelerate"}
 
 
 def _walk(roots: Iterable[object]) -> Iterator[tuple[str, Any, dict[str, Any]]]:

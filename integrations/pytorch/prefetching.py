@@ -8,11 +8,8 @@ is refused only if the resumed run does the same.
 import threading
 from typing import NamedTuple
 
-from ...worker_runtime.rank.process_hooks import current_round
-from ...worker_runtime.shared.beat_page import W_STEP
+from ... import current_round
 from .resizing import log_once, refuse_unless_allowed
-
-OPTIONAL_INTERNALS = ("_words",)
 
 _AHEAD = "the trainer takes batches from the loader ahead of its steps"
 _FIX = "if it is one batch ahead, use ResumableLoader(loader, prefetches=True); otherwise wrap the prefetcher instead"
@@ -74,6 +71,16 @@ class PrefetchWatch:
         if self.saved.first == self.habits.first > usual > 0:
             self._refuse(round.world_size)
 
+    def note_nested(self) -> None:
+        """Note that an older iterator continues, so it has not merely inspected a batch."""
+        if not self._steps:
+            self.habits = self.habits._replace(inspections=max(self.habits.inspections - 1, 0), first=0)
+
+    def steps(self) -> int:
+        """Return the number of new pings that this object has seen."""
+        self._follow_pings()
+        return self._steps
+
     def evidence(self) -> ReadingHabits:
         """Return the habits to save. Counts that show an ordinary trainer are left out."""
         habits = self.habits
@@ -95,9 +102,9 @@ class PrefetchWatch:
 
     def _follow_pings(self) -> None:
         round = current_round()
-        step = None if round is None else round._words[W_STEP]  # pyright: ignore[reportPrivateUsage]
+        step = None if round is None else round.pinged_step
         if self._step is not None and step != self._step:
-            if self._steps and not self._touches_end:
+            if self._steps and self._batches and not self._touches_end:
                 self._note_ordinary_step()
             self._steps, self._batches, self._touches_end = self._steps + 1, 0, False
         self._step = step

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from ... import current_round
 from ...checkpoint_io.random_state import (
     RandomSnapshot,
     get_random,
@@ -13,7 +14,6 @@ from ...checkpoint_io.random_state import (
     world_size_of,
 )
 from ...checkpoint_io.random_streams import reseeded
-from ...worker_runtime.rank.process_hooks import current_round
 from .resizing import GLOBAL, seeds_of_new_rank
 
 __all__ = ["RandomSnapshot", "RandomState", "for_this_rank", "get_random", "preserved_random", "set_random"]

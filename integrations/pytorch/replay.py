@@ -16,8 +16,8 @@ from contextlib import ExitStack
 from functools import cache
 from typing import Any, NamedTuple
 
+from ... import current_round
 from ...checkpoint_io.random_state import Streams, digest_of, seeded_like
-from ...worker_runtime.rank.process_hooks import current_round
 from .fingerprints import fingerprint
 from .loader_parts import LoaderParts
 from .resizing import log_once
@@ -55,6 +55,7 @@ class Recorder:
 
     Attributes:
         items: The iterator to read. Set it before the first read.
+        parts: The owners of the generators to watch.
         skip: How many of the repeated items are dropped. The others had been prefetched, and are yielded again.
         differs: Whether the repeated reads have yielded other items.
     """
@@ -62,7 +63,7 @@ class Recorder:
     def __init__(self, parts: LoaderParts, recording: Recording) -> None:
         self.items: Iterator[Any] = iter(())
         self.recording, self.skip, self.differs = recording, recording.reads, False
-        self._parts, self._must_replay = parts, True
+        self.parts, self._must_replay = parts, True
         self._prefetched = deque[Any]()
         self._latest: Streams = {}
         """The state in which a replay would leave each recorded generator."""
@@ -96,16 +97,16 @@ class Recorder:
         self.recording = Recording(states=saved.states, separate=saved.separate)
         for read in _with_progress(saved.reads):
             if read in states:
-                self._parts.set_streams(states[read])
+                self.parts.set_streams(states[read])
             item = self._counted(next(self.items, END))
             if read >= self.skip:
                 self._prefetched.append(item)
         self.differs = saved.digest not in (None, self.recording.digest)
-        now = self._parts.streams() | states.get(saved.reads, {})
+        now = self.parts.streams() | states.get(saved.reads, {})
         self._latest = {name: now[name] for _, name, _ in saved.states if name in now}
 
     def _read(self) -> Any:
-        parts, separate = self._parts, self.recording.separate
+        parts, separate = self.parts, self.recording.separate
         before = parts.streams()
         try:
             parts.set_streams({name: self._latest[name] for name in separate})

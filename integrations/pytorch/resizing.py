@@ -5,11 +5,11 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
+from ... import current_round
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.random_state import Streams, launched_world_size
 from ...checkpoint_io.random_streams import new_seeds
 from ...checkpoint_io.restore.plan import StateMismatch
-from ...worker_runtime.rank.process_hooks import current_round
 from .dealing import division_of
 
 

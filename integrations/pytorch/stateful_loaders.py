@@ -6,7 +6,7 @@ skipped. Fewer samples than there are ranks may be repeated, as by the sampler's
 
 from typing import Any
 
-from ...worker_runtime.rank.process_hooks import current_round
+from ... import current_round
 from .dealing import division_of, order_rule
 from .resizing import log_once, refuse_unless_allowed
 from .seeking import is_torchdata_loader

@@ -335,3 +335,36 @@ def test_a_dataset_may_grow_between_epochs():
     list(loader)
     grown = restarted(loader, lambda: DataLoader(range(6)))
     assert (grown.epoch, len(list(grown))) == (1, 6)
+
+
+@pytest.mark.parametrize("inner", [list, lambda loader: next(iter(loader))], ids=["pass", "sample"])
+@pytest.mark.parametrize("kind", ["shuffled", "buffer", "stateful"])
+def test_an_iteration_inside_the_loop_keeps_the_outer_epoch(kind, inner):
+    def run(loader, count=20):
+        seen = []
+        for batch in islice(loader, count):
+            seen.append(batch.tolist())
+            inner(loader)
+        return seen
+
+    seed(0)
+    expected = run(LOADERS[kind]())
+    seed(0)
+    loader = perdure.ResumableLoader(LOADERS[kind]())
+    first = run(loader, 3)
+    assert first + run(restarted(loader, LOADERS[kind])) == expected
+
+
+def test_two_iterators_are_independent_and_a_forgotten_one_holds_no_epoch_back():
+    loader = perdure.ResumableLoader(range(3))
+    assert list(zip(loader, loader, strict=True)) == [(0, 0), (1, 1), (2, 2)]
+    loader = perdure.ResumableLoader(range(3))
+    next(forgotten := iter(loader))
+    assert (list(loader), loader.running, loader.epoch, next(forgotten)) == ([0, 1, 2], False, 2, 1)
+
+
+@pytest.mark.parametrize("estimate", [3, 20])
+def test_has_next_does_not_trust_a_custom_samplers_length(estimate):
+    sampler = type("Packing", (Buckets,), {"__len__": lambda self: estimate})()
+    loader = perdure.ResumableLoader(DataLoader(Augmented(), batch_sampler=sampler))
+    assert [loader.has_next() for _ in loader] == [True] * 7 + [False]
