@@ -9,7 +9,10 @@ import threading
 from typing import NamedTuple
 
 from ... import current_round
+from ...worker_runtime.shared.beat_page import W_STEP
 from .resizing import log_once, refuse_unless_allowed
+
+OPTIONAL_INTERNALS = ("_words",)
 
 _AHEAD = "the trainer takes batches from the loader ahead of its steps"
 _FIX = "if it is one batch ahead, use ResumableLoader(loader, prefetches=True); otherwise wrap the prefetcher instead"
@@ -102,7 +105,7 @@ class PrefetchWatch:
 
     def _follow_pings(self) -> None:
         round = current_round()
-        step = None if round is None else round.pinged_step
+        step = None if round is None else round._words[W_STEP]  # pyright: ignore[reportPrivateUsage]
         if self._step is not None and step != self._step:
             if self._steps and self._batches and not self._touches_end:
                 self._note_ordinary_step()
