@@ -53,7 +53,7 @@ def possible_options(value: Any, name: str = "", depth: int = _DEPTH) -> Iterato
     for key, each in entries.items() if is_object or len(entries) <= _WIDTH else ():
         inner = f"{name}.{key}" if isinstance(key, str | int) else name
         if is_object and _is_simple(each, depth):
-            yield inner.removeprefix("."), Attribute(value, key, copy.deepcopy(each))
+            yield inner.removeprefix("."), Attribute(value, str(key), copy.deepcopy(each))
         elif type(each) not in SCALARS and not isinstance(each, torch.Tensor):
             yield from possible_options(each, inner, depth - 1)
 
