@@ -250,7 +250,7 @@ class ResumableLoader(Generic[T]):
         if iterator is None or not self.running or not self._reader.has_separate_iterators:
             return False
         iterator.suspended = {name: getattr(self, name) for name in _OF_EPOCH}
-        self._reader, self._operations, self._refetch = self._reader.fork(), self._operations.copy(), deque()
+        self._reader, self._operations, self._refetch = self._reader.fork(), self._operations.copy(), deque[Streams]()
         return True
 
     def _reinstate(self, iterator: _EpochIterator[Any]) -> None:
