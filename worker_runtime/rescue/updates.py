@@ -364,7 +364,7 @@ class Updates:
         if self._hooks.refusal or self._own.deferred or any(has_fsdp1(m.submodules) for m in self._surveyed.modules):
             return None
         given, watched = dict(state), entries_of_state(step.state)
-        if isinstance(step.state, Mapping):
+        if watched is step.state:
             is_same = all(name in given and given[name] is each for name, each in watched.items())
         else:
             is_same = {name: type(each) for name, each in watched.items()} == {k: type(v) for k, v in given.items()}
