@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ...protocol.messages.agent_rank import Enter
+from ..collectives.devices import devices_with_context
 
 DIRECTORY = ".perdure-random"
 FORMAT = 1
@@ -106,7 +107,7 @@ def _generators() -> Generators:
     if torch is not None:
         states["torch"] = torch.get_rng_state()
         if torch.cuda.is_initialized():
-            states["cuda"] = torch.cuda.get_rng_state()
+            states["cuda"] = torch.cuda.get_rng_state(_own_gpu(torch))
     return json.loads(json.dumps(states, default=lambda array: array.tolist()))
 
 
@@ -121,8 +122,15 @@ def _set_generators(states: Generators) -> None:
     seed = torch.initial_seed()
     torch.set_rng_state(torch.tensor(states["torch"], dtype=torch.uint8, device="cpu"))
     if "cuda" in states and torch.cuda.is_initialized():
-        torch.cuda.set_rng_state(torch.tensor(states["cuda"], dtype=torch.uint8, device="cpu"))
+        torch.cuda.set_rng_state(torch.tensor(states["cuda"], dtype=torch.uint8, device="cpu"), _own_gpu(torch))
     elif seed != torch.initial_seed() < LARGEST_CHOSEN_SEED:
         torch.cuda.manual_seed_all(torch.initial_seed())
     elif torch.cuda.is_initialized():  # reading its generator before the first round would have initialized CUDA
-        torch.cuda.manual_seed_all(torch.cuda.initial_seed())
+        state = torch.cuda.get_rng_state(_own_gpu(torch))  # a seed of 8 bytes, and an offset
+        torch.cuda.manual_seed_all(int.from_bytes(state[:8].tolist(), sys.byteorder))
+
+
+def _own_gpu(torch: Any) -> int:
+    """Return the rank's GPU, which is not the current one in a trainer that never calls `set_device`."""
+    current, used = torch.cuda.current_device(), devices_with_context()
+    return used[0] if used and current not in used else current
