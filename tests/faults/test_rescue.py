@@ -136,7 +136,7 @@ def test_a_preemption_in_the_evaluation_after_a_save_keeps_that_checkpoint(start
 
 def test_an_evaluation_that_always_fails_does_not_prevent_the_checkpoint_before_it(start):
     write = "rescue_kit.perdure.current_round().checkpointer.finish()"
-    evaluate = f"end=lambda training, step: step == 3 and ({write}, 1 / 0)"
+    evaluate = f"end=lambda training, step: step == 3 and ({write}, 1 / 0), steps=4"
     job = start("ddp", [], evaluate, nproc=1, local=False, save_interval=3, num_in_job_restarts=2)
     job.wait_end()
     assert job.log("checkpoint")[0]["step"] == 3
