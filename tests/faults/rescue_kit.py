@@ -16,17 +16,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
-from trainer_kit import emit, set_flag, wait_flag
+from trainer_kit import emit, has_flag, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
 from perdure.worker_runtime.rescue import state_backups, updates
 
 WIDTH = 160
-"""Makes the weight matrices too large to be copied in each step.
-
-    end: after the step's save.
-    """
+"""Makes the weight matrices too large to be copied in each step."""
 STEPS_OF_A_ROUND = 3
 
 
@@ -109,6 +106,10 @@ class Faults:
     def __init__(self, round, faults, step):
         self.round, self.faults, self.step, self.is_armed = round, faults, step, False
         Faults.current = self
+        if any(how == "random" for _, how, _ in faults):
+            # A random kill may prevent the rescue. Pass all earlier rounds, or the job would end for lack of progress.
+            while has_flag(f"reached-{self.step - 2}"):
+                self.step += 1
 
     def at(self, place):
         for where, how, rank in self.faults if self.is_armed else ():
@@ -147,7 +148,11 @@ def _nothing(*arguments):
 
 
 def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothing, inside=_nothing, end=_nothing):
-    """plans: each round's faults, which occur in its third step. begin, change, inside: before, after, in each step."""
+    """Train under perdure.
+
+    plans: each round's faults, which occur in its third step.
+    begin, inside, change, end: called before a step, in its update, after its update, and after its save.
+    """
     Training.inside = staticmethod(inside)
     state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
@@ -198,6 +203,7 @@ def _step(round, training, faults, step):
     faults.at("backward")
     if faults.is_armed and ("backward", "nan", None) in faults.faults:
         next(training.model.parameters()).grad.fill_(torch.nan)
+    set_flag(f"reached-{step}")
     with round.update(step, training.state):
         faults.at("update")
         training.update()
