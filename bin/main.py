@@ -78,7 +78,8 @@ USAGES = {
 
 def build_parsers(chosen: str | None) -> tuple[Parser, dict[str, Parser]]:
     """Return the main parser and each command's parser. Only the `chosen` command is imported and gets arguments."""
-    parser = Parser(prog="perdure", description="Keep a distributed PyTorch job alive.")
+    start = "To start a job, run: perdure run --nproc 2 -- python train.py"
+    parser = Parser(prog="perdure", description="Keep a distributed PyTorch job alive.", epilog=start)
     parser.add_argument("--version", action="version", version=f"perdure {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     parsers: dict[str, Parser] = {}
