@@ -228,7 +228,7 @@ class Target:
         add(lambda: loader.load(loading, container[key]))
 
     def _subclass(self, container: Any, key: Any, given: Tensor, node: Node | None, place: _Place) -> bool:
-        """Match a tensor that is, or was saved as, a subclass. Returns False if it must be created anew."""
+        """Match a tensor that is, or was saved as, a subclass. Returns False if a new tensor is needed."""
         subclass = SubclassTarget(place.name, node if isinstance(node, TensorNode) else None)
         misfit = subclass.read_into(given, may_replace=place.flexible)
         if place.flexible and node is not None and (misfit or not self._factory.is_model_state(given)):

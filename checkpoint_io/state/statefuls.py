@@ -124,7 +124,7 @@ def _mapped(value: Any, name: str, replace: Callable[[str, Any], Any], reference
     made = with_entries(list(value) if is_list else dict(value), new)
     if is_list and replace is _state_dict_of and is_one_value(made):
         raise UnsavableState(
-            f"{name!r} is a list of objects whose state_dict() returns no dict, which a restore could not tell apart;"
+            f"{name!r} is a list of objects whose state_dict() returns no dict, which a restore could not distinguish;"
             " put the objects into a dict"
         )
     return made
