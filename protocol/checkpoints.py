@@ -35,9 +35,13 @@ BUSY = ("both buffers are in use", "its only buffer is in use")
 """Follows SKIPPED if `on_busy=skip` has left a checkpoint out, which is no sign of broken storage."""
 REPLACED = SKIPPED + "a newer checkpoint has replaced it"
 """The failure reason of a periodic shard that was still waiting for the durable tier when a newer one arrived."""
+NOT_COPIED = SKIPPED + "its copy during the next step has failed, so later saves copy at once: "
+"""Starts the failure reason of a shard whose overlapped copy is unusable, which is no sign of broken storage."""
+RETRY_STEPS = 10
+"""While local checkpoints fail, an automatic interval saves the multiples of this, which the controller can predict."""
 
 
-def due_tiers(step: int, local_every: int | None, durable_every: int | str | None) -> list[Tier]:
+def due_tiers(step: int, local_every: int | str | None, durable_every: int | str | None) -> list[Tier]:
     """Return the checkpoint tiers due at `step` by a numeric non_persistent_save_interval or save_interval."""
     intervals = ((Tier.LOCAL, local_every), (Tier.DURABLE, durable_every))
     return [tier for tier, every in intervals if isinstance(every, int) and step > 0 and step % every == 0]

@@ -21,6 +21,7 @@ CHECKPOINTS = Internals(
         "torch": (
             "_foreach_copy_",
             "Tensor._values",
+            "Tensor._version",
             "_C._DisableTorchDispatch",
             "_C.DisableTorchFunction",
             "_C.PyTorchFileReader",
