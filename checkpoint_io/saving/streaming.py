@@ -42,9 +42,11 @@ class _TensorFile:
 
     def _parts(self) -> Iterator[bytes | memoryview]:
         items, frames = self._layout.items, self._layout.frames
-        starts = [item.at for item in items]
+        numbers = {item.at: number for number, item in enumerate(items)}  # tied tensors share a position
+        starts = sorted(numbers)
         for start, end in self._spans:
-            for number in range(bisect_left(starts, start), bisect_left(starts, end)):
+            for at in starts[bisect_left(starts, start) : bisect_left(starts, end)]:
+                number = numbers[at]
                 item = items[number]
                 yield frames[2 * number][1]
                 yield from self._reader.pieces(item.fqn) if item.nbytes else ()

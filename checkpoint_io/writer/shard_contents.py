@@ -5,7 +5,8 @@ durable tier gets the image without those. The local tier gets the same, or with
 followed by everything else. The durable file is therefore always a prefix of the local one, and can be copied from it.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import pairwise
 
 from msgspec.structs import replace
 from xxhash import xxh3_128
@@ -49,12 +50,16 @@ class ShardContents:
         self._writers = dict.fromkeys(layout.held, -1) | dict(zip(layout.held, layout.writers, strict=False))
         self._writers |= {name: rank for name, _, rank in order.omitted}
         self._checks = {name: checksum for name, checksum, _ in order.omitted}
+        self._staged = list(layout.items)
+        """The items with their positions in the staging buffer, where tied tensors share one."""
 
     def hash(self, checksum: Callable[[Item], bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
         """Hash the tensors that other ranks may save too. Return checksums and sizes of those to write only once."""
-        items = self._share
+        items = self._staged
         for number in self._layout.hashed:
-            items[number] = replace(items[number], digest=checksum(items[number]))
+            items[number] = self._share[number] = replace(items[number], digest=checksum(items[number]))
+        if len({item.at for item in items}) < len(items):
+            self._place(())
         found = [(items[number].digest, items[number].length) for number in self._layout.shareable]
         found += [(checksum, 0) for _, checksum, _ in self._order.omitted]
         return tuple(checksum for checksum, _ in found), tuple(size for _, size in found)
@@ -66,12 +71,16 @@ class ShardContents:
         omitted = zip(self._order.omitted, of_omitted, strict=True)
         self._writers |= {name: writer for (name, _, _), writer in omitted if writer >= 0}
         others = {number: writer for number, writer in zip(layout.shareable, writers, strict=True) if writer != rank}
-        items = self._share + self._extra
         for number, writer in others.items():
-            item = items[number]
+            item = self._staged[number]
             self._writers[item.fqn], self._checks[item.fqn] = writer, item.digest
-        ends = [*(item.at for item in items), layout.size][1:]
-        placed = [(item, (item.at, end)) for item, end in zip(items, ends, strict=True)]
+        self._place(others)
+
+    def _place(self, others: Collection[int]) -> None:
+        """Give each item a place of its own in the file. others: the indices of those that other ranks write."""
+        layout = self._layout
+        ends = dict(pairwise([*sorted({item.at for item in self._staged}), layout.size]))
+        placed = [(item, (item.at, ends[item.at])) for item in self._staged]
         share = [placed[number] for number in range(layout.share) if number not in others]
         extra = [placed[number] for number in others] + placed[layout.share :] if layout.atomic else []
         self._share, self._share_spans, self.share_bytes = _packed(share, 0)
