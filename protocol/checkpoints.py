@@ -128,6 +128,21 @@ class SaveEvent(str, Enum):
     """A checkpoint was deleted from a tier; for the local tier, from `node`."""
 
 
+class StagedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A shard that a writer process has taken over, so that it is written even if its rank dies.
+
+    address: Where the ranks of its node can read it; empty if the trainer is not known to restore with perdure.
+    peers: The ranks that stage the rest of this rank's state, and the dead replicas that share it.
+    has_replicas: Its file may lack tensors that ranks on other nodes write.
+    writer: The writer's pid, in a report that the agent keeps until the rank dies; otherwise 0.
+    """
+
+    address: str = ""
+    peers: tuple[int, ...] = ()
+    has_replicas: bool = False
+    writer: int = 0
+
+
 class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A checkpoint event. Reports are permanent facts, so processing one twice changes nothing.
 
@@ -167,6 +182,7 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The part of `seconds` since the write to this tier began, without the wait behind other shards."""
     periodic: bool = False
     """The checkpoint was only due by its interval, so a newer one may replace it."""
+    staged: StagedShard | None = None
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -293,6 +309,9 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     partial: `holders` covers only the shards with the reader's own rank numbers; the others are read from the durable
         tier, or located through `locators`.
     locators: The daemons that know the other shards' locations, sorted by rank. Empty if `holders` suffices.
+    writing: The tier to which the checkpoint is still being written, if it is restored from memory.
+    staged: With `writing`, each rank that saved on the reader's node, and the address of its staged shard, if any.
+    carried: The checkpoints of earlier rounds whose writes continue.
     """
 
     save: SaveId
@@ -303,6 +322,9 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     holders: tuple[ShardHolder, ...] = ()
     partial: bool = False
     locators: tuple[Locator, ...] = ()
+    writing: Tier | None = None
+    staged: tuple[tuple[int, str], ...] = ()
+    carried: tuple[SaveId, ...] = ()
 
     @property
     def step(self) -> int:

@@ -5,6 +5,9 @@ checkpoint daemons), and the durable tier. A bad shard is reported to the contro
 is tried. A durable shard that is missing or unreadable is not reported, because the mount may have failed on this node
 only. Shards may come from any mix of locations: each is verified against its own sidecar, which names its checkpoint.
 
+If the checkpoint is still being written (`Resume.writing`), the staging buffers of this node come first, and then the
+files that exist so far. Nothing is reported as bad then, because a shard may move from one location to the next.
+
 A sidecar's own digest proves that it is intact. `Resume.digest`, which covers all sidecars, proves that this job wrote
 them, and only that proof allows unpickling. On the durable tier the bundle gives that proof for a single sidecar;
 otherwise all sidecars must be read.
@@ -28,9 +31,10 @@ from ...protocol.errors import PerdureError
 from ..directory.catalog import committed_folder, mark_bad, read_manifest, save_id_in
 from ..format.bundle import Bundle, NoBundle
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
-from ..format.names import local_name, sidecar_name
+from ..format.names import committed_name, local_name, saving_name, sidecar_name
 from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
+from ..writer.offers import MemoryFile, request
 
 THREADS = 8
 AHEAD = 64
@@ -101,6 +105,7 @@ class FoundShard:
     digest: the digest of its sidecar.
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
     seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
+    staged: its data files, if it is read from a writer process's memory.
     """
 
     rank: int
@@ -112,6 +117,7 @@ class FoundShard:
     more: bool
     seal: bytes
     about: bytes
+    staged: tuple[MemoryFile, ...] = ()
 
     def __str__(self) -> str:
         return f"shard {self.rank}, {_text(self.tier, self.node)}"
@@ -126,12 +132,16 @@ class _Location(NamedTuple):
 
     far: the node to fetch it from, if it is remote.
     may_lack: the shard was not reported to be there, so its absence is no error.
+    folder: replaces the tier's directory of the checkpoint.
+    writer: the address of the writer process that has it in memory.
     """
 
     tier: Tier
     node: str
     far: ShardPlace | None = None
     may_lack: bool = False
+    folder: Path | None = None
+    writer: str = ""
 
 
 class Shards:
@@ -170,6 +180,7 @@ class Shards:
                 self._here.add(place.rank)
             else:
                 self._remote.setdefault(place.rank, []).append(place)
+        self._staged = dict(resume.staged)
         self._durable = where.named
         if where.save and resume.durable and where.named is None:
             self._durable = committed_folder(where.save, resume.save)
@@ -180,12 +191,14 @@ class Shards:
     def own(self) -> int | None:
         """The rank whose shard to try first. None if the world size has changed, or if all sidecars must be read to
         check them against the committed digest."""
-        if self._local is None and self._bundle is None:
+        if self._local is None and self._bundle is None and not self._staged:
             return None
         return self._where.rank if self.same_world else None
 
     def is_near(self, rank: int) -> bool:
         """Whether the shard can be read without a transfer between nodes."""
+        if self._staged:
+            return rank in self._staged or rank in self.present
         if self._local is None or not (rank in self._remote or self.resume.locators):
             return True
         return rank in self.present or os.path.exists(self._local / sidecar_name(rank))  # False if the disk fails
@@ -234,12 +247,12 @@ class Shards:
         if copies is None:
             copies = self._copies[rank] = self._copies_of(rank)
         while copies or self._ask_locators(rank, copies):
-            tier, node, far, may_lack = copies.pop(0)
-            folder = self._local if tier is Tier.LOCAL else self._durable
+            tier, node, far, may_lack, folder, writer = copies.pop(0)
+            folder = folder or (self._local if tier is Tier.LOCAL else self._durable)
             if folder is None or tier in self._refused or not self._fetch_if_remote(far):
                 continue
             try:
-                data, digest = self._read(folder, rank, tier)
+                data, digest, staged = self._read_staged(writer) if writer else (*self._read(folder, rank, tier), ())
                 sidecar = self._decoded(data, folder, rank)
             except FileNotFoundError:
                 if not may_lack:
@@ -250,7 +263,7 @@ class Shards:
                 about = contents_of(sidecar) if sidecar.seal else b""
                 more = sidecar.extra > 0
                 self.present[rank] = FoundShard(
-                    rank, tier, node, folder, sidecar.files, digest, more, sidecar.seal, about
+                    rank, tier, node, folder, sidecar.files, digest, more, sidecar.seal, about, staged
                 )
                 return sidecar
         return None
@@ -259,7 +272,23 @@ class Shards:
         far = self._remote.get(rank, [])
         may_lack = rank not in self._here and (self.resume.partial or bool(far))
         here = _Location(Tier.LOCAL, self._where.node, may_lack=may_lack)
-        return [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
+        copies = [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
+        tier, root, save = self.resume.writing, self._where.save, self.resume.save
+        if tier is Tier.DURABLE and root is not None:
+            copies = [
+                _Location(tier, "", folder=root / name) for name in (saving_name(save), committed_name(save.step))
+            ]
+        if tier is not None and (writer := self._staged.get(rank)):
+            copies.insert(0, _Location(tier, self._where.node, folder=Path("memory"), writer=writer))
+        return copies
+
+    def _read_staged(self, writer: str) -> tuple[bytes, bytes, tuple[MemoryFile, ...]]:
+        """Return a staged shard's sidecar, its digest and the data files. Raises Unreadable."""
+        try:
+            data, files = request(writer, self.resume.save)
+        except OSError as error:
+            raise Unreadable(f"not in memory: {error}") from error
+        return data, digest_of(data), files
 
     def _ask_locators(self, rank: int, copies: list[_Location]) -> bool:
         """Add the locations that the controller did not send to `copies`. Return whether there are any."""
@@ -361,6 +390,8 @@ class Shards:
 
     def _bad(self, rank: int, tier: Tier, node: str, why: str | BadShard) -> None:
         self._reasons.setdefault(rank, []).append(f"{_text(tier, node)}: {why}")
+        if self.resume.writing is not None:
+            return
         if tier is Tier.DURABLE:
             if not isinstance(why, BadShard) or isinstance(why, Unreadable):
                 return  # missing or unreadable, perhaps on this node only
@@ -393,6 +424,8 @@ class Shards:
 
     def is_committed(self, shard: FoundShard) -> bool | None:
         """Whether the job committed this shard. None if all sidecars must be read to decide."""
+        if shard.staged:
+            return True  # it comes from this user's process, at an address that the controller has sent
         if self._where.named is not None or not self.resume.digest:
             return False
         if self._bundle is not None:

@@ -17,9 +17,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from itertools import chain, groupby, pairwise
+from itertools import chain, groupby, pairwise, zip_longest
 from operator import attrgetter
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -28,7 +27,7 @@ import torch
 import xxhash
 
 from ..format.names import data_name
-from ..format.sidecar import CHUNK, DataFile, Item, digest_of
+from ..format.sidecar import CHUNK, Item, digest_of
 from ..state.boxes import Box, span, strides_of
 from ..state.memory import view_of
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
@@ -104,7 +103,12 @@ class ShardReader:
         streams: list[Any] = [(torch.cuda.default_stream(each), torch.cuda.current_stream(each)) for each in devices]
         for default, callers in streams:
             default.wait_stream(callers)
-        self._read(shard, chain.from_iterable(map(_ranges_of_chunk, in_order)))
+        passes = [in_order]
+        if shard.staged:  # tied tensors share their bytes in a staging buffer
+            tied = [list(reads) for _, reads in groupby(in_order, attrgetter("item.at"))]
+            passes = [[each for each in reads if each is not None] for reads in zip_longest(*tied)]
+        for reads in passes:
+            self._read(shard, chain.from_iterable(map(_ranges_of_chunk, reads)))
         for default, callers in streams:
             callers.wait_stream(default)
 
@@ -165,12 +169,14 @@ class ShardReader:
 class _File:
     """An open data file. It is closed when the last reference goes, so an interrupt cannot leak it."""
 
-    def __init__(self, path: Path, description: DataFile) -> None:
+    def __init__(self, shard: FoundShard, number: int) -> None:
+        path, description = shard.folder / data_name(shard.rank, number), shard.files[number]
         self.path = path
         self.size = description.size
         self.digests = description.digests
-        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._fd = os.dup(shard.staged[number].fd) if shard.staged else os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         size = os.fstat(self._fd).st_size
+        size = min(size, self.size) if shard.staged else size  # a staging buffer may be larger than its contents
         if size != self.size or len(self.digests) != -(-size // CHUNK):
             raise BadShard(f"{path} has {size} bytes; its sidecar says {self.size}, with {len(self.digests)} digests")
 
@@ -233,7 +239,7 @@ def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
 def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:
     """Yield the file, the number and the overlapping ranges of each wanted chunk, in order."""
     for number, wanted in groupby(ranges, lambda each: each.file):
-        file = _File(shard.folder / data_name(shard.rank, number), shard.files[number])
+        file = _File(shard, number)
         end, present, inside = 0, 0, list[Range]()
         for each in wanted:
             if each.at < end:

@@ -101,7 +101,7 @@ class Buffers:
         """The id and the layout that the buffers currently have."""
         self._using = threading.Lock()
         self._threads = StoreThreads()
-        self._checked = False
+        self._checked = self._follows_write = False
         self.sharing: NodeSharing | None = None
         """Replaced in each round; None if this rank always stages all its plain tensors."""
         self._demand = NodeDemand()
@@ -132,6 +132,7 @@ class Buffers:
             Unavailable: There is no layout now. The next save tries again.
             TypeError, ValueError: The state cannot be saved.
         """
+        self._release_held(context)
         request = self._request_layout(flat, context)
         if not request.done.is_set():
             with context.pause(limit_s):
@@ -160,6 +161,7 @@ class Buffers:
 
     def pin(self, context: RoundContext, limit_s: float) -> None:
         """Pin the next staging buffer if it has become ready, so that a save does not have to."""
+        self._release_held(context)
         staging, device = self.staging, self._device
         if staging is None or device is None or threading.current_thread() is not threading.main_thread():
             return
@@ -168,6 +170,12 @@ class Buffers:
                 if not torch.cuda.is_current_stream_capturing():
                     image.pin(device)
                 staging.release(image.index)
+
+    def _release_held(self, context: RoundContext) -> None:
+        """Free the buffers that the round has restored from, now that it trains."""
+        if self._writer.holds_buffers and threading.current_thread() is threading.main_thread():
+            with context.atomic():
+                self._writer.release_held()
 
     def prepare(self, flat: Flat, context: RoundContext) -> None:
         """Start building the layout and staging buffers for a flattened state in the background, unless they exist."""
@@ -184,6 +192,7 @@ class Buffers:
             # pipe that `subprocess` waits on for EOF.
             self._writer.start()
         self._device = next((each.device for each in (flat.tensors | flat.local).values() if each.is_cuda), None)
+        self._follows_write = context.resume is not None and bool(context.resume.carried)
         is_divided = self.sharing is not None and self.sharing.applies_to(flat)
         request = self._request = _LayoutRequest(flat.signature, None if is_divided else frozenset())
         arguments = request, flat, context, self._threads.over
@@ -244,6 +253,7 @@ class Buffers:
         if self.staging is None:
             try:
                 self.staging = Staging(layout, demand=self._demand)
+                self.staging.defers_second = self._follows_write
             except OSError as error:
                 raise StagingError(f"cannot create staging buffers: {error}") from error
         else:

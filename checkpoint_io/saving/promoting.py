@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep
 
 from msgspec.structs import replace
 
@@ -23,7 +23,7 @@ from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from ..writer.shard_file import Copy, DamagedCopy, ShardUnwritable, WrittenShard, write_shard
-from ..writer.transfer import Transfer, WriteTimeout
+from ..writer.transfer import POLL_S, Transfer, WriteTimeout
 
 FIX = "call save(step, state, last=True) after the training loop"
 
@@ -31,7 +31,7 @@ FIX = "call save(step, state, last=True) after the training loop"
 def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: Callable[[SaveReport], None]) -> None:
     """Copy this rank's shard of the resumed checkpoint unless that is durable, and report the outcome."""
     resume, local, durable = context.resume, settings.local, settings.save
-    if resume is None or resume.durable or local is None or durable is None:
+    if resume is None or resume.durable or resume.writing is Tier.DURABLE or local is None or durable is None:
         return
     save, began = SaveId(resume.step, context.epoch, context.round), monotonic()
     own = SaveReport(save, SaveEvent.FAILED, Tier.DURABLE, context.rank, "", context.world_size, alone=True, last=True)
@@ -39,6 +39,9 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
     transfer = Transfer(began, context.world_size, limit_s, limit_s if settings.save_is_total else inf)
 
     def copy() -> SaveReport | None:
+        while resume.writing and not Path(local, local_name(resume.save), sidecar_name(context.rank)).exists():
+            transfer.check()
+            sleep(POLL_S)
         if _holds(Path(durable, committed_name(save.step)), resume.save):
             return None
         return transfer.written(own, _copy_shard(resume, own, Path(local), Path(durable), transfer))

@@ -4,6 +4,7 @@ A thread lays out pending buffers one at a time; the training thread waits only 
 layout makes all buffers pending. A buffer in use becomes pending on release, because the writer reads it until then.
 """
 
+import os
 import threading
 from enum import Enum
 from time import monotonic
@@ -17,6 +18,8 @@ READY_S = 60.0
 READY_S_PER_BYTE = 1e-8
 """Timeout for laying out buffers: 60 s plus 10 s per GB, several times what a busy machine needs."""
 CLOSE_S = 30.0
+_MOST_GROWTH = 1.2
+_SLACK_BYTES = 1 << 20
 
 
 class _State(Enum):
@@ -73,6 +76,9 @@ class Staging:
         self._closing = False
         self.shortage = ""
         """Why there is only one buffer; empty if there are two."""
+        self.defers_second = False
+        """A write of an earlier round occupies the second buffer's memory. That buffer is then allocated only when a
+        save needs it, or when the first one has been written."""
 
     def start(self) -> None:
         """Lay out, in the background, the staging buffers that do not have the current layout yet."""
@@ -85,13 +91,15 @@ class Staging:
         while True:
             with self._changed:
                 pending = [image for image in self.images if self._states[image.index] is _State.PENDING]
-                if not pending or self._closing or self._error is not None:
+                is_deferred = self.defers_second and len(pending) < len(self.images)
+                if not pending or is_deferred or self._closing or self._error is not None:
                     self._thread = None
                     self._changed.notify_all()
                     return
                 image, layout = max(pending, key=lambda each: each.allocated), self._layout  # the likeliest to fit
             error: StagingError | None = None
             try:
+                os.ftruncate(image.fd, image.allocated)  # `borrow` may have extended it
                 is_second = any(other.layout is layout for other in self.images)
                 _check_room(layout, [image.allocated], self._demand if is_second else None)
                 image.lay_out(layout, lambda: self._closing)
@@ -123,6 +131,7 @@ class Staging:
                     return image
                 if _State.PENDING not in self._states:
                     return None
+                self.defers_second = self.defers_second and set(self._states) == {_State.PENDING}
                 self.start()
                 if not self._changed.wait(until - monotonic()) and monotonic() >= until:
                     raise StagingError(
@@ -148,6 +157,33 @@ class Staging:
                 lambda: self._closing or any(state in _OBTAINABLE for state in self._states), timeout
             )
 
+    @property
+    def layout(self) -> Layout:
+        return self._layout
+
+    def borrow(self, layout: Layout) -> StagingBuffer | None:
+        """Hold a buffer as a plain file for another layout. None if all are busy. Raises StagingError.
+
+        A much larger layout takes the memory of the other buffer too.
+        """
+        more = layout.image_bytes - self._layout.image_bytes
+        if more > _MOST_GROWTH * self._layout.image_bytes + _SLACK_BYTES or (image := self.acquire()) is None:
+            return None
+        with self._changed:
+            for other in self.images if more > self._layout.image_bytes // 5 + _SLACK_BYTES else ():
+                if self._states[other.index] is _State.FREE:
+                    self._states[other.index], self.defers_second = _State.PENDING, True
+                    other.free()
+        try:
+            _check_room(layout, [image.allocated])
+        except StagingError:
+            self.defers_second = False
+            self.release(image.index)
+            raise
+        self.hold(image)
+        image.layout, image.known_size = None, 0
+        return image
+
     def take_unpinned(self) -> StagingBuffer | None:
         """Like `acquire`, but only if a buffer is ready now and has yet to be pinned."""
         with self._changed:
@@ -171,6 +207,7 @@ class Staging:
         with self._changed:
             if self._states[index] not in _IN_USE:
                 return
+            self.defers_second = self.defers_second and self._states[index] is not _State.BUSY
             current = self.images[index].layout is self._layout
             self._states[index] = _State.FREE if current else _State.PENDING
             self.start()

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ...protocol.host.text import clip
@@ -26,11 +27,13 @@ from ..state.round_context import Around
 from ..writer.messages import WHY_LIMIT, Failed, Hashed, WriteSave, Written
 from ..writer.shard_contents import ShardContents, Span
 from ..writer.shard_file import ByteMemory, ByteSource, ShardUnwritable, WrittenShard, write_shard
-from ..writer.transfer import Transfer
+from ..writer.transfer import POLL_S, Transfer
 from .buffers import describe_layout
 from .tensor_reader import TensorReader
 
 T = TypeVar("T")
+_writing: "WeakValueDictionary[tuple[str, int], threading.Lock]" = WeakValueDictionary()
+"""A lock for each directory and rank. An abandoned write removes its files, whose names a rescue uses again."""
 
 
 class _TensorFile:
@@ -40,7 +43,7 @@ class _TensorFile:
         self._layout, self._reader, self._spans = layout, reader, spans
         self.size = sum(end - start for start, end in spans)
 
-    def _parts(self) -> Iterator[bytes | memoryview]:
+    def parts(self) -> Iterator[bytes | memoryview]:
         items, frames = self._layout.items, self._layout.frames
         numbers = {item.at: number for number, item in enumerate(items)}  # tied tensors share a position
         starts = sorted(numbers)
@@ -54,7 +57,7 @@ class _TensorFile:
 
     def chunks(self) -> Iterator[Sequence[memoryview]]:
         chunk, used = memoryview(bytearray(min(CHUNK, self.size))), 0
-        for part in self._parts():
+        for part in self.parts():
             rest = memoryview(part)
             while count := min(len(rest), CHUNK - used):
                 chunk[used : used + count] = rest[:count]
@@ -122,6 +125,16 @@ class StreamedShard:
         files = self._run(partial(self._write, tier), tier)
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
 
+    def copy_into(self, file: int, layout: Layout) -> None:
+        """Fill the file of a staging buffer with the tensors of `layout`. Raises OSError."""
+        at = 0
+        for part in _TensorFile(layout, self._reader, [(0, layout.image_bytes)]).parts():
+            rest = memoryview(part)
+            while rest:
+                count = os.pwrite(file, rest[:CHUNK], at)
+                rest, at = rest[count:], at + count
+                self._transfer.advance()
+
     def _run(self, work: Callable[[], T], tier: Tier) -> T:
         wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._send_report)
 
@@ -142,4 +155,12 @@ class StreamedShard:
         transfer.begin_tier(sum(source.size for source in sources))
         folder, sidecar = os.path.abspath(order.folder(tier)), partial(contents.sidecar, tier, key)
         optional = order.is_optional(tier)
-        return write_shard(folder, order.rank, sources, sidecar, transfer.check, transfer.advance, is_optional=optional)
+        lock = _writing.setdefault((folder, order.rank), threading.Lock())
+        while not lock.acquire(timeout=POLL_S):
+            transfer.check()
+        try:
+            return write_shard(
+                folder, order.rank, sources, sidecar, transfer.check, transfer.advance, is_optional=optional
+            )
+        finally:
+            lock.release()

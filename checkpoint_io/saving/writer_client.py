@@ -3,8 +3,8 @@
 Rules:
 - No call waits for a disk. A process that misses a checkpoint's deadline is killed, and replaced for the next
   checkpoint. Training continues. The process moves the deadlines as it makes progress.
-- The process exits when the trainer's end of the socket closes. It is an ordinary child, so killing the rank's process
-  tree also kills it.
+- Each shard is announced to the agent, which lets the process finish it if the rank dies.
+- After a fault, the release of a pending shard's buffer is withheld until the next round has restored its state.
 - A staging buffer (`image`) is released only when the process reports that, or has exited. A killed process that is
   stuck in the kernel keeps its buffers, because they must not be overwritten while it may still read them.
 - Every checkpoint gets exactly one outcome per tier: `Written`, or `Failed` with the reason. The death of the process
@@ -27,14 +27,14 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
 
 import msgspec
 
-from ...protocol.checkpoints import SaveId, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, StagedShard, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
 from ...protocol.host.syscalls import pidfd_open
 from ...protocol.log_events.checkpoints import CheckpointsEvent
@@ -51,6 +51,7 @@ from ..writer.messages import (
     FromWriter,
     Hashed,
     ImageReleased,
+    OfferShards,
     Supersede,
     UseImage,
     UseLayout,
@@ -61,6 +62,7 @@ from ..writer.messages import (
     receive_reply,
     send,
 )
+from ..writer.offers import listen, new_address
 
 Outcome = Written | Failed | Damaged | ImageReleased | Hashed
 """The result of a checkpoint write, or the release of its staging buffer."""
@@ -77,6 +79,8 @@ FREE_DEATHS = 3
 """After this many consecutive deaths the next start is delayed by FIRST_PAUSE_S, doubling with each further death."""
 FIRST_PAUSE_S = 10.0
 LONGEST_PAUSE_S = 600.0
+MAX_PEERS = 64
+"""A state that is spread over more ranks than this is not on one node."""
 MAX_THREAD_ERRORS = 10
 """The number of unexpected exceptions after which the monitor thread exits."""
 
@@ -96,6 +100,8 @@ class SaveInFlight:
         silent: The tiers for which the process has not sent a final result, including those of an abandoned checkpoint.
         reads: Whether the process may still read the staging buffer.
         abandoned: Whether the caller no longer waits for the outcome.
+        staged: What the controller needs to know to restore from the staging buffer.
+        is_offered: Whether the checkpoint was pending at a fault, so that the controller may rely on its write.
     """
 
     order: WriteSave
@@ -104,6 +110,14 @@ class SaveInFlight:
     silent: set[Tier]
     reads: bool = True
     abandoned: bool = False
+    staged: StagedShard | None = None
+    is_offered: bool = False
+
+    def reports(self, writer: int = 0) -> list[SaveReport]:
+        staged = self.staged and msgspec.structs.replace(self.staged, writer=writer)
+        return [
+            msgspec.structs.replace(self.order.report(SaveEvent.PROGRESS, each), staged=staged) for each in self.left
+        ]
 
     @property
     def awaited(self) -> bool:
@@ -131,9 +145,14 @@ class Child:
     def __init__(self, agent: int) -> None:
         """Start a writer process. See `Writer` for `agent`. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.address, readers = "", -1
         try:
-            with theirs:
-                self.pid = _launch(theirs.fileno(), agent)
+            with theirs, ExitStack() as stack:
+                with suppress(OSError):  # the next round then waits for the files
+                    if agent >= 0:
+                        address = new_address()
+                        self.address, readers = address, stack.enter_context(listen(address)).fileno()
+                self.pid = _launch(theirs.fileno(), agent, readers)
             self.pidfd = pidfd_open(self.pid)
         except BaseException:
             ours.close()
@@ -175,14 +194,14 @@ class Child:
             del self.flights[reply.save]
         return reply if report else None
 
-    def abandon(self, epoch: int, round: int, limit: float) -> None:
+    def abandon(self, order: Abandon, limit: float) -> None:
         """Abandon the checkpoints of other rounds. Their staging buffers must be released by the time `limit`."""
         for save, flight in self.flights.items():
-            if (save.epoch, save.round) != (epoch, round):
+            if order.cancels(save):
                 flight.abandoned = True
                 flight.left = ()
                 flight.due = min(flight.due, limit)
-        self.try_send(Abandon(epoch, round))
+        self.try_send(order)
 
     def forward(self, order: DropSave | AssignWriters) -> None:
         """Send a request about a checkpoint if this process has that checkpoint, and has a tier left to cancel."""
@@ -190,7 +209,7 @@ class Child:
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self.try_send(order)
 
-    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters) -> None:
+    def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters | OfferShards) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
             send(self.socket, encode(order))
 
@@ -238,9 +257,9 @@ class Child:
             self.pidfd = -1
 
 
-def _launch(descriptor: int, agent: int) -> int:
-    command = [sys.executable, "-P", "-m", MODULE, str(descriptor), str(agent)]
-    passed = (descriptor, agent) if agent >= 0 else (descriptor,)
+def _launch(*descriptors: int) -> int:
+    command = [sys.executable, "-P", "-m", MODULE, *map(str, descriptors)]
+    passed = [each for each in descriptors if each >= 0]
     # Block all signals: in the child until it ignores the job's stop signals, and here so that the round's interrupt
     # cannot abort the start.
     return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
@@ -261,9 +280,22 @@ class Writer:
     """Manages this rank's writer process, and its predecessors that have not exited yet."""
 
     def __init__(
-        self, on_outcome: Callable[[Outcome], None], note: Callable[[str, str], None], agent: int = -1
+        self,
+        on_outcome: Callable[[Outcome], None],
+        note: Callable[[str, str], None],
+        agent: int = -1,
+        report: Callable[[SaveReport], None] = lambda report: None,
     ) -> None:
-        """agent: the descriptor of the rank's socket to its agent, on which written shards are reported, or -1."""
+        """agent: the descriptor of the rank's socket to its agent, on which written shards are reported, or -1.
+        report: sends a report to the agent.
+        """
+        self.serves_readers = False
+        """Whether the trainer is known to restore with perdure, which alone can read staged shards."""
+        self._report = report
+        self._held: dict[SaveId, ImageReleased | None] = {}
+        """The checkpoints whose staging buffers are kept for readers, each with its withheld release."""
+        self._staged: dict[int, StagedShard] = {}
+        """What follows from each layout."""
         self._agent = agent
         self._on_outcome = on_outcome
         self._log = note
@@ -298,7 +330,7 @@ class Writer:
                     self._current_child()
                 self._thread.start()
 
-    def use_layout(self, layout: UseLayout) -> None:
+    def use_layout(self, layout: UseLayout, peers: Iterable[int] = ()) -> None:
         """Register a staging buffer layout. The newest LAYOUTS are kept, to be sent to a replacement writer process."""
         data = encode(layout)
         with self._open():
@@ -306,6 +338,10 @@ class Writer:
             self._layouts[layout.layout] = data
             while len(self._layouts) > LAYOUTS:
                 del self._layouts[next(iter(self._layouts))]
+            self._staged[layout.layout] = StagedShard(
+                "", tuple({*layout.writers, *peers} - {-1}), bool(layout.shareable)
+            )
+            self._staged = {number: self._staged[number] for number in self._layouts}
             for child in self._children:
                 child.layouts.discard(layout.layout)
             self._send_early(layout.layout, None)
@@ -359,12 +395,40 @@ class Writer:
         with self._open():
             return any(save in child.flights for child in self._children)
 
-    def abandon(self, epoch: int, round: int) -> None:
-        """Abandon all checkpoints of other rounds. Only their buffer releases and completed shards are reported."""
+    def abandon(self, epoch: int, round: int, carried: tuple[SaveId, ...] = ()) -> None:
+        """Abandon other rounds' checkpoints except `carried`. Only their releases and completed shards are reported."""
         with self._open():
             for child in self._children:
-                child.abandon(epoch, round, monotonic() + ABANDON_LIMIT_S)
+                child.abandon(Abandon(epoch, round, carried), monotonic() + ABANDON_LIMIT_S)
             self._wake_thread()
+        self.release_held(carried)
+
+    def offer(self) -> None:
+        """Report the unwritten shards after a fault, and keep their staging buffers until `release_held`."""
+        with self._open():
+            flights = [each for child in self._children for each in child.flights.values() if each.left]
+            for flight in flights:
+                flight.is_offered = self._agent >= 0
+                if flight.reads and flight.staged is not None and flight.staged.address:
+                    self._held[flight.order.save] = None
+            for child in self._children if self._held else ():
+                child.try_send(OfferShards(tuple(self._held)))
+            reports = [report for flight in flights for report in flight.reports()]
+        for report in reports:
+            self._report(report)
+
+    @property
+    def holds_buffers(self) -> bool:
+        return bool(self._held)
+
+    def release_held(self, kept: tuple[SaveId, ...] = ()) -> None:
+        """Stop keeping staging buffers for readers, except `kept`. Withheld releases are reported in this thread."""
+        with self._open():
+            releases = [self._held.pop(save) for save in list(self._held) if save not in kept]
+            for child in self._children if releases else ():
+                child.try_send(OfferShards(tuple(self._held)))
+        for release in filter(None, releases):
+            self._on_outcome(release)
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten tiers of `saves` without blocking. Do not call this after `close`."""
@@ -377,7 +441,7 @@ class Writer:
         self._wake_thread()
 
     def close(self) -> None:
-        """Stop the writer process, and report unfinished checkpoints as failed."""
+        """Stop the writer process, and report unfinished checkpoints as failed. After a fault it finishes them."""
         if self._pid != os.getpid() or self._closed:
             return
         with self._lock:
@@ -423,10 +487,15 @@ class Writer:
         return child
 
     def _send_order(self, order: WriteSave) -> None:
+        tiers, due = order.tiers, monotonic() + order.deadline_s + GRACE_S
+        flight = SaveInFlight(msgspec.structs.replace(order, values=()), due, tiers, set(tiers))
         for again in (True, False):
             child = self._current_child()
             try:
                 self._send_prerequisites(child, order.layout, order.image)
+                flight.staged = self._describe(order, child)
+                for report in flight.reports(child.pid) if flight.staged is not None else ():
+                    self._report(report)  # first, so that it cannot follow the writer's result
                 send(child.socket, encode(order))
                 break
             except ConnectionError:
@@ -434,10 +503,16 @@ class Writer:
                 self._mark_lost(child, "the writer process died")
                 if not again:
                     raise
-        tiers, due = order.tiers, monotonic() + order.deadline_s + GRACE_S
-        child.flights[order.save] = SaveInFlight(msgspec.structs.replace(order, values=()), due, tiers, set(tiers))
+        child.flights[order.save] = flight
         if due < self._wakes:
             self._wake_thread()
+
+    def _describe(self, order: WriteSave, child: Child) -> StagedShard | None:
+        if self._agent < 0 or (known := self._staged.get(order.layout)) is None:
+            return None
+        peers = tuple(sorted({*known.peers, *(rank for _, _, rank in order.omitted)}))
+        address = child.address if self.serves_readers and len(peers) <= MAX_PEERS else ""
+        return StagedShard(address, peers if address else (), known.has_replicas or bool(order.omitted))
 
     def _send_prerequisites(self, child: Child, layout: int | None, image: int | None) -> None:
         """Send a checkpoint's layout and staging buffer to the writer process, unless it already has them."""
@@ -526,7 +601,10 @@ class Writer:
                 break
             if isinstance(reply, Written):
                 self._restarts.succeeded()
-            if (report := child.handle_reply(reply)) is not None:
+            report = child.handle_reply(reply)
+            if isinstance(report, ImageReleased) and report.save in self._held:
+                self._held[report.save] = report
+            elif report is not None:
                 self._outbox.append(report)
         if gone:
             self._reap(child)
@@ -552,7 +630,11 @@ class Writer:
             kill(child.pidfd)
 
     def _end(self, child: Child, now: float) -> None:
-        if child.ends == inf:
+        if any(flight.is_offered and flight.left for flight in child.flights.values()):
+            self._children.remove(child)
+            child.close()
+        elif child.ends == inf:
+            child.try_send(Abandon(-1, -1))
             self._outbox.extend(child.fail(child.lost))
             child.socket.close()
             child.ends = now + STOP_LIMIT_S

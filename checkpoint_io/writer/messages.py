@@ -94,6 +94,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     function: see `Sidecar`.
     last, periodic: see `SaveReport`.
     max_tries: how often the durable write is tried; 0 means until the deadline.
+    writers: as in `AssignWriters`, if they are known in advance.
     """
 
     save: SaveId
@@ -117,6 +118,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     queued_s: float = 0.0
     omitted: tuple[Omitted, ...] = ()
     has_durable: bool = False
+    writers: tuple[int, ...] | None = None
 
     def gather_s(self, hashing_s: float) -> float:
         """Return how long to wait for the checksums of the other ranks."""
@@ -145,10 +147,20 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
 
 
 class Abandon(msgspec.Struct, frozen=True, tag="abandon"):
-    """Cancels all checkpoints of other epochs and rounds, and removes their unfinished files."""
+    """Cancels all checkpoints of other epochs and rounds except `carried`, and removes their unfinished files."""
 
     epoch: int
     round: int
+    carried: tuple[SaveId, ...] = ()
+
+    def cancels(self, save: SaveId) -> bool:
+        return (save.epoch, save.round) != (self.epoch, self.round) and save not in self.carried
+
+
+class OfferShards(msgspec.Struct, frozen=True, tag="offer"):
+    """Names all checkpoints whose staging buffers the rank keeps for readers, even once they are released."""
+
+    saves: tuple[SaveId, ...]
 
 
 class DropSave(msgspec.Struct, frozen=True, tag="drop"):
@@ -246,7 +258,9 @@ class Hashed(msgspec.Struct, frozen=True, tag="hashed"):
     wait_s: float
 
 
-ToWriter = UseLayout | UseImage | WriteSave | Abandon | DropSave | Supersede | AssignWriters | LargeMessage
+ToWriter = (
+    UseLayout | UseImage | WriteSave | Abandon | DropSave | Supersede | AssignWriters | OfferShards | LargeMessage
+)
 FromWriter = WriterReady | Written | Failed | Damaged | ImageReleased | LogLine | Hashed | Deadlines
 
 LAYOUTS = 4
@@ -293,8 +307,8 @@ def receive_order(end: socket.socket) -> tuple[ToWriter, int] | None:
     """Return the next message to the writer and its descriptor (or -1), or None at EOF. The caller must close it."""
     try:
         packet, descriptors, _, _ = socket.recv_fds(end, PACKET_LIMIT, 1, socket.MSG_CMSG_CLOEXEC)
-    except ConnectionError:  # the rank died with replies unread
-        return None
+    except ConnectionResetError:  # the rank died with replies unread; its last requests follow
+        return receive_order(end)
     if not packet:
         return None
     descriptor = descriptors[0] if descriptors else -1

@@ -16,8 +16,9 @@ Rules:
   checkpoint is waiting.
 - Written shards are reported directly to the agent, if there is one, so a checkpoint completes even if the rank freezes
   or dies.
-- The process exits on socket EOF, after removing unfinished files. It stays in its rank's session and process group, so
-  it is killed with the rank, but it ignores stop signals: Ctrl-C must not tear a checkpoint.
+- After a fault, the ranks of the next round can read the staged shards (`offers.py`).
+- If its rank is gone, the process finishes the pending shards, until the agent closes its socket. Without an agent it
+  exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
   cost, because every step waits for the slowest rank.
 """
@@ -59,6 +60,7 @@ from .messages import (
     FromWriter,
     Hashed,
     ImageReleased,
+    OfferShards,
     Supersede,
     ToWriter,
     UseImage,
@@ -70,6 +72,7 @@ from .messages import (
     receive_order,
     send,
 )
+from .offers import MemoryFile, answer, is_same_user
 from .shard_file import (
     DamagedCopy,
     ShardUnwritable,
@@ -90,6 +93,9 @@ TICK_S = 0.25
 SLOW_S = 1.0
 """Checkpoints are replaced only behind a write that has taken this long. A cancellation reaches all ranks much sooner,
 so they cannot keep replacing each other's choices."""
+LINGER_S = 60.0
+"""How long a dead rank's written buffer stays readable if it has tensors that its file lacks and its node needs."""
+ORPHAN_POLL_MS = 20
 MAX_QUEUED = 4
 """The shards that may wait for the durable tier without a staging buffer. Each keeps a local file open."""
 
@@ -97,12 +103,17 @@ MAX_QUEUED = 4
 class ShardWriter:
     """The pending shards of this process, and the threads that write them."""
 
-    def __init__(self, end: socket.socket, agent: socket.socket | None) -> None:
-        """agent: the socket to the agent, shared with the rank; None if there is no agent."""
+    def __init__(self, end: socket.socket, agent: socket.socket | None, readers: socket.socket | None) -> None:
+        """agent: the socket to the agent, shared with the rank; None if there is no agent.
+        readers: the listening socket for restoring ranks.
+        """
+        self._readers = readers
+        self._is_orphan = False
+        self._offered: list[SaveTask] = []
         self._end = end
         self._agent = agent
         self._layouts: dict[int, UseLayout] = {}
-        self._images: dict[int, memoryview] = {}
+        self._images: dict[int, tuple[memoryview, MemoryFile]] = {}
         self._changed = threading.Condition()
         """Guards the fields below. Notified of new tasks, cancelled tasks and shutdown."""
         self._queues: dict[Tier, deque[SaveTask]] = {Tier.LOCAL: deque(), Tier.DURABLE: deque()}
@@ -123,10 +134,52 @@ class ShardWriter:
             thread.start()
         self._reply(WriterReady())
         try:
-            while (received := receive_order(self._end)) is not None:
+            while self._await(self._end, select.POLLIN) and (received := receive_order(self._end)) is not None:
                 self._handle(*received)
+            if self._agent is not None:
+                self._outlive_rank(self._agent)
         finally:
             self._stop()
+
+    def _await(self, end: socket.socket, events: int, limit_ms: int | None = None) -> bool:
+        """Accept readers until `end` is ready, which has priority. Return False after `limit_ms` without an event."""
+        poller = select.poll()
+        poller.register(end, events)
+        if self._readers is not None:
+            poller.register(self._readers, select.POLLIN)
+        while (ready := dict(poller.poll(limit_ms))) and end.fileno() not in ready:
+            assert self._readers is not None
+            reader = self._readers.accept()[0]
+            if is_same_user(reader):
+                threading.Thread(target=answer, args=(reader, self._files_of), daemon=True).start()
+            else:
+                reader.close()
+        return bool(ready)
+
+    def _files_of(self, save: SaveId) -> tuple[MemoryFile, ...]:
+        task = next((each for each in (*self._tasks, *self._offered) if each.order.save == save), None)
+        return task.offer() if task is not None else ()
+
+    def _offer(self, is_offered: Callable[[SaveId], bool]) -> None:
+        """Replace the shards that stay readable after their writes, and hash them before a reader waits for that."""
+        self._offered = [each for each in {*self._tasks, *self._offered} if is_offered(each.order.save)]
+        for task in self._offered:
+            threading.Thread(target=task.offer, name="perdure-offer", daemon=True).start()
+
+    def _outlive_rank(self, agent: socket.socket) -> None:
+        with open(os.devnull, "wb") as null:  # the agent waits for the end of the rank's output
+            os.dup2(null.fileno(), sys.stderr.fileno())
+        with self._changed:
+            self._is_orphan = True
+            self._changed.notify_all()
+        self._offer(lambda save: True)
+        self._images.clear()
+        linger_s = LINGER_S if any(each.order.omitted and not each.dropped for each in self._offered) else 0.0
+        until = monotonic() + linger_s
+        while (is_busy := any(not each.dropped for each in self._tasks[:])) or monotonic() < until:
+            until = monotonic() + linger_s if is_busy else until
+            if self._await(agent, select.POLLHUP, ORPHAN_POLL_MS):
+                return
 
     def _stop(self) -> None:
         with self._changed:
@@ -144,16 +197,17 @@ class ShardWriter:
         try:
             if isinstance(order, UseImage):
                 memory = mmap.mmap(descriptor, order.size, mmap.MAP_SHARED, mmap.PROT_READ)
-                self._images[order.image] = memoryview(memory)
+                self._images[order.image] = memoryview(memory), MemoryFile(os.dup(descriptor))
             elif isinstance(order, UseLayout):
-                self._layouts[order.layout] = order
-                while len(self._layouts) > LAYOUTS:
-                    del self._layouts[next(iter(self._layouts))]
+                self._layouts.pop(order.layout, None)
+                self._layouts = dict([*self._layouts.items(), (order.layout, order)][-LAYOUTS:])
             elif isinstance(order, WriteSave):
                 self._accept(order)
             elif isinstance(order, Abandon):
-                wanted = (order.epoch, order.round)
-                self._drop(lambda save: (save.epoch, save.round) != wanted)
+                self._offered = [each for each in self._offered if not order.cancels(each.order.save)]
+                self._drop(order.cancels)
+            elif isinstance(order, OfferShards):
+                self._offer(order.saves.__contains__)
             elif isinstance(order, DropSave):
                 self._drop(lambda save: save == order.save)
             elif isinstance(order, Supersede):
@@ -166,7 +220,7 @@ class ShardWriter:
 
     def _accept(self, order: WriteSave) -> None:
         layout, image = self._layouts.get(order.layout), self._images.get(order.image)
-        if layout is None or image is None or len(image) < layout.size:
+        if layout is None or image is None or len(image[0]) < layout.size:
             why = (
                 f"a bug in perdure: layout {order.layout} and staging buffer {order.image} are unknown or do not match"
             )
@@ -174,7 +228,7 @@ class ShardWriter:
                 self._reply(Failed(order.save, tier, why))
             self._reply(ImageReleased(order.save, order.image))
             return
-        task = SaveTask(order, layout, image)
+        task = SaveTask(order, layout, *image)
         with self._changed:
             self._tasks.append(task)
             # Durable-only tasks pass through the local queue too, so that they reach the durable tier in order.
@@ -279,6 +333,7 @@ class ShardWriter:
                 work(task)
             except Exception:
                 self._finish(task, f"a bug in perdure: {traceback.format_exc()}")
+            del task  # it would keep a dead rank's staging buffer allocated
 
     def _find_replicas(self, task: SaveTask) -> None:
         """Hash the tensors, and leave out those that another rank writes with the same checksum.
@@ -291,9 +346,10 @@ class ShardWriter:
         if not checksums or task.dropped:
             return
         wait_s = task.order.gather_s(monotonic() - began)
-        self._reply(Hashed(task.order.save, checksums, sizes, wait_s))
+        if task.writers is None:
+            self._reply(Hashed(task.order.save, checksums, sizes, wait_s))
         with self._changed:
-            self._changed.wait_for(lambda: task.writers is not None or task.dropped, 3 * wait_s)
+            self._changed.wait_for(lambda: task.writers is not None or task.dropped or self._is_orphan, 3 * wait_s)
         if task.writers:
             task.contents.assign(task.writers)
 
@@ -413,6 +469,9 @@ class ShardWriter:
         with self._changed:
             task.unanswered.remove(tier)
         self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT)))
+        if self._is_orphan and not task.dropped:
+            report = task.order.report(SaveEvent.FAILED, tier)
+            self._report_to_agent(msgspec.structs.replace(report, why=clip(why, WHY_LIMIT)))
 
 
 def _has_room(end: socket.socket) -> bool:
@@ -422,14 +481,17 @@ def _has_room(end: socket.socket) -> bool:
     return bool(poller.poll(0))
 
 
-def main(descriptor: int, agent: int) -> None:
-    """Serve the rank on the socket `descriptor`. `agent` is the rank's socket to its agent, or -1."""
+def main(descriptor: int, agent: int, readers: int = -1) -> None:
+    """Serve the rank on the socket `descriptor`. See `ShardWriter` for the other sockets, which may be -1."""
+    if agent >= 0:
+        os.setpgid(0, 0)  # the agent kills the rank's group
     for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
     # The parent blocked these signals, so that none could arrive before they are ignored.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     try:
-        ShardWriter(socket.socket(fileno=descriptor), socket.socket(fileno=agent) if agent >= 0 else None).run()
+        others = (socket.socket(fileno=each) if each >= 0 else None for each in (agent, readers))
+        ShardWriter(socket.socket(fileno=descriptor), *others).run()
     except BaseException:
         sys.stderr.write(f"perdure: checkpoint writer (pid {os.getpid()}): {traceback.format_exc()}")
         os._exit(1)
@@ -438,4 +500,4 @@ def main(descriptor: int, agent: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]))
+    main(*map(int, sys.argv[1:]))

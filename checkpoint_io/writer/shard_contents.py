@@ -86,6 +86,10 @@ class ShardContents:
         self._share, self._share_spans, self.share_bytes = _packed(share, 0)
         self._extra, self._extra_spans, _ = _packed(extra, self.share_bytes)
 
+    def keep_in_buffer(self) -> None:
+        """Make the sidecar describe the staging buffer itself. Call this instead of `assign`."""
+        self._share, self._extra = self._staged[: self._layout.share], self._staged[self._layout.share :]
+
     def spans(self, tier: Tier) -> list[Span]:
         """Return the parts of the staging buffer that make up the shard's tensor file on `tier`."""
         return self._share_spans + (self._extra_spans if tier is Tier.LOCAL else [])

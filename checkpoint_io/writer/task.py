@@ -1,11 +1,15 @@
 """The state of one shard in the writer process."""
 
 import os
+import threading
+
+from xxhash import xxh3_64_intdigest
 
 from ...protocol.checkpoints import Tier
 from ..format.names import data_name
-from ..format.sidecar import Item
+from ..format.sidecar import CHUNK, DataFile, Item
 from .messages import UseLayout, WriteSave
+from .offers import MemoryFile
 from .shard_contents import ShardContents, checksum_of
 from .shard_file import ByteMemory, ByteSource, Copy, WrittenShard
 from .transfer import Transfer
@@ -18,7 +22,8 @@ class Dropped(Exception):
 class SaveTask:
     """One shard to write. Only one thread works on it at a time; the main thread sets `dropped`."""
 
-    def __init__(self, order: WriteSave, layout: UseLayout, image: memoryview) -> None:
+    def __init__(self, order: WriteSave, layout: UseLayout, image: memoryview, file: MemoryFile) -> None:
+        """image, file: the staging buffer's mapping and descriptor."""
         self.order = order
         self.transfer = Transfer.of(order)
         self.is_superseded = False
@@ -29,10 +34,15 @@ class SaveTask:
         self.copy: Copy | None = None
         """The local file from which the durable tier is written once the staging buffer is released."""
         self.key: bytes | None = None
-        self.writers: tuple[int, ...] | None = None
+        self.writers: tuple[int, ...] | None = order.writers
         """The rank's answer to `Hashed`. Set by the main thread."""
         self.contents = ShardContents(order, layout)
         self._image: memoryview | None = image
+        self._layout, self._file = layout, file
+        self._hashing = threading.RLock()
+        """Delays the release of the staging buffer while any thread hashes it."""
+        self._checksums: dict[str, bytes] = {}
+        self._offered: tuple[MemoryFile, ...] = ()
 
     def sources(self, tier: Tier) -> list[ByteSource]:
         tensors = self.copy or ByteMemory(*(self.image[start:end] for start, end in self.contents.spans(tier)))
@@ -51,7 +61,8 @@ class SaveTask:
 
     def forget_image(self) -> bool:
         """Drop the reference to the staging buffer. Return False if it was already dropped."""
-        held, self._image = self._image is not None, None
+        with self._hashing:
+            held, self._image = self._image is not None, None
         return held
 
     def check(self) -> None:
@@ -61,9 +72,27 @@ class SaveTask:
 
     def hash(self) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
         """See `ShardContents.hash`. Each tensor counts as progress."""
+        with self._hashing:
+            return self.contents.hash(self._checksum)
 
-        def checksum(item: Item) -> bytes:
+    def _checksum(self, item: Item) -> bytes:
+        if item.fqn not in self._checksums and not self.dropped:
             self.transfer.advance()
-            return b"" if self.dropped else checksum_of(item, [self.image[item.data_at : item.data_at + item.nbytes]])
+            self._checksums[item.fqn] = checksum_of(item, [self.image[item.data_at : item.data_at + item.nbytes]])
+        return self._checksums.get(item.fqn, b"")
 
-        return self.contents.hash(checksum)
+    def offer(self) -> tuple[MemoryFile, ...]:
+        """Return a sidecar and the data files of all that is staged, or nothing if that is too late. Thread-safe."""
+        with self._hashing:
+            if not self._offered and self._image is not None:
+                contents = ShardContents(self.order, self._layout)
+                contents.hash(self._checksum)
+                contents.keep_in_buffer()
+                files = self._described(self._image[: self._layout.size]), self._described(memoryview(contents.values))
+                sidecar = contents.sidecar(Tier.LOCAL, None, files)
+                self._offered = MemoryFile.of(sidecar), self._file, MemoryFile.of(contents.values)
+            return () if self.dropped else self._offered
+
+    def _described(self, data: memoryview) -> DataFile:
+        chunks = (data[at : at + CHUNK] for at in range(0, len(data), CHUNK) if not self.dropped)
+        return DataFile(len(data), tuple(map(xxh3_64_intdigest, chunks)))

@@ -364,6 +364,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     depot: The orders for the agent's checkpoint daemon.
     cancelled: Checkpoints of `round` that can no longer complete. Ranks drop their unwritten shards.
     spills: Steps whose local checkpoints also go to the durable tier, because the local tier is full.
+    carried: Checkpoints whose writes continue beyond their round, also in the writer processes of dead ranks.
     watched_step: Send a heartbeat as soon as a rank reaches this step of `round`; -1 for none.
     restarts_processes: The processes of `round` will be replaced, so a slow abort is not worth waiting for.
     doubted: Previously rejected steps, for which ranks also report accepted results.
@@ -404,6 +405,7 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     depot: DaemonOrders = NO_ORDERS
     cancelled: tuple[SaveId, ...] = ()
     spills: tuple[int, ...] = ()
+    carried: tuple[SaveId, ...] = ()
     limits: LearnedLimits | None = None
     watched_step: int = -1
     doubted: tuple[int, ...] = ()

@@ -24,6 +24,8 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     capsules: The (rank, step) of each data-parallel replica's per-rank state that this rank holds.
     saving: The trainer has called `save` for `step`.
     refusal: Why the state must not be saved, as a phrase that follows "rank N"; empty if it may be.
+    staging_bytes: The size of the staging buffer that has the step or can take it; 0 if there is none.
+    has_chunks: The rank writes parts of DTensors, so the shard of a dead replica is as large as its own.
     """
 
     round: int
@@ -32,6 +34,8 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     capsules: tuple[tuple[int, int], ...] = ()
     saving: bool = False
     refusal: str = ""
+    staging_bytes: int = 0
+    has_chunks: bool = False
 
 
 class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults=True):
@@ -44,6 +48,7 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     joins: The trainer's own checkpoint of `step` is unfinished, and only its missing shards are written.
     limit_s: How long writing may make no progress.
     total_s: How long writing may take in all.
+    stages: The ranks leave their shards with their writer processes, and do not wait for the disk.
     """
 
     round: int
@@ -54,3 +59,4 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     joins: bool = False
     limit_s: float = 0.0
     total_s: float = inf
+    stages: bool = False

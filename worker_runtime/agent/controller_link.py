@@ -186,8 +186,8 @@ class ControllerLink:
 
     def deliver(self, message: Delivered) -> None:
         """Deliver `message` once, in order, to this controller or the next one."""
-        is_progress = isinstance(message, SaveReports) and {each.event for each in message.reports} == {
-            SaveEvent.PROGRESS
+        is_progress = isinstance(message, SaveReports) and {(each.event, each.staged) for each in message.reports} == {
+            (SaveEvent.PROGRESS, None)
         }
         if is_progress and (not self.up or len(self._queue) > LIMIT // 10):
             return  # it would be stale on arrival, and a long outage would fill the queue with such reports

@@ -1,11 +1,14 @@
 """Starts, watches and kills an agent's rank processes, and passes their messages and exits to the machine."""
 
+import os
 import signal
+import socket
 import time
 
 import msgspec
 import trio
 
+from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
@@ -50,10 +53,12 @@ from .processes.rank_process import (
     SpawnError,
     finish,
     kill,
+    kill_leftovers,
     kill_tree_now,
     spawn,
     wait_exit,
 )
+from .processes.tree import open_process
 from .rank_environment import RankEnvironment
 
 GIVE_WAY_S = 0.05
@@ -303,7 +308,10 @@ class RankSupervisor:
             except BadMessage as error:
                 self._context.warn(f"ignored an invalid message from {process.slot}: {error}")
                 continue
-            self._handle_message(process, message)
+            if isinstance(message, SaveReports):
+                self._report_saves(process.staged.take(message.reports, self._machine.job.directive))
+            else:
+                self._handle_message(process, message)
         return False
 
     def _handle_message(self, process: RankProcess, message: FromRank) -> None:
@@ -329,6 +337,10 @@ class RankSupervisor:
                 if process.forked and isinstance(message, Raised) and not message.fault.peer_error:
                     self.forks.on_fork_failed(process.slot, process.generation)
                 context.do(machine.rank_message(process.slot, process.generation, message, step, time.monotonic()))
+
+    def _report_saves(self, reports: tuple[SaveReport, ...]) -> None:
+        if reports:
+            self._context.do([SaveReports(reports)])
 
     def _read_progress(self, process: RankProcess) -> int:
         """Record whether the rank has yet to read its round's checkpoint, and return its last pinged step."""
@@ -361,6 +373,7 @@ class RankSupervisor:
             code = await wait_exit(process)
             watching.cancel_scope.cancel()
         self._drain(process)
+        self._report_saves(process.staged.orphan())
         # Without the runtime, the whole script counts as the function.
         self._report_section_times(process, returned=code == 0 and not process.beats.words[W_AUTO])
         log, stderr = self._logs[process.slot, process.generation], process.stderr.text()
@@ -372,12 +385,40 @@ class RankSupervisor:
         if process.forked and code in CRASH_CODES:
             self.forks.on_fork_failed(process.slot, process.generation)
         self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
-        trio.lowlevel.notify_closing(process.sock)
-        await finish(process, self._machine.job.settings.termination_grace_time)
+        try:
+            if process.staged.writer:
+                await self._keep_writer(process)
+        finally:
+            self._report_saves(process.staged.give_up())
+            trio.lowlevel.notify_closing(process.sock)
+            process.sock.shutdown(socket.SHUT_RDWR)  # the writer then removes its unfinished files and exits
+            await finish(process, self._machine.job.settings.termination_grace_time)
         del self._logs[process.slot, process.generation]
         if self.processes.get(process.slot) is process:
             del self.processes[process.slot]
             self._context.changed.set()
+
+    async def _keep_writer(self, process: RankProcess) -> None:
+        """Wait until a dead rank's checkpoint writer exits, or the controller has no more use for its shards."""
+        key = next((entry.key for entry in process.family() if entry.pid == process.staged.writer), None)
+        if key is None or (pidfd := open_process(key)) is None:
+            self._drain(process)
+            return
+
+        async def cancel_at_exit(scope: trio.CancelScope) -> None:
+            await trio.lowlevel.wait_readable(pidfd)
+            scope.cancel()
+
+        try:
+            async with trio.open_nursery() as killing, trio.open_nursery() as waiting:
+                killing.start_soon(kill_leftovers, process, self._machine.job.settings.termination_grace_time)
+                waiting.start_soon(cancel_at_exit, waiting.cancel_scope)
+                while process.staged.are_wanted(self._machine.job.directive):
+                    await self._context.changed.wait()
+                waiting.cancel_scope.cancel()
+        finally:
+            os.close(pidfd)
+        self._drain(process)
 
     async def _watch_dying(self, process: RankProcess) -> None:
         """Report early that a process is dying, because its exit is visible only after the kernel frees its memory."""
@@ -388,4 +429,6 @@ class RankSupervisor:
 
     def report_if_dying(self, process: RankProcess) -> None:
         if not process.finished and process.code is None and process.is_exiting():
+            self._drain(process)
+            self._report_saves(process.staged.orphan())
             self._context.do(self._machine.dying(process.slot, process.generation, self._read_progress(process)))

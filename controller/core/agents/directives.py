@@ -87,6 +87,8 @@ def _only_aborts(before: Directive | None, abort: Directive) -> bool:
 def _shared(job: JobState) -> Directive:
     """Return the part of the desired state that is the same for all agents."""
     phase, round = _PHASES[job.phase], job.round
+    if phase is Phase.END and job.saves.carried:  # the writer processes would end with the agents
+        phase = Phase.RELEASE if job.budget.first_round > round.index else Phase.ABORT
     depot = DaemonOrders(confirmed=job.saves.last_local is not None, training=_training_record(job))
     common = Directive(
         NO_ROUND,
@@ -131,6 +133,7 @@ def _shared(job: JobState) -> Directive:
         locate=phase is Phase.RUN and round.hang.to_locate is not None,
         cancelled=round.checkpoints.cancelled if phase is Phase.RUN else (),
         spills=round.transfers.spills if phase is Phase.RUN else (),
+        carried=job.saves.carried_saves,
         watched_step=job.chaos.watched_step if phase is Phase.RUN else -1,
         limits=round.limits if phase is Phase.RUN else None,
         doubted=round.validation.doubted_steps if phase is Phase.RUN else (),
@@ -188,7 +191,7 @@ def _for_depot(job: JobState, agent: AgentRecord, shared: DaemonOrders) -> Daemo
     if (node in saves.local_prunes or node in saves.replicas) and job.depots.speaker(node) is agent:
         prune += [Prune(save, Tier.LOCAL) for save in list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]]
         replicate = tuple(saves.replicas.get(node, {}).values())
-    sweep = _sweeps(job, agent) if job.phase in ENDING else ()
+    sweep = _sweeps(job, agent) if job.phase in ENDING and not saves.carried else ()
     table = _tables(job).get(node)
     return DaemonOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table, shared.training)
 

@@ -5,7 +5,7 @@ from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import RestartModeEvent
 from ..agents import intake
 from ..policies import escalation, learned_limits, rerun_elsewhere, resizing, round_summary, stopping
-from ..saves import certified, quarantine, rescue, under_way
+from ..saves import carried, certified, quarantine, rescue, under_way
 from ..state import wording
 from ..state.blame import RootCause, is_bare_death
 from ..state.job_state import JobState
@@ -33,7 +33,12 @@ def on_barrier_timeout(job: JobState) -> bool:
 def close_when_all_left(job: JobState) -> bool:
     """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
-    if round.to_settle or under_way.is_awaited(job) or (Timer.BARRIER in job.timers and _needs_exit_status(job, round)):
+    if round.to_settle:
+        return False
+    transfers = round.transfers
+    if transfers.writes and not (transfers.is_wait_over or transfers.awaited or rescue.may_lose_local_tier(job)):
+        under_way.carry(job)
+    if under_way.is_awaited(job) or (Timer.BARRIER in job.timers and _needs_exit_status(job, round)):
         return False
     round.times.quiesced = job.now
     job.timers.pop(Timer.BARRIER, None)
@@ -87,7 +92,7 @@ def _close(job: JobState, round: RoundState) -> bool:
     blame = round.faults.attribute()
     cause = blame.cause.fault
     culprits = 1 + len(blame.companions)
-    if resizing.return_to_saved_size(job, cause):
+    if carried.excuses(job, cause) or resizing.return_to_saved_size(job, cause):
         round.faults.charged = round.size
         return False
     plan = round.resumes_from if quarantine.follows_restore(round, cause) else None

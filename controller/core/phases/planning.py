@@ -11,7 +11,7 @@ from ..agents.intake import exit_status
 from ..policies import learned_limits, node_replacement, process_replacement, resizing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT
-from ..saves import fault_rate, quarantine, resume_wait, retention, rollback
+from ..saves import carried, fault_rate, quarantine, resume_wait, retention, rollback
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
@@ -60,7 +60,9 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
     try:
         size = world_size(len(ready), target, minimum, *rules)
         seats = place(ready, job.round.seats, size)
-        plan = choose(job, first=index == 0) if job.keeps_saves else None
+        if resume_wait.begin_for_write(job, seats):
+            return False
+        plan = choose(job, seats, first=index == 0) if job.keeps_saves else None
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, len(ready)))
     except NoCheckpoint as error:
@@ -72,6 +74,7 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
         job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
     _warn_of_higher_step(job, plan, index)
     log_unreachable_checkpoint(job, plan, first=index == 0)
+    carried.keep_for(job, plan)
     _open_round(job, index, seats, plan)
     return True
 

@@ -15,7 +15,7 @@ _ABSENT = frozenset(SlotStatus) - ALIVE - {SlotStatus.DYING}
 
 def end_when_all_exited(job: JobState) -> bool:
     """End the job once all processes have exited and the last checkpoints are done."""
-    if _has_live_process(job) or _awaits_last_checkpoints(job):
+    if _has_live_process(job) or job.saves.carried or _awaits_last_checkpoints(job):
         return False
     job.timers.pop(Timer.PUBLISH, None)
     missed_saves.conclude(job)
@@ -58,7 +58,7 @@ def _awaits_last_checkpoints(job: JobState) -> bool:
 
 def start_next_function(job: JobState) -> bool:
     """Plan a round once all live processes wait in the next resilient function."""
-    if job.stop.request is not None and shard_replication.are_awaited(job):
+    if job.saves.carried or (job.stop.request is not None and shard_replication.are_awaited(job)):
         return False
     if not _is_another_called(job) or job.roster.has_any(_is_elsewhere, job.completed):
         return False
@@ -72,7 +72,7 @@ def start_next_function(job: JobState) -> bool:
 
 def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
-    if not _is_another_called(job):
+    if job.saves.carried or not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
         return False
     if Timer.REGATHER not in job.timers:

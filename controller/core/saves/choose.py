@@ -9,7 +9,7 @@ Each resilient function counts its own steps, so it resumes only from its own ch
 one. It ignores those that are older than the results of the preceding functions, which have been retrained since.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from ....protocol.checkpoints import (
     RESUME_CANDIDATES,
@@ -24,8 +24,9 @@ from ....protocol.log_events.checkpoints import SaveLostEvent, SaveUnfinishedEve
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.resume_plan import ResumePlan
+from ..state.roster import SlotRecord
 from ..state.saves import CheckpointRecord, age_of
-from . import locations, partial, rollback, stages
+from . import carried, locations, partial, rollback, stages
 
 
 class NoCheckpoint(Exception):
@@ -36,7 +37,7 @@ class NoCheckpoint(Exception):
         super().__init__(text)
 
 
-def choose(job: JobState, *, first: bool) -> ResumePlan | None:
+def choose(job: JobState, seats: Mapping[int, SlotRecord], *, first: bool) -> ResumePlan | None:
     """Return the next round's checkpoint as a plan, or None to start from scratch. `first` marks the first round.
 
     Raises:
@@ -48,16 +49,15 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     allowed = _allowed(job, first=first)
     wanted, reachable = rollback.wanted_step(job), job.depots.reachable()
     on_local = {record.save for record in allowed if record.local_is_good(reachable)}
-    good = [record for record in allowed if record.durable_is_good or record.save in on_local]
+    staged = {record.save: carried.readable_tier(job, record, seats) for record in allowed}
+    good = [record for record in allowed if record.durable_is_good or record.save in on_local or staged[record.save]]
     if good:
         record = _best_first(job, good, allowed)[0]
         if first and wanted is not None:
             rollback.begin(job, record.save)
-        if record.save not in on_local:
-            return ResumePlan(_resume(record, record.digest))
-        digests = (record.local.digests[rank] for rank in range(record.world_size))
-        resume = _resume(record, checkpoint_digest(digests) if record.seen else b"")
-        return locations.plan_local_resume(resume, record, job.depots, reachable)
+        if (tier := staged[record.save]) and not record.durable_is_good:
+            return carried.plan_resume(job, record, tier)
+        return _local_plan(job, record) if record.save in on_local else ResumePlan(_resume(record, record.digest))
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
         available = f"complete: {_steps(steps)}" if steps else "no other step has one either"
@@ -80,6 +80,12 @@ def choose(job: JobState, *, first: bool) -> ResumePlan | None:
     return None
 
 
+def _local_plan(job: JobState, record: CheckpointRecord) -> ResumePlan:
+    digests = (record.local.digests[rank] for rank in range(record.world_size))
+    resume = _resume(record, checkpoint_digest(digests) if record.seen else b"")
+    return locations.plan_local_resume(resume, record, job.depots, job.depots.reachable())
+
+
 def _lost_branch(job: JobState) -> str:
     """Explain why a training that was rolled back must not start from step 0, or return an empty string."""
     if not job.training.rollbacks or job.completed or job.settings.on_partial_checkpoint == "start_over":
@@ -93,7 +99,11 @@ def _best_first(
     job: JobState, records: Iterable[CheckpointRecord], allowed: list[CheckpointRecord]
 ) -> list[CheckpointRecord]:
     """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
-    were_good = (record.save for record in allowed if record.durable.complete or record.local.complete or record.spent)
+    were_good = (
+        record.save
+        for record in allowed
+        if record.spent or any(on.complete or on.is_carried for on in record.on.values())
+    )
     left = abandoned_by_rollback(were_good, youngest=job.epoch)
     left.update(record.save for record in allowed if job.training.abandons(record))
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
@@ -112,6 +122,18 @@ def better_if_committed(job: JobState) -> CheckpointRecord | None:
         if pending is None and publication is not None and not publication.is_late and record.durable.sound:
             pending = record
     return pending
+
+
+def better_if_written(job: JobState, seats: Mapping[int, SlotRecord]) -> list[CheckpointRecord]:
+    """Return the carried checkpoints that are better than any which a round with `seats` can read now, best first."""
+    allowed, reachable = _allowed(job, first=False), job.depots.reachable()
+    better: list[CheckpointRecord] = []
+    for record in _best_first(job, allowed, allowed):
+        if record.durable_is_good or record.local_is_good(reachable) or carried.readable_tier(job, record, seats):
+            break
+        if any(on.is_carried and not on.quarantined for on in record.on.values()):
+            better.append(record)
+    return better
 
 
 def lacks_local_shards(job: JobState) -> bool:

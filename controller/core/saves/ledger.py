@@ -1,8 +1,8 @@
 """Processes checkpoint reports, detects complete checkpoints, and orders their commits.
 
 Rules:
-1. A shard counts only during its own round. When the next round is planned, unfinished checkpoints are deleted, and
-   late reports cannot complete them. Commits that were already ordered stay ordered.
+1. A shard counts only during its own round, unless its write is carried (`carried.py`). When the next round is planned,
+   other unfinished checkpoints are deleted, and late reports cannot complete them. Ordered commits stay ordered.
 2. Reports may arrive in any order, twice, or late. A dropped checkpoint that reappears is deleted again.
 3. A node's shards are remembered until its agent is replaced by a new process, which then reports its own inventory.
 4. Each resilient function commits a step at most once.
@@ -14,6 +14,7 @@ from ....protocol.checkpoints import (
     REPLACED,
     CommitOrder,
     SaveEvent,
+    SaveId,
     SaveReport,
     Tier,
     checkpoint_digest,
@@ -36,6 +37,7 @@ from ..state.round import RoundState
 from ..state.saves import CheckpointRecord, PendingCommit, TierState
 from . import (
     cancelled,
+    carried,
     lead_time,
     orders,
     outcomes,
@@ -89,6 +91,9 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
 
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
+    if job.saves.carried and carried.take(job, report) and report.event is SaveEvent.FAILED:
+        _carried_failed(job, report)
+        return
     if not stock or job.round.transfers.writes:
         progress.take(job, report)
     if skip := takeover.missed_spill(job, report):
@@ -97,6 +102,23 @@ def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, stock:
         _written(job, report, agent, stock=stock)
     elif report.event is SaveEvent.FAILED:
         _failed(job, report, stock=stock)
+
+
+def carry(job: JobState, save: SaveId, tier: Tier, worth_s: float) -> None:
+    """Let a write of the failed round continue, and count it as that round's checkpoint."""
+    record = _record_of(job, SaveReport(save, SaveEvent.PROGRESS, tier))
+    carried.begin(job, record, tier, worth_s)
+    job.saves.tallies[tier].note(record.function, record.step, tried=True)
+    _count_for_round(job, record, job.round)
+
+
+def _carried_failed(job: JobState, report: SaveReport) -> None:
+    if report.why != GIVEN_UP:
+        _log_failure(job, report, 0, copy=False)
+        takeover.note_failed(job, report)
+        if report.tier is outcomes.storing_tier(job):
+            outcomes.note_shard_failed(job, report)
+    carried.give_up(job, (report.save, report.tier), "a writer process has ended" if report.why == GIVEN_UP else "")
 
 
 def _record_of(job: JobState, report: SaveReport) -> CheckpointRecord:
@@ -131,7 +153,7 @@ def _round_of(job: JobState, report: SaveReport) -> RoundState | None:
 
 def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bool) -> None:
     round = _round_of(job, report)
-    if round is None and not stock:
+    if round is None and not stock and (report.save, report.tier) not in job.saves.carried:
         _written_late(job, report)
         return
     record = _record_of(job, report)
@@ -211,13 +233,11 @@ def _complete(
 ) -> None:
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
     record.on[tier].move_to(TierState.COMPLETE)
-    if round is not None and round.rescue.step == record.step and not round.rescue.is_periodic:
-        record.is_rescue = True
-    elif round is not None:
-        job.budget.saved(record.step)
-        round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
     if round is not None:
+        _count_for_round(job, record, round)
+    if round is not None or record.on[tier].is_carried:
         _measure(job, record, tier)
+    orders.end_carry(job, record.save, tier)
     if tier is Tier.DURABLE:
         digests = record.durable.digests
         record.digest = checkpoint_digest(digests[rank] for rank in range(record.world_size))
@@ -237,6 +257,14 @@ def _complete(
     if round is not None and REPLACED in record.durable.failures:
         cancelled.consider(job, record)
     retention.drop_superseded(job, tier)
+
+
+def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState) -> None:
+    if round.rescue.step == record.step and not round.rescue.is_periodic:
+        record.is_rescue = True
+    else:
+        job.budget.saved(record.step)
+        round.checkpoints.saved_step = max(round.checkpoints.saved_step, record.step)
 
 
 def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:

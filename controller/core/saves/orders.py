@@ -8,12 +8,24 @@ from collections.abc import Callable
 
 from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
-from ..state.job_state import JobState
+from ..state.job_state import STOP_GRACE_S, JobState
+from ..state.phase import JobPhase, Timer
 from ..state.roster import AgentRecord
 from ..state.saves import NO_AGENT, PendingCommit
 
 MAX_COMMIT_AGENTS = 3
 """A commit is abandoned after this many agents have failed permanently."""
+
+
+def end_carry(job: JobState, save: SaveId, tier: Tier) -> None:
+    """Remove the order to continue a write beyond its round, because it is complete or no longer wanted."""
+    if job.saves.carried.pop((save, tier), None) is None:
+        return
+    job.saves.records[save].on[tier].is_carried = False
+    job.timers.pop(Timer.CARRIED, None)
+    job.touch_all()
+    if job.phase is JobPhase.STOPPING and not job.saves.carried:  # only now do the agents stop their ranks
+        job.arm(Timer.STOP, job.settings.termination_grace_time + STOP_GRACE_S)
 
 
 # ---- the durable tier -----------------------------------------------------------------------------------------
@@ -162,7 +174,7 @@ def agent_attached(job: JobState, agent: AgentRecord, *, is_new: bool) -> None:
     then forgotten until its inventory arrives.
     """
     if is_new:
-        for record in job.saves.records.values():
+        for record in (*job.saves.records.values(), *job.saves.carried.values()):
             record.leave_node(agent.node)
         _stop_copies_to(job, agent.node)
         if job.saves.local_prunes.pop(agent.node, None):
@@ -173,6 +185,8 @@ def agent_attached(job: JobState, agent: AgentRecord, *, is_new: bool) -> None:
 def agent_lost(job: JobState, agent: AgentRecord) -> None:
     """Reassign the checkpoint work of a lost agent. Other agents on its node take over its local work."""
     _reassign(job)
+    for write in job.saves.carried.values():
+        write.leave_node(agent.node)
     siblings = [each for each in job.roster.on_node(agent.node) if not each.lost]
     if not any(sibling.attached for sibling in siblings):
         for save, rank, node in list(job.saves.copied_from.get(agent.node, ())):

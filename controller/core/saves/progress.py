@@ -58,6 +58,8 @@ def _advanced(job: JobState, report: SaveReport) -> None:
     if is_settled or record_limits.was_deleted(job, save, tier):
         return
     write = transfers.writes.setdefault((save, tier), Write())
+    if report.staged is not None:
+        write.staged[report.rank] = report.staged
     if not report.seconds and report.rank in write.shards:
         return  # after a fault, a rank lists its staged shards, whether or not they advance
     write.is_periodic = write.is_periodic or report.periodic

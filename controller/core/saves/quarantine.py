@@ -187,7 +187,8 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     """Quarantine the checkpoint of `plan` on those of `tiers` that the round used."""
     save = plan.resume.save
     record = job.saves.records.get(save)
-    used = [tier for tier in tiers if (plan.resume.local if tier is Tier.LOCAL else plan.resume.durable)]
+    is_durable = plan.resume.durable or (record is not None and record.durable.in_use and save in plan.resume.carried)
+    used = [tier for tier in tiers if (plan.resume.local if tier is Tier.LOCAL else is_durable)]
     for tier in used:
         if record is not None:
             record.on[tier].quarantined = True

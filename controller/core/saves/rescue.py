@@ -13,6 +13,8 @@ Rules:
    the decision waits for the signal of a dying rank, which distinguishes a crash from a SIGKILL.
 7. A rescue must pay: all ranks idle during it, so it is not begun if computing its steps again is faster. One that has
    begun continues while it advances. It avoids a full tier.
+8. A rescue that is large or slow is only staged, and is written during the next round (`carried.py`). That always pays,
+   unless the shard of a dead rank is large, because a replica streams that.
 """
 
 from math import inf
@@ -28,10 +30,13 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import ALIVE, SlotStatus
 from ..state.saves import CheckpointRecord
-from . import quarantine, resumable, retention, speeds, under_way
+from . import carried, quarantine, resumable, retention, speeds, under_way
 
 ALWAYS_PAYS_S = 5.0
 """A rescue this short is always made. Restarts vary by as much, and repeated steps also repeat their side effects."""
+STAGED_BYTES = 8 << 20
+STAGED_S = 1.0
+"""A rescue is staged from this size of a shard, or this time to write it. Below both, there is no wait to avoid."""
 
 _WRONG_RESULTS = frozenset({REJECTED, PEER_REJECTED, "StepsDiffer", "ValuesDiffer"})
 _DEVICE_ERRORS = frozenset({DEVICE_FAULT, "AcceleratorError"})
@@ -79,7 +84,7 @@ def conclude(job: JobState) -> None:
     for tier, on in record.on.items() if record is not None and why else ():
         if record is not None and on.in_use and not on.dropped:
             retention.drop(job, record, tier)
-    if not why and (record is None or not any(record.on[tier].complete for tier in Tier)):
+    if not why and (record is None or not any(on.complete or on.is_carried for on in record.on.values())):
         written = record.on[order.tiers[0]].digests if record is not None else {}
         why = f"the shards of {wording.ranks(rank for rank in round.seats if rank not in written)} were not written"
     if why:
@@ -154,24 +159,35 @@ def _order(job: JobState, offers: dict[int, RescueOffer]) -> RescueOrder:
 def _order_for(job: JobState, offers: dict[int, RescueOffer], step: int) -> RescueOrder:
     round, settings = job.round, job.settings
     is_overdue = _is_overdue(job, step) and _durable_copy_pays(job, step)
-    needs_durable = settings.save is not None and (is_overdue or _may_lose_local_tier(job))
+    needs_durable = settings.save is not None and (is_overdue or may_lose_local_tier(job))
     if resumable.usable_step(job, durable=needs_durable) >= step:
         return RescueOrder(round.index)
     able = {rank: offer for rank, offer in offers.items() if step in (offer.step, offer.next_step)}
     absent = [rank for rank in round.seats if rank not in able]
-    record = job.saves.records.get(SaveId(step, job.epoch, round.index))
-    joins = record is not None or any(offer.saving and offer.step == step for offer in able.values())
+    save = SaveId(step, job.epoch, round.index)
+    record = job.saves.records.get(save)
+    is_begun = record is not None or any(under_way.staged_ranks(job, (save, tier)) for tier in Tier)
+    joins = is_begun or any(offer.saving and offer.step == step for offer in able.values())
     tiers = _tiers(job, record, durable=needs_durable, joins=joins)
-    unwritten = [rank for rank in absent if record is None or rank not in record.on[tiers[0]].digests]
+    covered = under_way.staged_ranks(job, (save, tiers[0])).union(record.on[tiers[0]].digests if record else ())
+    unwritten = [rank for rank in absent if rank not in covered]
     holders = {rank: holder for holder, offer in reversed(able.items()) for rank, at in offer.capsules if at == step}
     if lost := [rank for rank in unwritten if rank not in holders]:
         raise _NoRescue(f"no surviving replica has the state of {wording.ranks(lost)}")
-    _refuse_unless_it_pays(job, step, tiers[0])
+    stages = _is_staged(job, tiers, [offer.staging_bytes for offer in able.values()], joins=joins)
+    if not stages or (unwritten and (joins or any(offer.has_chunks for offer in able.values()))):
+        _refuse_unless_it_pays(job, step, tiers[0])
     limit_s = min(settings.barrier_timeout, settings.save_timeout)
     total_s = settings.save_timeout if settings.save_is_total else inf
     round.rescue.is_periodic = joins or is_overdue
     stand_ins = tuple((rank, holders[rank]) for rank in unwritten)
-    return RescueOrder(round.index, step, tiers, tuple(absent), stand_ins, joins, limit_s, total_s)
+    return RescueOrder(round.index, step, tiers, tuple(absent), stand_ins, joins, limit_s, total_s, stages)
+
+
+def _is_staged(job: JobState, tiers: tuple[Tier, ...], sizes: list[int], *, joins: bool) -> bool:
+    if not all(sizes) or not all(carried.is_allowed(job, tier) for tier in tiers) or may_lose_local_tier(job):
+        return False
+    return joins or max(sizes) >= STAGED_BYTES or any((speeds.write_s(job, tier) or 0.0) >= STAGED_S for tier in tiers)
 
 
 def _refuse_unless_it_pays(job: JobState, step: int, tier: Tier) -> None:
@@ -179,7 +195,7 @@ def _refuse_unless_it_pays(job: JobState, step: int, tier: Tier) -> None:
     write_s, usable = speeds.write_s(job, tier) or 0.0, resumable.usable_step(job)
     if job.settings.save_is_total and write_s > job.settings.save_timeout:
         raise _NoRescue(f"writing it takes {write_s:.0f} s, more than save_timeout={job.settings.save_timeout:g}")
-    if write_s <= ALWAYS_PAYS_S or job.stop.holds or _may_lose_local_tier(job) or speeds.has_forgone(job, usable):
+    if write_s <= ALWAYS_PAYS_S or job.stop.holds or may_lose_local_tier(job) or speeds.has_forgone(job, usable):
         return
     again_s = speeds.work_s(job, usable, step)
     if (other := under_way.best(job)) is not None and other.pays:
@@ -211,7 +227,7 @@ def _tiers(job: JobState, record: CheckpointRecord | None, *, durable: bool, joi
         lacks_node = record is not None and not record.local.held.keys() <= job.depots.reachable()
         if lacks_node and job.settings.save is None:
             raise _NoRescue("its checkpoint has shards on a lost node")
-        durable = durable and (Tier.DURABLE not in full or _may_lose_local_tier(job))
+        durable = durable and (Tier.DURABLE not in full or may_lose_local_tier(job))
         tiers = (Tier.DURABLE,) if durable or lacks_node else (Tier.LOCAL,)
     if record is not None and (record.on[tiers[0]].failed or record.on[tiers[0]].dropped):
         raise _NoRescue("a rank has failed to write its checkpoint, or has skipped it")
@@ -230,7 +246,7 @@ def _is_overdue(job: JobState, step: int) -> bool:
     return any(record.step > last and record.alone is not Tier.LOCAL for record in begun)
 
 
-def _may_lose_local_tier(job: JobState) -> bool:
+def may_lose_local_tier(job: JobState) -> bool:
     """Whether the job may end after this round, or continue without one of the nodes that would write a shard."""
     round, settings, roster = job.round, job.settings, job.roster
     if job.stop.request is not None or settings.num_in_job_restarts == 0 or job.depots.drained() or job.evictions:

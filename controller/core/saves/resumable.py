@@ -2,6 +2,7 @@
 
 from ....protocol.checkpoints import SaveId, abandoned_by_rollback
 from ..state.job_state import JobState
+from ..state.saves import CheckpointRecord
 
 
 def last_step(job: JobState) -> int:
@@ -25,7 +26,7 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
         record.step
         for record in job.saves.records.values()
         if record.save == resumed or (record.ours and record.save.round == round.index)
-        if record.durable.sound or (not durable and record.local_is_good(reachable))
+        if _is_durable(record) or (not durable and (record.local.is_carried or record.local_is_good(reachable)))
     )
     return max(steps, default=-1)
 
@@ -33,4 +34,8 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
 def durable_step(job: JobState, up_to: int) -> int:
     """Return the current function's highest step up to `up_to` that is complete on the durable tier, or 0."""
     records = (record for record in job.saves.records.values() if record.function == job.completed)
-    return max((record.step for record in records if record.durable.sound and record.step <= up_to), default=0)
+    return max((record.step for record in records if _is_durable(record) and record.step <= up_to), default=0)
+
+
+def _is_durable(record: CheckpointRecord) -> bool:
+    return record.durable.sound or record.durable.is_carried

@@ -1,23 +1,37 @@
 """Delays the next round while a better checkpoint than the best available one is about to become usable.
 
-The round waits for two things, each with a limit, and for nothing when neither is pending:
+The round waits for three things, each with a limit, and for nothing when none is pending:
 
+* a carried write that the round cannot read from memory, if that is faster than computing its steps again;
 * the commit of a checkpoint that all ranks have written, unless the local tier has the same step;
 * the checkpoint inventory of restarted agents, if the newest local checkpoint may be on their nodes, or if the whole
   job was restarted and has yet to claim its directories.
 
-Before the first round `phases/forming.py` waits for both.
+Before the first round `phases/forming.py` waits for commits and inventories.
 """
 
-from ....protocol.checkpoints import SaveId
-from ....protocol.log_events.checkpoints import CommitLateEvent, CommitWaitEvent, InventoryLateEvent, InventoryWaitEvent
+from collections.abc import Mapping
+
+from ....protocol.checkpoints import SaveId, Tier
+from ....protocol.log_events.checkpoints import (
+    CommitLateEvent,
+    CommitWaitEvent,
+    InventoryLateEvent,
+    InventoryWaitEvent,
+    WriteWaitEvent,
+)
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import Timer
-from . import choose, orders
+from ..state.roster import SlotRecord
+from . import carried, choose, orders, resumable, speeds
+from .rescue import ALWAYS_PAYS_S
+from .under_way import OVERRUN
 
 INVENTORY_TIMEOUT_S = 30.0
 """How long a round waits for the checkpoint inventories of agents."""
+LONGEST_WRITE_S = 86_400.0
+"""Limits the wait for a write whose worth is unknown, and which keeps advancing."""
 
 
 def begin(job: JobState) -> bool:
@@ -42,8 +56,32 @@ def begin(job: JobState) -> bool:
     return _wait(job, None, INVENTORY_TIMEOUT_S)
 
 
+def begin_for_write(job: JobState, seats: Mapping[int, SlotRecord]) -> bool:
+    """Make a round with `seats` wait for a carried write if needed. Return whether it waits."""
+    better = choose.better_if_written(job, seats) if job.saves.carried else []
+    keys = [(each.save, Tier.LOCAL if each.local.is_carried else Tier.DURABLE) for each in better]
+    for number, key in enumerate(keys):
+        worth_s = max(sum(job.saves.carried[each].worth_s for each in keys[number:]), ALWAYS_PAYS_S)
+        whole_s, shards = speeds.write_s(job, key[1]) or 0.0, job.saves.carried[key].write.shards.values()
+        rest_s = max(((shard.projected_s or whole_s) - shard.write_s for shard in shards), default=0.0)
+        if rest_s <= worth_s:
+            text = f"waiting until {key[0]} is written, because not all ranks can read it from memory"
+            job.log(WriteWaitEvent(text, step=key[0].step))
+            _wait(job, None, min(OVERRUN * worth_s, LONGEST_WRITE_S))
+            job.saves.awaited_write = key
+            return True
+        _forgo(job, key[0], f"it needs {rest_s:.1f} s more, and is worth a wait of {worth_s:.1f} s")
+    return False
+
+
+def _forgo(job: JobState, save: SaveId, why: str) -> None:
+    for key in [key for key in job.saves.carried if key[0] == save]:
+        carried.give_up(job, key, why)
+    speeds.note_forgone(job, resumable.usable_step(job))
+
+
 def _wait(job: JobState, commit: SaveId | None, limit_s: float) -> bool:
-    job.saves.awaited_commit = commit
+    job.saves.awaited_commit, job.saves.awaited_write = commit, None
     job.arm(Timer.RESUME, limit_s)
     if Timer.RESPAWN in job.timers:  # a process that dies during the wait gets the usual time to be replaced
         job.arm(Timer.RESPAWN, limit_s + job.settings.barrier_timeout)
@@ -56,6 +94,13 @@ def continues(job: JobState) -> bool:
     """Whether the next round still waits for a checkpoint commit or inventory. Runs per event, in constant time."""
     if Timer.RESUME not in job.timers:
         return False
+    if (key := job.saves.awaited_write) is not None:
+        if key in job.saves.carried and job.is_due(Timer.RESUME):
+            _forgo(job, key[0], "it takes longer than computing its steps again")
+        if key not in job.saves.carried:
+            job.timers.pop(Timer.RESUME, None)
+            job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
+        return key in job.saves.carried
     commit = job.saves.awaited_commit
     if not (job.roster.without_inventory if commit is None else commit in job.saves.publications):
         del job.timers[Timer.RESUME]

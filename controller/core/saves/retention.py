@@ -25,6 +25,7 @@ LOCAL_KEPT = 2
 def drop(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Order the deletion of a checkpoint from `tier`. No round will resume from it there."""
     record.on[tier].drop()
+    orders.end_carry(job, record.save, tier)
     job.saves.note_dropped(record.save, tier, job.epoch)
     if tier is Tier.DURABLE:
         orders.end_commit(job, record.save)
@@ -48,7 +49,7 @@ def drop_unfinished(job: JobState) -> None:
     """Delete the unfinished checkpoints of earlier rounds. Called when a new round is planned."""
     for record in [record for record in job.saves.records.values() if is_over(job, record.save)]:
         for tier, on in record.on.items():
-            if on.in_use and not on.complete and not on.dropped:
+            if on.in_use and not (on.complete or on.dropped or on.is_carried):
                 drop(job, record, tier)
     record_limits.forget_deleted(job)
     record_limits.forget_old_commits(job)
@@ -190,4 +191,4 @@ def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
 def _is_in_flight(job: JobState, record: CheckpointRecord, tier: OnTier) -> bool:
     """Whether the checkpoint may still complete on `tier`."""
     here = (record.save.epoch, record.save.round) == (job.epoch, job.round.index)
-    return here and not tier.complete and not tier.failures
+    return (tier.is_carried and not record.is_rescue) or (here and not tier.complete and not tier.failures)

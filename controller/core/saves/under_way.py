@@ -1,11 +1,12 @@
 """Delays the restart after a fault for a checkpoint that is still being written, if that is faster than its steps.
 
 Rules:
-1. Each rank must have written its shard, or have staged it in a process that is still alive.
+1. Each rank must have written its shard, or have staged it in a rank or writer process that is still alive.
 2. The rest of the write must take less time than the steps that it holds. A job that is stopping waits in any case.
 3. The wait ends after twice the time of those steps, or after `barrier_timeout` without progress.
 4. The wait precedes the closing of the round. So budgets, quarantine and the checks for corruption treat the checkpoint
    as if it had been complete at the fault.
+5. There is no wait if the writes can continue during the next round (`carried.py`).
 """
 
 from math import inf
@@ -18,7 +19,7 @@ from ..state.job_state import JobState
 from ..state.phase import Timer
 from ..state.roster import ALIVE
 from ..state.transfers import WriteKey
-from . import progress, resumable, speeds
+from . import carried, ledger, progress, resumable, speeds
 
 OVERRUN = 2.0
 """Allows for a wrong estimate, so that a nearly finished checkpoint is not discarded."""
@@ -62,10 +63,38 @@ def _can_complete(job: JobState, key: WriteKey) -> bool:
     on = record.on[tier] if record is not None else None
     if save in round.checkpoints.cancelled or (on is not None and on.dropped):
         return False
-    if save.step == round.rescue.step or len(shards) + (len(on.digests) if on else 0) < round.size:
-        return False  # ranks wait for a rescue by themselves, so they have given up an unfinished one
-    seats = ((round.seats[rank], round.generations[rank]) for rank in shards)
+    if len(shards) + (len(on.digests) if on else 0) < round.size:
+        return False
+    others = shards.keys() - staged_ranks(job, key)
+    if others and save.step == round.rescue.step:
+        return False  # ranks wait for a streamed rescue by themselves, so they have given up an unfinished one
+    seats = ((round.seats[rank], round.generations[rank]) for rank in others)
     return all(seat.standing in ALIVE and seat.state.generation == first for seat, first in seats)
+
+
+def staged_ranks(job: JobState, key: WriteKey) -> set[int]:
+    """Return the ranks whose shards are being written, whether or not those ranks are alive."""
+    write = job.round.transfers.writes.get(key)
+    ranks = write.shards.keys() & write.staged.keys() if write is not None else ()
+    return {rank for rank in ranks if not job.round.seats[rank].agent.lost}
+
+
+def carry(job: JobState) -> None:
+    """Carry all writes that can complete into the next round, if that is possible for each of them."""
+    transfers = job.round.transfers
+    if job.saves.doubted or job.round.validation.dispute is not None:
+        return
+    found = [_candidate(job, key) for key in transfers.writes if _can_complete(job, key)]
+    if found and all(_can_carry(job, each.key) for each in found):
+        transfers.is_wait_over = True
+        for each in found:
+            ledger.carry(job, *each.key, each.worth_s)
+
+
+def _can_carry(job: JobState, key: WriteKey) -> bool:
+    write = job.round.transfers.writes[key]
+    is_served = all(rank in write.staged and write.staged[rank].address for rank in write.shards)
+    return is_served and carried.is_allowed(job, key[1])
 
 
 def is_awaited(job: JobState) -> bool:

@@ -65,6 +65,8 @@ class Timer(str, Enum):
     """Deadline for ranks to leave the training function after a fault."""
     WRITE = "write"
     """When to review the wait for a checkpoint that was being written at a fault."""
+    CARRIED = "carried"
+    """Deadline for progress of the checkpoint writes that continue beyond their round."""
     RESPAWN = "respawn"
     """Deadline for new processes to become ready for the next round."""
     REPLACEMENT = "replacement"

@@ -35,6 +35,8 @@ class ResumePlan:
     """Whether there are too many shard locations to send all of them to each node."""
     tables: dict[str, ShardTable] = field(default_factory=dict[str, ShardTable])
     """The shard locations that a node's checkpoint daemon serves as a locator, by node."""
+    staged: dict[str, list[tuple[int, str]]] = field(default_factory=dict[str, list[tuple[int, str]]])
+    """`Resume.staged`, by node."""
     _cache: dict[tuple[str, tuple[int, ...]], Resume] = field(default_factory=dict[tuple[str, tuple[int, ...]], Resume])
 
     @property
@@ -44,18 +46,19 @@ class ResumePlan:
     @property
     def text(self) -> str:
         """A description of the checkpoint to resume from, for the log."""
-        return f"resumes from step {self.resume.step} ({self.tier.value} tier)"
+        return f"resumes from step {self.resume.step} ({self.tier.value} tier){' in memory' if self.staged else ''}"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:
         """Return the `Resume` message with shard locations for `node`, whose ranks in the new round are `ranks`."""
-        if not self.resume.local:
+        if not self.resume.local and not self.staged:
             return self.resume
         key = (node, ranks if self.resume.partial else ())
         if self.wide and not self.resume.partial:
             key = ("", ())
         known = self._cache.get(key)
         if known is None:
-            known = self._cache[key] = msgspec.structs.replace(self.resume, holders=holders_of(self._places(*key)))
+            holders, staged = holders_of(self._places(*key)), tuple(self.staged.get(node, ()))
+            known = self._cache[key] = msgspec.structs.replace(self.resume, holders=holders, staged=staged)
         return known
 
     def _places(self, node: str, ranks: tuple[int, ...]) -> list[ShardPlace]:

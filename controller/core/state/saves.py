@@ -13,6 +13,7 @@ from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
 from .phase import IllegalTransition
 from .roster import AgentRecord
+from .transfers import CarriedWrite, WriteKey
 
 Age = tuple[bool, int, int, int]
 """A sort key; greater is newer. This job's checkpoints are always the newest, because epochs come from wall clocks."""
@@ -103,6 +104,8 @@ class OnTier:
     """Whether the checkpoint as a whole is damaged."""
     quarantined: bool = False
     """Whether the checkpoint is excluded because rounds that resumed from it failed."""
+    is_carried: bool = False
+    """Whether the write is in `Saves.carried`."""
     nbytes: int = 0
     seconds: float = 0.0
     """The time from the call of `save` until the last shard was written."""
@@ -129,7 +132,7 @@ class OnTier:
 
     @property
     def complete(self) -> bool:
-        """Whether all of the checkpoint's shards were written before the next round was planned."""
+        """Whether all of the checkpoint's shards were written in its round, or by a carried write."""
         return self.state not in _INCOMPLETE
 
     @property
@@ -157,7 +160,7 @@ class OnTier:
     @property
     def in_use(self) -> bool:
         """Whether any files of the checkpoint may exist on this tier."""
-        return bool(self.digests or self.holders or self.failures) or self.complete
+        return bool(self.digests or self.holders or self.failures) or self.complete or self.is_carried
 
 
 @dataclass(slots=True)
@@ -354,6 +357,12 @@ class Saves:
     furthest_offer: tuple[int, int] = (-1, -1)
     """The resilient function and the highest step that ranks have offered to save at a fault."""
 
+    carried: dict[WriteKey, CarriedWrite] = field(default_factory=dict[WriteKey, CarriedWrite])
+    failed_restores: int = 0
+    """The number of rounds that could not restore from memory."""
+    awaited_write: WriteKey | None = None
+    """The carried write that the next round waits for."""
+
     publications: dict[SaveId, PendingCommit] = field(default_factory=dict[SaveId, PendingCommit])
     awaited_commit: SaveId | None = None
     """While `Timer.RESUME` runs: the commit that the next round waits for; None if it waits for inventories."""
@@ -387,6 +396,10 @@ class Saves:
     """Whether the job has too few nodes for `replication`. The warning is logged when this becomes true."""
     lag_logged: bool = False
     """Whether the warning that replication is falling behind has been logged."""
+
+    @property
+    def carried_saves(self) -> tuple[SaveId, ...]:
+        return tuple(sorted({save for save, _ in self.carried}))
 
     def add(self, record: CheckpointRecord) -> None:
         self.records[record.save] = record

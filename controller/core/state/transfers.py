@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from ....protocol.checkpoints import SaveId, Tier
+from ....protocol.checkpoints import SaveId, StagedShard, Tier
 
 WriteKey = tuple[SaveId, Tier]
 
@@ -29,6 +29,25 @@ class Write:
     is_periodic: bool = False
     logged_s: float = 0.0
     """The checkpoint's age when its progress was last logged."""
+    staged: dict[int, StagedShard] = field(default_factory=dict[int, StagedShard])
+    """The shards that writer processes had at a fault, even if they are written by now."""
+
+
+@dataclass(slots=True)
+class CarriedWrite:
+    """A write that continues beyond its round; see `saves/carried.py`."""
+
+    write: Write
+    nodes: dict[int, str]
+    """The node of each rank that saved."""
+    worth_s: float
+    """The wait that it justifies if a round cannot restore from memory."""
+    is_readable: bool = True
+    is_lost: bool = False
+
+    def leave_node(self, node: str) -> None:
+        self.is_readable = self.is_readable and node not in self.nodes.values()
+        self.is_lost = self.is_lost or any(self.nodes[rank] == node for rank in self.write.shards)
 
 
 @dataclass(slots=True)

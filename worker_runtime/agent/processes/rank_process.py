@@ -31,6 +31,7 @@ from .fork_server import ForkRefused, ForkServer
 from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
 from .reaper import claim_child, orphans, release_child
+from .staged_shards import StagedShards
 from .tree import ProcessEntry, command_of, family, is_exiting, is_living, kill_all, open_process, rank_marks, send
 
 DRAIN_S = 0.25
@@ -103,6 +104,7 @@ class RankProcess:
     """Whether `finish` has closed the process's descriptors and heartbeat page."""
     question: OperationsRequest = field(default_factory=OperationsRequest)
     """The most recent request to the runtime thread."""
+    staged: StagedShards = field(default_factory=StagedShards)
 
     @property
     def pid(self) -> int:
@@ -124,7 +126,11 @@ class RankProcess:
 
     def kill_at_once(self) -> list[tuple[int, int]]:
         """Send SIGKILL to the whole process tree without waiting, and return the keys of the signalled processes."""
-        return kill_all(self.family, 0 if self.finished else self.pid)
+        return kill_all(self.to_kill, 0 if self.finished else self.pid)
+
+    def to_kill(self) -> list[ProcessEntry]:
+        """Return the live processes of the rank's tree, except a checkpoint writer that has unwritten shards."""
+        return [entry for entry in self.family() if entry.pid != self.staged.writer]
 
     def children(self) -> str:
         """Describe the rank's live descendants for a log message. Return an empty string if there are none."""
@@ -360,7 +366,7 @@ async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM
     """
     try:
         # Signal the rank first, so that it dies of this signal and not of its children's deaths.
-        members = sorted((entry.key for entry in process.family()), key=lambda key: key != process.key)
+        members = sorted((entry.key for entry in process.to_kill()), key=lambda key: key != process.key)
         if not members:
             return TERMINATED
         for key in members:
@@ -369,7 +375,7 @@ async def kill(process: RankProcess, grace_s: float, first: int = signal.SIGTERM
             send(key, signal.SIGKILL if key == process.key and process.beats.words[W_HANDLES_SIGTERM] else number)
             send(key, signal.SIGCONT)
         await _wait_gone(members, grace_s)
-        if not process.family():
+        if not process.to_kill():
             return TERMINATED
         return await kill_tree_now(process)
     except trio.Cancelled:
@@ -416,6 +422,15 @@ async def _wait_gone(keys: Sequence[tuple[int, int]], within_s: float) -> list[t
     return [key for key in keys if is_living(key)]
 
 
+async def kill_leftovers(process: RankProcess, grace_s: float) -> str:
+    """Like `kill` for a process that has exited, and forward the output of its tree meanwhile."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_pump, process, trio.Event())
+        result = await kill(process, grace_s)
+        nursery.cancel_scope.cancel()
+    return result
+
+
 async def finish(process: RankProcess, grace_s: float) -> str:
     """Kill the rest of the tree of `process` as `kill` does, reap the process, and close its descriptors.
 
@@ -424,11 +439,7 @@ async def finish(process: RankProcess, grace_s: float) -> str:
     if process.finished:
         return TERMINATED
     try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_pump, process, trio.Event())
-            result = await kill(process, grace_s)
-            nursery.cancel_scope.cancel()
-        return result
+        return await kill_leftovers(process, grace_s)
     finally:
         _release(process)
 

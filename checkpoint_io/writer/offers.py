@@ -1,0 +1,97 @@
+"""Lets the restoring ranks of a node read a shard that is staged but not yet written.
+
+A reader connects to the writer process through a Unix socket and names the checkpoint. It receives descriptors of a
+sidecar and of the data files, the first of which is the staging buffer itself. Both ends must belong to the same user.
+The sidecar's digests are computed while the writer owns the buffer, so a reader detects any later change of it.
+"""
+
+import os
+import secrets
+import socket
+import struct
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from time import monotonic
+
+import msgspec
+
+from ...protocol.checkpoints import SaveId
+from ...protocol.host.files import read_at, write_all
+from ...protocol.host.syscalls import memfd_create
+
+ANSWER_S = 120.0
+"""How long a reader waits while the writer hashes the buffer, which takes about 15 s for 60 GB."""
+ACCEPT_S = 10.0
+"""How long it waits for the first sign of life."""
+POLL_S = 0.1
+_CREDENTIALS = struct.Struct("iII")
+
+
+class MemoryFile:
+    """Owns a descriptor, which is closed with the last reference."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.fd = descriptor
+        weakref.finalize(self, os.close, descriptor)
+
+    @classmethod
+    def of(cls, data: bytes) -> "MemoryFile":
+        file = cls(memfd_create("perdure-offer"))
+        write_all(file.fd, data)
+        return file
+
+    def read(self) -> bytes:
+        return read_at(self.fd, os.fstat(self.fd).st_size, 0)
+
+
+def new_address() -> str:
+    return f"perdure-{secrets.token_hex(8)}"
+
+
+def listen(address: str) -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        listener.bind(f"\0{address}")
+        listener.listen()
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def is_same_user(end: socket.socket) -> bool:
+    credentials = end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return _CREDENTIALS.unpack(credentials)[1] == os.geteuid()
+
+
+def answer(end: socket.socket, files_of: Callable[[SaveId], Sequence[MemoryFile]]) -> None:
+    """Serve one reader, and close its connection."""
+    with end, suppress(OSError, msgspec.DecodeError):
+        end.settimeout(ANSWER_S)
+        save = msgspec.msgpack.decode(end.recv(64), type=SaveId)
+        end.send(b".")
+        if files := files_of(save):
+            socket.send_fds(end, [b"+"], [file.fd for file in files])
+
+
+def request(address: str, save: SaveId) -> tuple[bytes, tuple[MemoryFile, ...]]:
+    """Return the sidecar and the data files of the shard that the writer at `address` has staged. Raises OSError."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as end:
+        end.settimeout(POLL_S)  # so that the round can be interrupted
+        end.connect(f"\0{address}")
+        if not is_same_user(end):
+            raise PermissionError("its writer process belongs to another user")
+        end.send(msgspec.msgpack.encode(save))
+        _receive(end, ACCEPT_S)
+        if not (files := _receive(end, ANSWER_S)):
+            raise OSError("its staging buffer has been released")
+    return files[0].read(), tuple(files[1:])
+
+
+def _receive(end: socket.socket, limit_s: float) -> list[MemoryFile]:
+    until = monotonic() + limit_s
+    while monotonic() < until:
+        with suppress(TimeoutError):
+            return [MemoryFile(each) for each in socket.recv_fds(end, 1, 3)[1]]
+    raise TimeoutError(f"its writer process has not answered within {limit_s:g} s")

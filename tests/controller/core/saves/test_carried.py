@@ -1,0 +1,124 @@
+"""Writes that continue beyond their round, and rounds that restore from their staging buffers."""
+
+import pytest
+
+from perdure.controller.core.state.events import Opened
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, StagedShard
+from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.faults import FaultKind
+from perdure.protocol.messages.controller_agent import Phase
+from perdure.protocol.reports.rescue import RescueOffer
+
+from ..harness_with_saves import DURABLE
+from .test_speeds import measured
+
+SERVED = StagedShard("writer")
+
+
+def staged(shard=SERVED, **settings):
+    """Return a job that has committed step 100, and in which both ranks have staged step 150."""
+    job = measured(100, **settings)
+    job.sleep(500)
+    job.shards(150, SaveEvent.PROGRESS, staged=shard)
+    return job
+
+
+def kill(job):
+    job.gone("n1/0")
+    job.respawn("n1/0")
+    job.settle()
+    return job
+
+
+def report(job, event, ranks=(0, 1), **fields):
+    for rank in ranks:
+        job.report_saves(f"n{rank}", job.save_report(SaveId(150, job.state.epoch, 0), event, DURABLE, rank, **fields))
+    for order in job.orders("n0").publish:
+        job.report_saves("n0", job.save_report(order.save, SaveEvent.PUBLISHED, DURABLE))
+
+
+def source(job):
+    return job.resume().step, "memory" if job.resume().writing else "files"
+
+
+def test_the_write_outlasts_two_deaths_and_a_failover():
+    job = kill(kill(staged(respawn=True)))
+    assert (job.index, source(job), job.resume("n1").staged) == (2, (150, "memory"), ((1, "writer"),))
+    job.do(Opened("job", 1, 2, 2, job.settings))
+    job.attach()
+    assert job.order("n1").carried == (job.resume().save,)
+    report(job, SaveEvent.WRITTEN)
+    assert (job.order("n1").carried, source(kill(job))) == ((), (150, "files"))
+
+
+@pytest.mark.parametrize("reason", ["another world", "tensors on another node", "failed restore"])
+def test_a_round_that_cannot_read_the_memory_waits_for_the_files(reason):
+    job = staged(StagedShard("writer", (0, 1) if "tensors" in reason else ()), respawn=False)
+    job.gone("n1/0") if reason == "another world" else job.fault("n1/0")
+    job.settle()
+    if reason == "failed restore":
+        job.again(error="RestoreError")
+    assert (job.phase, job.state.budget.rank_faults) == (JobPhase.PLANNING, 1)
+    report(job, SaveEvent.WRITTEN)
+    job.settle()
+    assert source(job) == (150, "files")
+
+
+@pytest.mark.parametrize("reason", ["slow", "stalled", "failed", "lost"])
+def test_the_wait_for_the_files_is_bounded(reason):
+    job = staged(StagedShard("writer", (0, 1)))
+    if reason == "slow":
+        job.writes(150, 9000, 10)
+    job.restart()
+    if reason == "stalled":
+        job.sleep(121)
+    elif reason == "failed":
+        report(job, SaveEvent.FAILED, [1], why=GIVEN_UP)
+    elif reason == "lost":
+        job.silent("n1")
+    assert (source(job), job.pruned("n0", DURABLE), job.order("n0").carried) == ((100, "files"), [150], ())
+
+
+def test_a_state_in_doubt_is_not_carried():
+    job = staged()
+    job.state.saves.doubted = True
+    job.restart()
+    assert source(job) == (100, "files")
+
+
+@pytest.mark.parametrize("is_healthy", [True, False])
+def test_a_staged_rescue_always_pays_unless_a_health_check_fails(is_healthy):
+    job = measured(500)
+    job.fault("n1/0")
+    for slot in job.seats:
+        job.report(slot, rescue=RescueOffer(0, 101, staging_bytes=1))
+    assert job.order("n0").rescue.stages
+    job.shards(101, SaveEvent.PROGRESS, staged=SERVED)
+    job.gate("n0/0")
+    if not is_healthy:
+        job.fault("n1/0", FaultKind.HEALTH_CHECK)
+    kill(job) if not is_healthy else job.settle()
+    assert source(job) == ((101, "memory") if is_healthy else (100, "files"))
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_the_agents_end_only_after_the_write_or_the_time_to_stop(is_written):
+    job = staged(StagedShard("writer", (0, 1)))
+    job.restart()
+    job.stop()
+    job.sleep(30)
+    assert (job.order("n0").phase, job.orders("n0").sweep) == (Phase.ABORT, ())
+    report(job, SaveEvent.WRITTEN) if is_written else job.sleep(30)
+    assert (job.order("n0").phase, len(job.logged("checkpoint"))) == (Phase.END, 1 + is_written)
+
+
+def test_a_job_whose_resumed_step_is_never_written_does_not_succeed():
+    job = staged()
+    job.restart()
+    job.returns(*job.seats)
+    for slot in job.seats:
+        job.gone(slot, 0)
+    assert job.phase is JobPhase.RELEASED
+    report(job, SaveEvent.FAILED, [1], why=GIVEN_UP)
+    assert job.ending[0] == ExitCode.NOT_STORED

@@ -1,0 +1,91 @@
+"""Real jobs that restore from staging buffers. No writer process gets a byte to the disk before the last round."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.fault
+
+TRAINER = """
+import hashlib, os, signal, torch, torch.distributed as dist
+from trainer_kit import set_flag
+
+def build():
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(8)))
+    model[1].weight = model[0].weight
+    if KIND == "fsdp":
+        from torch.distributed.fsdp import fully_shard
+        fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    if KIND == "zero":
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+        return model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+    return model, torch.optim.AdamW(model.parameters())
+
+def backward(model, step):
+    model.zero_grad()
+    model(torch.full((2, 512), step + dist.get_rank() / 2)).square().mean().backward()
+
+def digest(model):
+    local = (each.to_local() if hasattr(each, "to_local") else each for each in model.parameters())
+    return hashlib.sha1(b"".join(each.detach().numpy().tobytes() for each in local)).hexdigest()
+
+def strike(round, step):
+    at, how, rank = FAULTS[round.index] if round.index < len(FAULTS) else (-1, "", 0)
+    if at == step:
+        set_flag(f"there-{round.index}-{round.rank}")
+        wait_flag(f"there-{round.index}-{1 - rank}" if rank == round.rank else "never", round)
+        if how == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise ValueError(f"planned for round {round.index}")
+
+@perdure.resilient
+def train(round):
+    dist.init_process_group("gloo")
+    model, optimizer = build()
+    state = perdure.exact_state(model=model, optimizer=optimizer)
+    strike(round, 0)
+    done = round.checkpointer.restore(state) or 0
+    emit("resumed", round, step=done)
+    if round.index == len(FAULTS):
+        dist.barrier()
+        set_flag("release")
+    for step in range(done + 1, 8):
+        backward(model, step)
+        strike(round, step)
+        with round.update(step, state):
+            optimizer.step()
+        round.ping(step)
+        if round.checkpointer.due(step):
+            round.checkpointer.save(step, state)
+    reference, optimizer = build()
+    for step in range(1, 8):
+        backward(reference, step)
+        optimizer.step()
+    emit("finished", round, is_exact=digest(model) == digest(reference))
+
+train()
+"""
+
+CASES = {
+    "a dead rank's shard, and a second fault": ("fsdp", [(6, "kill", 1), (0, "kill", 0)], 4, {}, [4]),
+    "two rescues": ("ddp", [(4, "raise", 0), (6, "kill", 1)], 100, {}, [3, 5]),
+    "two nodes": ("zero", [(6, "kill", 0)], 4, {"nodes": ("n0", "n1"), "nproc": 1}, [4]),
+}
+
+
+@pytest.mark.parametrize(("kind", "faults", "interval", "knobs", "resumed"), CASES.values(), ids=CASES)
+def test_the_next_round_does_not_wait_for_the_disk(launch, tmp_path, kind, faults, interval, knobs, resumed):
+    here = Path(__file__).parent
+    env = {"FAULTS_SLOW": json.dumps([[999, 999]] * 2), "PYTHONPATH": f"{here / 'injected'}{os.pathsep}{here}"}
+    script = f"KIND, FAULTS = {kind!r}, {faults!r}{TRAINER}"
+    job = launch(script, env=env, save=tmp_path / "save", save_interval=interval, **{"nproc": 2, **knobs})
+    assert job.wait_end(120) == 0, job.output()
+    assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, *resumed]
+    assert [each.more["is_exact"] for each in job.events("finished")] == [True, True]
+    assert [each["step"] for each in job.log("checkpoint")] == resumed
+    assert job.log("write_wait") == []
