@@ -538,9 +538,9 @@ class Settings(msgspec.Struct, frozen=True):
         ),
     ] = None
     non_persistent_save_interval: Annotated[
-        int | None,
+        int | Literal["auto"] | None,
         Knob(
-            "Save a local checkpoint every N steps.",
+            "Save a local checkpoint every N steps. auto saves as often as pays, up to every step.",
             off="no local checkpoints",
             needs={LOCAL: "local checkpoints are disabled without a directory"},
             less_than={"save_interval": "local checkpoints must be more frequent than durable ones"},

@@ -65,7 +65,7 @@ class Checkpointer(Protocol):
         Raises:
             TypeError: `step` is not an integer.
             UnsavableState: The first steps have added something to the state of `restore` that cannot be saved.
-            RuntimeError: `save_interval` is auto or continuous, and rank 0 has not called `due` in time.
+            RuntimeError: An interval is auto or continuous, and rank 0 has not called `due` in time.
 
         Example:
             if round.checkpointer.due(step):
@@ -91,6 +91,9 @@ class Checkpointer(Protocol):
         The state may be changed as soon as the call returns. A disk error raises nothing: it is logged, and training
         continues. Every checkpoint goes to the local tier, if there is one, and then to the durable tier. Exception: a
         step due only by `non_persistent_save_interval` stays local, unless it is `last` or precedes a stop.
+
+        With `Round.update`, the copy for a local or automatic interval may continue until the next update. That applies
+        only to tensors that did not change in that time before. If one does now, the checkpoint is skipped.
 
         Each rank gets its own data back from `restore`. A large tensor that several ranks hold is written once if its
         DTensor placement or a checksum of all its bytes proves that the copies are equal.

@@ -1,4 +1,4 @@
-"""Measures step and checkpoint times, and derives the next step to save if `save_interval` is auto or continuous.
+"""Measures step and checkpoint times, and derives the next step to save for a tier with an automatic interval.
 
 The measurements outlive rounds. Every rank measures, because any process may be rank 0 in the next round, and rank 0
 decides for all (`due_steps.py`).
@@ -12,13 +12,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import median
 
-from ...protocol.checkpoints import FaultRate, SaveId
-from .interval import FIRST_STEPS, Cost, next_interval
+from ...protocol.checkpoints import RETRY_STEPS, FaultRate, SaveId
+from .interval import FIRST_STEPS, Cost, next_interval, next_local_interval
 
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
-MIN_SAMPLES = 9
-"""The number of step times needed before their median is used."""
+MIN_SAMPLES, MIN_SAVES = 9, 3
+"""The numbers of step times and of local checkpoints needed before their median is used."""
 QUIET_S = 60.0
 """Log at most one change of the interval in this time, because short intervals fluctuate with disk speed."""
 LOOKS = 4
@@ -36,8 +36,11 @@ class DueStep:
 class Cadence:
     """Chooses the checkpoint interval. `settled` is thread-safe; the other methods are for the training thread."""
 
-    def __init__(self, note: Callable[[str, str], None], *, continuous: bool) -> None:
-        self.steps = FIRST_STEPS
+    setting = "save_interval"
+    first_steps = FIRST_STEPS
+
+    def __init__(self, note: Callable[[str, str], None], *, continuous: bool = False) -> None:
+        self.steps = self.first_steps
         """The current interval in steps."""
         self._note = note
         self._logged_steps, self._why = self.steps, ""
@@ -56,6 +59,8 @@ class Cadence:
         """The start time of each pending checkpoint."""
         self._durable: tuple[float, ...] = ()
         """Seconds until recent checkpoints were durable. Replaced rather than mutated, because threads share it."""
+        self._failures = 0
+        """How many checkpoints in a row have failed."""
 
     # ---- measurements -----------------------------------------------------------------------------------------
 
@@ -76,9 +81,12 @@ class Cadence:
         """Record the start of a checkpoint."""
         self._writing[save] = now
 
-    def held(self, seconds: float) -> None:
-        """Record how long `save` blocked training."""
-        self._held.append(seconds)
+    def held(self, seconds: float, *, is_new: bool = True) -> None:
+        """Record how long a new checkpoint has blocked training, or how much longer the latest one has."""
+        if is_new:
+            self._held.append(seconds)
+        elif self._held:
+            self._held[-1] += seconds
         self._saving_s += seconds
 
     def settled(self, save: SaveId, now: float, *, written: bool) -> None:
@@ -86,10 +94,10 @@ class Cadence:
         began = self._writing.get(save)
         if began is not None and written:
             self._durable = (*self._durable[1 - SAVES_REMEMBERED :], now - began)
+        self._failures = 0 if written else self._failures + 1
         self._writing.pop(save, None)
 
-    def _cost(self, step_s: float) -> Cost:
-        durable_s = max(self._durable)
+    def _cost(self, step_s: float, durable_s: float) -> Cost:
         held_s = median(self._held) if self._held else 0.0
         if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
             busy_s = median(self._busy)
@@ -104,14 +112,42 @@ class Cadence:
         self._step, self._since = due.step, now
         if due.saved:
             self._saved_at = due.step
-        if self._writing or (due.saved and not self._durable):
+        if self._writing:
             return DueStep(due.step + max((due.step - self._saved_at) // LOOKS, 1), saved=False)
+        return self._next(due, step_s, rate, ranks)
+
+    def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
+        """Like `after`, when no earlier checkpoint is pending."""
+        if due.saved and not self._durable:
+            return DueStep(due.step + 1, saved=False)
         if not self._durable:
             return DueStep(due.step + self.steps)  # the first checkpoint failed, or the trainer did not save it
-        steps, why = next_interval(self.steps, self._cost(step_s), rate, ranks, continuous=self._continuous)
+        cost = self._cost(step_s, max(self._durable))
+        return self._adopt(due, *next_interval(self.steps, cost, rate, ranks, continuous=self._continuous))
+
+    def _adopt(self, due: DueStep, steps: int, why: str) -> DueStep:
+        now = self._since
         if why:
             self.steps, self._why = steps, why
         if self.steps != self._logged_steps and now >= self._quiet_until:
-            self._note("info", f"save_interval: {self._logged_steps} -> {self.steps} steps, because {self._why}")
+            self._note("info", f"{self.setting}: {self._logged_steps} -> {self.steps} steps, because {self._why}")
             self._logged_steps, self._quiet_until = self.steps, now + QUIET_S
         return DueStep(max(self._saved_at + steps, due.step + 1))
+
+
+class LocalCadence(Cadence):
+    """Chooses the interval of local checkpoints, starting from every step.
+
+    It uses medians, because one slow checkpoint, such as the first of a process, must not leave steps unsaved.
+    """
+
+    setting = "non_persistent_save_interval"
+    first_steps = 1
+
+    def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
+        if self._failures > 1:
+            return DueStep((due.step // RETRY_STEPS + 1) * RETRY_STEPS)
+        if len(self._durable) < MIN_SAVES:
+            return self._adopt(due, self.steps, "")
+        cost = self._cost(step_s, median(self._durable))
+        return self._adopt(due, *next_local_interval(self.steps, cost, rate, ranks))

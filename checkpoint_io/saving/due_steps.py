@@ -9,6 +9,7 @@ Each rank also increments a counter in the store when its shard is done, so rank
 `state/store_threads.py` explains how the thread connects and ends.
 """
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,11 +26,12 @@ from ..state.round_context import RoundContext
 from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S, StoreThreads
 from .cadence import Cadence, DueStep
-from .interval import FIRST_STEPS
 
 _PREFIX = "perdure/due"
 HANG_UP_S = 0.1
 """How long the end of a round waits for the thread. Short, because its requests are obsolete and a restart waits."""
+_FAILED = 1 << 32
+"""A failed shard adds this to its checkpoint's counter, besides 1."""
 
 
 @dataclass(slots=True)
@@ -63,6 +65,8 @@ class DueSteps:
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
+        self._announced: deque[int] = deque()
+        """The steps whose announcements are in the store."""
 
     def due(self, step: int) -> bool:
         """Return whether to save `step`. Raises RuntimeError if rank 0 does not reach the last due step in time."""
@@ -70,7 +74,7 @@ class DueSteps:
         if self._began is None:
             self._began = now
             self._cadence.begin(step, now)
-            self._next = DueStep(step + FIRST_STEPS - 1)
+            self._next = DueStep(step + self._cadence.first_steps - 1)
             if self._context.world_size > 1:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
@@ -123,8 +127,8 @@ class DueSteps:
         if answer.due is None:
             raise RuntimeError(
                 f"round.checkpointer.due({step}): rank 0 did not announce within {limit_s:g} s which step to save "
-                f"after step {answer.after}; if save_interval is auto or continuous, all ranks must call due for the "
-                "same steps"
+                f"after step {answer.after}; with an automatic {self._cadence.setting}, all ranks must call due for "
+                "the same steps"
             )
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step
@@ -148,10 +152,11 @@ class DueSteps:
                 open_tasks = [task for task in open_tasks if not self._threads.over.is_set() and not task(store)]
 
     def _key(self, step: int) -> str:
-        return f"{_PREFIX}/{self._context.epoch:x}-{self._context.round}-{step}"
+        return f"{_PREFIX}/{self._cadence.setting}/{self._context.epoch:x}-{self._context.round}-{step}"
 
     def _announce(self, step: int, due: DueStep, store: Any) -> bool:
         store.set(self._key(step), f"{due.step} {int(due.saved)}")
+        self._announced.append(step)
         return True
 
     def _poll_announcement(self, answer: _Answer, store: Any) -> bool:
@@ -168,14 +173,18 @@ class DueSteps:
 
     def _count(self, save: SaveId, written: bool, store: Any) -> bool:
         """Count this rank's shard as done. On rank 0, queue a task that waits for the other ranks."""
-        store.add(f"{self._key(save.step)}/settled", 1)
+        store.add(f"{self._key(save.step)}/settled", 1 if written else 1 + _FAILED)
         if self._context.rank == 0:
-            self._tasks.put(partial(self._await_all, save, written, monotonic() + self._save_s))
+            self._tasks.put(partial(self._await_all, save, monotonic() + self._save_s))
         return True
 
-    def _await_all(self, save: SaveId, written: bool, until: float, store: Any) -> bool:
-        count = int(store.add(f"{self._key(save.step)}/settled", 0))
+    def _await_all(self, save: SaveId, until: float, store: Any) -> bool:
+        failed, count = divmod(int(store.add(f"{self._key(save.step)}/settled", 0)), _FAILED)
         if count < self._context.world_size and monotonic() < until:
             return False
-        self._cadence.settled(save, monotonic(), written=written)
+        self._cadence.settled(save, monotonic(), written=not failed)
+        store.delete_key(f"{self._key(save.step)}/settled")
+        # Keep the last announcement before this step: a rank that has saved without calling `due` may not have read it.
+        while count >= self._context.world_size and len(self._announced) > 1 and self._announced[1] < save.step:
+            store.delete_key(self._key(self._announced.popleft()))
         return True

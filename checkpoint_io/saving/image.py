@@ -11,7 +11,7 @@ import ctypes
 import errno
 import mmap
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
 from ..memory_budget import LEAST_FREE, STRIDE, headroom
 from ..state.layout import PAGE, Layout
+from ..state.memory import view_of
 from .copying import as_plain_data, copy_all, copying
 from .pinning import Pinning
 
@@ -54,7 +55,7 @@ class StagingBuffer:
         self.size = self.known_size = self.allocated = 0
         self._map: mmap.mmap | None = None
         self._bytes: Tensor | None = None
-        self._views: list[Tensor] = []
+        self._views: dict[str, Tensor] = {}
         self._shapes: list[torch.Size] = []
         self._dtypes: list[torch.dtype] = []
         self.pinning = Pinning()
@@ -68,7 +69,7 @@ class StagingBuffer:
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
         self.layout = None
-        self._views, self._shapes, self._dtypes = [], [], []
+        self._views, self._shapes, self._dtypes = {}, [], []
         if self.size != self.allocated:
             self._unmap()
             self._grow(self.size, stopped)
@@ -79,12 +80,13 @@ class StagingBuffer:
     def _make_views(self, layout: Layout) -> None:
         if (whole := self._bytes) is not None:
             _write_frames(whole, layout)
+            staged = {item.fqn for item in layout.staged}
             for item, dtype in zip(layout.items, layout.dtypes, strict=True):
-                if item.nbytes:
+                if item.fqn in staged:
                     data = whole[item.data_at : item.data_at + item.nbytes]
-                    self._views.append(data.view(dtype).view(item.sizes))
-        self._shapes = [view.shape for view in self._views]
-        self._dtypes = [view.dtype for view in self._views]
+                    self._views[item.fqn] = data.view(dtype).view(item.sizes)
+        self._shapes = [view.shape for view in self._views.values()]
+        self._dtypes = [view.dtype for view in self._views.values()]
         self.layout = layout
 
     def _grow(self, size: int, stopped: Callable[[], bool]) -> None:
@@ -136,7 +138,7 @@ class StagingBuffer:
 
     def _unmap(self) -> None:
         """Drop the staging buffer's views and mapping. A pinned mapping lasts until `pinning` drops its tensor."""
-        self._views, self._shapes, self._dtypes = [], [], []
+        self._views, self._shapes, self._dtypes = {}, [], []
         self._bytes = None
         if self._map is not None and self.pinning.memory is None:
             with suppress(BufferError):
@@ -158,23 +160,33 @@ class StagingBuffer:
         if self._bytes is not None:
             self.pinning.pin(self._bytes, device)
 
-    def fill(self, sources: Sequence[Tensor]) -> None:
-        """Copy a state's tensors into this staging buffer, and wait. A copy from a GPU pins the buffer if necessary."""
+    @property
+    def memory(self) -> memoryview:
+        """The bytes of a buffer that is laid out. The view is valid until the next layout."""
+        assert self._bytes is not None
+        return view_of(self._bytes)
+
+    def fill(self, sources: Sequence[Tensor], left_out: Set[str] = frozenset()) -> None:
+        """Copy a state's tensors, except those named in `left_out`, into this staging buffer, and wait."""
         # Without this check, the copy would silently broadcast or convert.
         if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
-        by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]] = {}
-        on_cpu: tuple[list[Tensor], list[Tensor]] = ([], [])
-        for view, source in zip(self._views, sources, strict=True):
-            views, origins = on_cpu if source.is_cpu else by_device.setdefault(source.device, ([], []))
-            views.append(view)
-            origins.append(source)
-        with copying(*on_cpu), as_plain_data():
-            self._fill_from(by_device)
+        on_cpu, on_devices = dict[str, Tensor](), dict[str, Tensor]()
+        for name, source in zip(self._views, sources, strict=True):
+            if name not in left_out:
+                (on_cpu if source.is_cpu else on_devices)[name] = source
+        with copying([self._views[name] for name in on_cpu], list(on_cpu.values())), as_plain_data():
+            for stream in self.launch(on_devices):
+                stream.synchronize()
 
-    def _fill_from(self, by_device: dict[torch.device, tuple[list[Tensor], list[Tensor]]]) -> None:
+    def launch(self, tensors: Mapping[str, Tensor]) -> list[Any]:
+        """Queue the copies of tensors on devices, and return their side streams. Pins the buffer if necessary."""
+        by_device: dict[torch.device, dict[str, Tensor]] = {}
+        for name, tensor in tensors.items():
+            by_device.setdefault(tensor.device, {})[name] = tensor
         busy: list[Any] = []
-        for device, (views, sources) in by_device.items():
+        for device, named in by_device.items():
+            views, sources = [self._views[name] for name in named], list(named.values())
             if device.type != "cuda":
                 copy_all(views, sources)
                 continue
@@ -188,8 +200,7 @@ class StagingBuffer:
             with torch.cuda.device(device), torch.cuda.stream(stream):
                 copy_all(views, sources, non_blocking=True)
             busy.append(stream)
-        for stream in busy:
-            stream.synchronize()
+        return busy
 
     def close(self) -> None:
         if self.fd >= 0:

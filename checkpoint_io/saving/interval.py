@@ -1,4 +1,4 @@
-"""Computes the checkpoint interval when `save_interval` is auto or continuous. No IO.
+"""Computes the checkpoint interval of a tier for which it is auto or continuous. No IO.
 
 Auto uses Saxena's interval (arXiv 2410.18124), `Tc = Ts + sqrt(2 (Tf + Tr) Ts + Ts^2)`, which maximizes the useful
 fraction of time, (1 - Ts / Tc) Tf / (Tf + Tr + Tc / 2). Tf is the time between faults, Tr the recovery time, and Ts the
@@ -31,6 +31,8 @@ GROWTH = 2
 """The largest factor by which the interval grows at once, so that one bad measurement cannot postpone it by hours."""
 TOLERANCE = 0.25
 """Smaller relative changes of the interval are ignored, because the optimum is flat."""
+NEARLY_FREE = 0.01
+"""Every step is saved locally if that loses at most this share of the time more than the best interval does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,20 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
         why += f", a checkpoint costs {_time(cost.held_s)} of training, a fault occurs every {_time(between_s)}"
         why += f" ({rate.faults or 'none'} so far)"
     return new, why
+
+
+def next_local_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int) -> tuple[int, str]:
+    """Like `next_interval`, but choose every step if that is nearly as good, because it bounds the loss at a fault."""
+    cycle_s = max(between_faults_s(rate, ranks) + rate.recovery_s, cost.step_s)
+
+    def lost_share(interval: float) -> float:
+        return cost.held_s / (interval * cost.step_s) + (interval - 1) * cost.step_s / (2 * cycle_s)
+
+    best = max(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s, 1.0)
+    allowed = NEARLY_FREE * (1 + TOLERANCE if steps == 1 else 1)
+    if cost.durable_s <= cost.step_s and lost_share(1) - lost_share(best) <= allowed:
+        return 1, f"a checkpoint costs only {_time(cost.held_s)} of training, and a step takes {_time(cost.step_s)}"
+    return next_interval(steps, cost, rate, ranks, continuous=False)
 
 
 def _time(seconds: float) -> str:

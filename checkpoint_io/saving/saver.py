@@ -11,11 +11,13 @@ Rules:
    buffer for the next one. The cancelled checkpoint is reported to the controller as failed, but is not logged.
 5. A step is saved once per round. The exception is `last=True`, which writes the step again if the controller reports
    that the first attempt is not stored.
+6. A copy may continue during the next step (`overlap`), at a small risk of failure. So it does only for checkpoints that
+   the next one can replace (`Schedule.is_dispensable`). The writer receives a buffer only when it is verified.
 """
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from operator import index
@@ -24,7 +26,7 @@ from typing import Any, SupportsIndex, TypeVar
 
 import msgspec
 
-from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveEvent, SaveId, SaveReport, Tier, due_tiers
+from ...protocol.checkpoints import BUSY, GIVEN_UP, NOT_COPIED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.reports.rescue import RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
@@ -40,12 +42,12 @@ from ..state.values import dump_each
 from ..writer.messages import Damaged, Failed, Hashed, ImageReleased, Omitted, WriteSave, Written
 from ..writer.transfer import Transfer
 from .buffers import Buffers, Unavailable
-from .cadence import Cadence
-from .due_steps import DueSteps
 from .handle import Saving
 from .image import StagingBuffer, StagingError
+from .overlap import Overlap
 from .replicas import ReplicaFinder
 from .rescue import RescueWriter
+from .schedule import Schedule
 from .sharing import NodeSharing, PeerSkipped
 from .streaming import StreamedShard
 from .writer_client import Outcome, Writer
@@ -60,6 +62,7 @@ STUCK = "checkpoints: abandoning a background thread that is stuck in the client
 TENTATIVE_TRIES = 3
 """How often a write is tried while the ranks wait for it although they could train on."""
 _NAMES_LOGGED = 5
+_STEPS_REMEMBERED = 10_000
 _STEPS = 1 << 63
 """A step is stored as a signed 64-bit integer."""
 
@@ -71,8 +74,10 @@ class _SaveRequest:
     began: monotonic time of the call.
     folders: the directory of each tier, in write order.
     home, omitted, queued_s: see `WriteSave`.
+    checksums: see `NodeSharing`.
     last: see `Saver.save`.
     periodic: see `SaveReport`.
+    is_spill: it goes to the durable tier only because the local tier is full.
     """
 
     save: SaveId
@@ -82,8 +87,11 @@ class _SaveRequest:
     home: str | None
     last: bool
     periodic: bool
+    may_overlap: bool = False
+    is_spill: bool = False
     omitted: tuple[Omitted, ...] = ()
     queued_s: float = 0.0
+    checksums: Mapping[str, bytes] = field(default_factory=dict[str, bytes])
 
 
 class Saver:
@@ -110,16 +118,12 @@ class Saver:
         self._buffers = Buffers(self._writer, atomic=atomic, note=note)
         self._replicas: ReplicaFinder | None = None
         """Replaced in each round."""
-        self._cadence = Cadence(note, continuous=settings.save_interval == "continuous")
-        self._due_steps: DueSteps | None = None
-        """Replaced in each round; None if `save_interval` is a number."""
+        self._schedule, self._overlap = Schedule(settings, note), Overlap()
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
         self._steps: dict[int, Tier | None] = {}
-        """The steps passed to `save` in this round, each with its slowest tier, or None if it was skipped."""
-        self._postponed: dict[int, list[Tier]] = {}
-        """The tiers that are due at a step because the step before it could not be saved."""
+        """The latest steps passed to `save` in this round, each with its slowest tier, or None if it was skipped."""
         self._repeated: SaveId | None = None
         """The latest checkpoint for which `last=True` followed an earlier call."""
         self._wrappers: Wrappers = {}
@@ -137,19 +141,12 @@ class Saver:
             self._buffers.pin(self.context, self._settings.save_timeout)
             if self.context.must_save(number):
                 return True
-        if self._due_steps is not None and self._due_steps.due(number):
-            return True
-        return bool(self._due(number))
+        self._schedule.reach(number)
+        return bool(self._schedule.tiers(number))
 
     def postpone(self, step: SupportsIndex) -> None:
         """See `perdure.Checkpointer.postpone`."""
-        number = _number(step)
-        self._postponed = {number + 1: self._due(number)}
-
-    def _due(self, step: int) -> list[Tier]:
-        found = [Tier.DURABLE] if self._due_steps is not None and self._due_steps.is_saved(step) else []
-        found += due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
-        return [tier for tier in (Tier.LOCAL, Tier.DURABLE) if tier in found or tier in self._postponed.get(step, ())]
+        self._schedule.postpone(_number(step))
 
     def prepare(self, state: Mapping[str, Any]) -> None:
         """See `perdure.Checkpointer.prepare`."""
@@ -184,25 +181,28 @@ class Saver:
         context, settings = self._current_context(), self._settings
         number = _number(step)
         self._check_step(number, context)
-        only_local = settings.local is not None and into is None and self._due(number) == [Tier.LOCAL]
+        due = self._schedule.tiers(number)
+        only_local = settings.local is not None and into is None and due == [Tier.LOCAL]
         is_last = last or context.is_last(number)
         if not is_last and into is None:
             copy = partial(Saver.save, self, number)
             if (deferred := context.defer(SaveId(number, context.epoch, context.round), state, copy)) is not None:
                 return deferred
         context.copy_deferred()
-        only_local = only_local and not (is_last or context.spills(number))  # the next job may not have this node
+        is_spill = only_local and context.spills(number)
+        only_local = only_local and not (is_last or is_spill)  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
-        is_regular = settings.save_interval is None or bool(self._due(number))
+        is_regular = settings.save_interval is None or bool(due)
         periodic = is_regular and into is None and settings.on_busy == "skip" and not is_last
         save = SaveId(number, context.epoch, context.round)
-        asked = _SaveRequest(save, context, began, folders, home, last, periodic)
+        may_overlap = periodic and settings.async_save and self._schedule.is_dispensable(number)
+        asked = _SaveRequest(save, context, began, folders, home, last, periodic, may_overlap, is_spill)
         with context.section():
+            self._overlap.finish()
             saving = self._save(asked, state)
-        if self._due_steps is not None:
-            self._cadence.held(monotonic() - began)
+        self._schedule.held(monotonic() - began)
         return saving
 
     def _check_step(self, step: int, context: RoundContext) -> None:
@@ -217,6 +217,8 @@ class Saver:
                 self._log_repeated(asked)
                 return None
             asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
+        if len(self._steps) >= _STEPS_REMEMBERED:
+            del self._steps[next(iter(self._steps))]
         flat = self._flatten(state, context.rank)
         context.compare(step, state)
         try:
@@ -227,7 +229,8 @@ class Saver:
             if sharing is not None and sharing.applies_to(flat):
                 if not waits and staging is not None and staging.is_busy:
                     raise Unavailable(BUSY[bool(staging.shortage)])
-                asked = replace(asked, omitted=sharing.agree(self._topic(asked), flat, layout))
+                omitted = sharing.agree(self._topic(asked), flat, layout)
+                asked = replace(asked, omitted=omitted, checksums=sharing.checksums)
             return self._stage(asked, flat, layout, waits=waits)
         except PeerSkipped:
             self._report_not_saved(asked, GIVEN_UP)
@@ -259,18 +262,35 @@ class Saver:
                 if image.known_size != image.size:
                     self._writer.use_image(image.index, image.fd, image.size)
                     image.known_size = image.size
-                image.fill(prepared.layout.sources(flat))
-                order = self._order(asked, flat, prepared.number, image.index)
+                order, copy = self._order(asked, flat, prepared.number, image.index), None
+                if asked.may_overlap:
+                    copy = self._overlap.fill(image, prepared.layout, flat, context, asked.checksums)
+                else:
+                    image.fill(prepared.layout.sources(flat))
                 check_collectives()
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
             saving = self._track(asked)
-            self._writer.write(order)
+            if copy is None:
+                self._hand_over(order, context)
+            else:
+                self._overlap.start(copy, partial(self._hand_over, order, context))
         self._warn_about_buffers(image, prepared.staging.shortage)
         if not layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
+
+    def _hand_over(self, order: WriteSave, context: RoundContext, failure: str = "") -> None:
+        """Pass a filled staging buffer to the writer, or skip its checkpoint. Thread-safe."""
+        if failure:
+            self._on_outcome(ImageReleased(order.save, order.image))
+            for tier in order.tiers:
+                self._settle(Failed(order.save, tier, NOT_COPIED + failure))
+            return
+        self._writer.write(order)
+        if order.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
+            self._writer.drop((order.save,))
 
     def _stream(self, asked: _SaveRequest, flat: Flat, layout: Layout) -> Saving:
         """Write the state without a staging buffer, after the checkpoints that are pending."""
@@ -296,10 +316,16 @@ class Saver:
     def _make_way(self, asked: _SaveRequest) -> bool:
         """Let a last checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
         if not (asked.last or asked.context.is_last(asked.save.step)):
-            return self._settings.on_busy == "wait"
+            return self._settings.on_busy == "wait" or self._is_behind_automatic(asked)
         with asked.context.atomic():
             self._writer.supersede()
         return True
+
+    def _is_behind_automatic(self, asked: _SaveRequest) -> bool:
+        """Whether an automatic local checkpoint holds a buffer, which must not cost a durable checkpoint."""
+        if Tier.DURABLE not in asked.folders or self._settings.non_persistent_save_interval != "auto":
+            return False
+        return any(saving.tiers == {Tier.LOCAL} for saving, _ in self._unfinished().values())
 
     def _await_writer(self, wait: Callable[[float], T], stall_s: float, total_s: float = inf) -> T:
         """Call `wait` with a timeout until its result is true, or the writer has not advanced for `stall_s` seconds.
@@ -340,9 +366,7 @@ class Saver:
         self._log("error" if asked.last else "warning", f"{text}; pass last=True on all ranks for the last step")
 
     def _after_order(self, asked: _SaveRequest, saving: Saving) -> Saving:
-        context, step, limit_s = asked.context, asked.save.step, self._settings.save_timeout
-        if asked.save in context.cancelled:  # cancelled just now, so `drop` may have come too early
-            self._writer.drop((asked.save,))
+        step, limit_s = asked.save.step, self._settings.save_timeout
         if not self._settings.async_save and not self._await_writer(saving.wait, limit_s):
             self._log("error", f"step {step} is not durable after {limit_s:g} s")
         return saving
@@ -369,9 +393,12 @@ class Saver:
         saving = Saving(asked.save, asked.folders, asked.context.waited)
         self._savings = {**self._unfinished(), asked.save: (saving, asked.context)}
         self._steps[asked.save.step] = Tier.DURABLE if Tier.DURABLE in saving.tiers else Tier.LOCAL
-        if self._due_steps is not None and Tier.DURABLE in saving.tiers:
-            self._cadence.called(asked.save, asked.began)
+        self._measure(asked)
         return saving
+
+    def _measure(self, asked: _SaveRequest) -> None:
+        """Time a checkpoint on the tiers that all ranks write. A rank may have missed the order for a spill."""
+        self._schedule.called(asked.save, [Tier.LOCAL] if asked.is_spill else asked.folders, asked.began)
 
     def _skip(self, asked: _SaveRequest, why: str) -> None:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
@@ -385,10 +412,10 @@ class Saver:
             self._buffers.sharing.skip(self._topic(asked))
         self._abstain(asked.save)
         saving = Saving(asked.save, asked.folders)
+        self._measure(asked)
         for tier in asked.folders:
             self._send_report(self._report(saving, SaveEvent.FAILED, tier, asked.context, why))
-            saving.settle(tier, why)
-        self._settled(saving)
+            self._schedule.settled(asked.save, tier, written=False)
 
     def _abstain(self, save: SaveId) -> None:
         """This rank has no checksums to compare, so the other ranks need not wait for them."""
@@ -439,9 +466,9 @@ class Saver:
 
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped and never committed."""
+        self._overlap.end_round()
         self.context = context
         self._steps.clear()
-        self._postponed = {}
         self._writer.abandon(context.epoch, context.round)
         self._buffers.begin(NodeDemand(context.node_ranks, self._settings.local))
         self._end_store_threads()
@@ -449,12 +476,14 @@ class Saver:
             self._buffers.sharing = NodeSharing.of(context, self._settings.node)
         if context.world_size > 1 and context.store is not None:
             self._replicas = ReplicaFinder(context, context.store, self._writer.assign)
-        if isinstance(self._settings.save_interval, str):
-            patience_s, save_s = 2 * self._settings.patience, self._settings.save_timeout
-            self._due_steps = DueSteps(context, self._cadence, patience_s=patience_s, save_s=save_s)
+        self._schedule.begin(context)
         for saving, _ in self._savings.values():
             for tier in Tier:
                 saving.settle(tier, "its round is over")
+
+    def before_update(self) -> None:
+        """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
+        self._schedule.held(self._overlap.before_update(self._current_context()), is_new=False)
 
     def rescue(
         self,
@@ -465,6 +494,7 @@ class Saver:
     ) -> None:
         """Write the shards of `ranks` after a fault, and wait for them. For perdure's own use; see `RescueWriter`."""
         began, failed = monotonic(), self._current_context()
+        self._overlap.finish()
         self._end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
         save = SaveId(order.step, failed.epoch, failed.round)
         transfer = Transfer(began, failed.world_size, order.limit_s, order.total_s)
@@ -480,6 +510,7 @@ class Saver:
 
     def report_pending(self) -> None:
         """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
+        self._overlap.finish()
         for saving, context in self._savings.values():
             for tier in Tier:
                 if context is self.context and not saving.wait_for(tier, 0.0):
@@ -494,6 +525,7 @@ class Saver:
 
         timeout_s: the total timeout; None waits until nothing has been written for `save_timeout`.
         """
+        self._overlap.finish()
         began, is_total = monotonic(), timeout_s is not None
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
         ours = [saving for saving, context in self._savings.values() if context is self.context]
@@ -524,12 +556,13 @@ class Saver:
 
     def end_round(self) -> None:
         """Stop this round's store threads. Checkpoints that are being written continue."""
+        self._overlap.end_round()
         self._buffers.end_round()
         self._end_store_threads()
 
     def _end_store_threads(self) -> None:
-        users = self._replicas, self._due_steps, self._buffers.sharing
-        self._replicas = self._due_steps = self._buffers.sharing = None
+        users = self._replicas, self._schedule, self._buffers.sharing
+        self._replicas = self._buffers.sharing = None
         for user in users:
             if user is not None and not user.end():
                 self._log("warning", STUCK)
@@ -572,16 +605,8 @@ class Saver:
             report = self._report(saving, what, outcome.tier, context, outcome.why)
         if not isinstance(outcome, Written) or not outcome.reported:
             self._send_report(report)
-        was_done = saving.done
+        self._schedule.settled(outcome.save, outcome.tier, written=not report.why)
         saving.settle(outcome.tier, report.why)
-        if saving.done and not was_done:
-            self._settled(saving)
-
-    def _settled(self, saving: Saving) -> None:
-        """Handle a shard that is durable or has failed on every tier."""
-        due_steps = self._due_steps
-        if due_steps is not None and Tier.DURABLE in saving.tiers:
-            due_steps.settled(saving.save, written=Tier.DURABLE not in saving.failures)
 
     def _report(self, saving: Saving, event: SaveEvent, tier: Tier, context: RoundContext, why: str = "") -> SaveReport:
         node, alone = self._settings.node if tier is Tier.LOCAL else "", len(saving.tiers) == 1

@@ -54,6 +54,8 @@ class NodeSharing:
 
     def __init__(self, context: RoundContext, exchange: NodeExchange) -> None:
         self._rank, self._exchange = context.rank, exchange
+        self.checksums: dict[str, bytes] = {}
+        """The checksums that the latest agreement has computed."""
         self._predictions = 0
         self._predicted: dict[str, int] = {}
         """The sizes of the tensors in the latest prediction."""
@@ -100,7 +102,7 @@ class NodeSharing:
 
         topic: identifies the call of `save` on all ranks.
         """
-        sizes = _sizes(flat)
+        sizes, self.checksums = _sizes(flat), {}
         tensors = {name: flat.tensors[name] for name in sizes}
         samples = _samples(tensors)
         found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), WAIT_S))
@@ -113,7 +115,7 @@ class NodeSharing:
         if not items:
             return ()
         began = monotonic()
-        checksums = TensorReader(tensors).checksums(items)
+        checksums = self.checksums = TensorReader(tensors).checksums(items)
         expected = {rank for rank, each in found.members.items() if not common.isdisjoint(each)}
         wait_s = WAIT_S + monotonic() - began
         found = self._exchange.gather(Contribution(f"{topic}/checksums", checksums.values(), wait_s, expected))

@@ -86,10 +86,15 @@ class Layout:
             is_divided=True,
         )
 
+    @property
+    def staged(self) -> list[Item]:
+        """The items that have data to copy into the staging buffer."""
+        return [item for item in self.items if item.nbytes]
+
     def sources(self, flat: Flat) -> list[Tensor]:
-        """Return the non-empty tensors to copy into the staging buffer, in the order of `items`."""
+        """Return the tensors of the `staged` items."""
         tensors = {**flat.tensors, **flat.local}
-        return [tensors[item.fqn] for item in self.items if item.nbytes]
+        return [tensors[item.fqn] for item in self.staged]
 
 
 class _Image:

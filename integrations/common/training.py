@@ -13,7 +13,7 @@ import functools
 import inspect
 import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -143,6 +143,8 @@ class FrameworkRound:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
         if self.saves and self._rescues:
             self._updates.begin(step, source)
+        elif self.saves:
+            cast("Any", self.round.checkpointer).before_update()
 
     def end_step(self, step: int, source: StepSource) -> None:
         """Report progress, and save or stop if that is due. Does nothing if no step has finished since the last call.

@@ -151,9 +151,16 @@ def _device_of(tensor):
 def _resize(storage, nbytes, _original=torch.UntypedStorage.resize_):
     """FSDP frees parameters in this way. CUDA's allocator would keep the memory for the queued kernels."""
     if allocation := getattr(storage, "allocation", None):
-        current_stream(allocation.context.index).synchronize()
+        for stream in (current_stream(allocation.context.index), *allocation.streams):
+            stream.synchronize()
         storage.allocation = allocation.context.allocate(nbytes)
     return _original(storage, nbytes)
+
+
+def _record_stream(tensor, stream):
+    """The allocator knows the kernels of another stream only by this call (torch/_tensor_docs.py)."""
+    if allocation := allocation_of(tensor):
+        allocation.streams.add(stream)
 
 
 def _deepcopy(tensor, memo, _original=torch.Tensor.__deepcopy__):
@@ -184,7 +191,7 @@ def _patch_tensors():
         __deepcopy__=_deepcopy,
         pin_memory=tensors.pin_memory,
         is_pinned=tensors.is_pinned,
-        record_stream=lambda tensor, stream: None,
+        record_stream=_record_stream,
     )
     torch.UntypedStorage.resize_ = _resize
     torch._C._nn._parse_to = tensors.parse_to

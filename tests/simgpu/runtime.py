@@ -101,6 +101,7 @@ class Allocation:
 
     def __init__(self, context, nbytes):
         self.context, self.nbytes, self.ready = context, nbytes, None
+        self.streams = set()
 
 
 class Context:

@@ -143,6 +143,10 @@ class Checkpoints:
         """Let the durable tier take over from a full local one. Runs in the runtime thread."""
         self._spills = order
 
+    def before_update(self) -> None:
+        if self._checkpointer is not None:
+            self._checkpointer.before_update()
+
     def report_pending(self) -> None:
         """Report the staged checkpoints after a fault, so that the controller can wait for them."""
         if self._checkpointer is not None:
@@ -156,7 +160,8 @@ class Checkpoints:
         settings = self._settings
         if settings is None or step != self._saved_step:
             return True
-        tiers = due_tiers(step, settings.non_persistent_save_interval, settings.save_interval)
+        every = settings.non_persistent_save_interval
+        tiers = due_tiers(step, 1 if every == "auto" else every, settings.save_interval)
         only_local = settings.local is not None and settings.save is not None and tiers == [Tier.LOCAL]
         return not only_local and not any(save.step == step for save in tuple(self._cancelled))
 

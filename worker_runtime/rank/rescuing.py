@@ -63,16 +63,26 @@ class RescueServices:
 class Update:
     """The context manager of `Round.update`. Without `updates` it does nothing."""
 
-    __slots__ = ("_ends_step", "_state", "_step", "_updates")
+    __slots__ = ("_before", "_ends_step", "_state", "_step", "_updates")
 
-    def __init__(self, updates: "Updates | None", step: int, state: "State", *, ends_step: bool = False) -> None:
-        """ends_step: the caller leaves the block at the step boundary."""
+    def __init__(
+        self,
+        updates: "Updates | None",
+        step: int,
+        state: "State",
+        *,
+        ends_step: bool = False,
+        before: Callable[[], None] = lambda: None,
+    ) -> None:
+        """ends_step: the caller leaves the block at the step boundary. before: waits until the state may change."""
+        self._before = before
         self._updates, self._step, self._state, self._ends_step = updates, step, state, ends_step
 
     def __enter__(self) -> None:
         if get_ident() != main_thread().ident:
             raise RuntimeError("round.update() works in the main thread only: other threads are never interrupted")
         if self._updates is not None:
+            self._before()
             self._updates.enter(self._step, self._state)
 
     def __exit__(self, kind: object, error: object, at: object) -> None:
@@ -114,7 +124,7 @@ class Rescuing:
             self._updates = Updates(self)
             if self.rank == 0:
                 services.send(CanRescue(self._enter.round))
-        return Update(self._updates, step, state, ends_step=ends_step)
+        return Update(self._updates, step, state, ends_step=ends_step, before=services.checkpoints.before_update)
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         if self._updates is not None:

@@ -8,7 +8,7 @@ Rules:
 4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
 """
 
-from ....protocol.checkpoints import BUSY, REPLACED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.checkpoints import BUSY, NOT_COPIED, REPLACED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from ....protocol.messages.controller_agent import Stage
@@ -18,7 +18,7 @@ from ..state.roster import ALIVE, SlotRecord
 from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
 
-_BUSY = (*(SKIPPED + why for why in BUSY), REPLACED)
+_BUSY = (*(SKIPPED + why for why in BUSY), REPLACED, NOT_COPIED)
 _WRITER_GONE = ("the job ended before it was written", "the writer process died")
 """How a shard fails if a fault ends its rank's processes."""
 

@@ -15,7 +15,7 @@ import math
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import REPLACED, SaveEvent, SaveReport, Tier
+from ....protocol.checkpoints import REPLACED, RETRY_STEPS, SaveEvent, SaveReport, Tier
 from ....protocol.log_events.checkpoints import TierTakeoverEvent
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
@@ -49,7 +49,9 @@ def _next_spill(job: JobState, step: int) -> int:
     """Return the local checkpoint after `step` that the durable tier has time for, or 0."""
     settings, transfers = job.settings, job.round.transfers
     every, durable_every = settings.non_persistent_save_interval, settings.save_interval
-    # Automatic intervals use the tier as far as that pays, and a framework decides by itself what its directory holds.
+    every = RETRY_STEPS if every == "auto" else every
+    durable_every = None if durable_every == "auto" else durable_every
+    # Continuous checkpoints leave the tier no time, and a framework decides by itself what its directory holds.
     if settings.save is None or every is None or isinstance(durable_every, str) or settings.trainer_save_dir:
         return 0
     if job.phase is not JobPhase.RUNNING or not settings.async_save or Tier.DURABLE in job.speeds.full:

@@ -2,7 +2,9 @@
 
 from itertools import pairwise
 
-from perdure.checkpoint_io.saving.cadence import Cadence, DueStep
+import pytest
+
+from perdure.checkpoint_io.saving.cadence import Cadence, DueStep, LocalCadence
 from perdure.checkpoint_io.saving.interval import FIRST_STEPS
 from perdure.protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
 
@@ -105,3 +107,38 @@ def test_slower_steps_count_as_checkpoint_cost() -> None:
                 break
         found.append(cadence.steps)
     assert found[1] > 5 * found[0]
+
+
+def local_saves(held_s: float, write_s: float, rate: FaultRate, failing: range = range(0)) -> list[int]:
+    """Return the saved steps among 2000 of one second. The first checkpoint is slow, because it allocates."""
+    cadence, due, saves, done_at = LocalCadence(lambda level, text: None), DueStep(1), [], {}
+    cadence.begin(1, 1.0)
+    for step in range(1, 2000):
+        for save in [save for save, at in done_at.items() if at <= step]:
+            cadence.settled(save, done_at.pop(save), written=save.step not in failing)
+        if step == due.step:
+            saved, due = due.saved, cadence.after(due, float(step), rate, 8)
+            if saved:
+                assert len(done_at) < 2
+                cadence.called(SaveId(step, 1, 0), step)
+                cadence.held(held_s if saves else 0.9)
+                done_at[SaveId(step, 1, 0)] = step + write_s
+                saves.append(step)
+    return saves
+
+
+@pytest.mark.parametrize(("held_s", "rate"), [(0.009, FaultRate(0, 1e6, 0.0)), (0.03, FaultRate(4, 200.0, 2.0))])
+def test_every_step_is_saved_locally_if_that_is_nearly_free_or_faults_are_frequent(held_s, rate) -> None:
+    assert local_saves(held_s, 0.5, rate) == list(range(1, 2000))
+
+
+def test_local_checkpoints_are_rarer_if_they_are_costly_or_slow() -> None:
+    *_, before, last = local_saves(0.2, 0.5, FaultRate(1, 9000.0, 0.0))
+    assert 45 <= last - before <= 75
+    *_, before, last = local_saves(0.001, 6.5, FaultRate(1, 50.0, 0.0))
+    assert last - before == 7
+
+
+def test_a_failing_local_tier_is_tried_at_steps_that_the_controller_can_predict() -> None:
+    saves = local_saves(0.001, 0.5, NO_FAULTS, failing=range(4, 35))
+    assert saves[:13] == [1, 2, 3, 4, 5, 6, 10, 20, 30, 40, 50, 51, 52]

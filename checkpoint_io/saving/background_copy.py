@@ -1,0 +1,145 @@
+"""Copies tensors into a staging buffer while training continues, and verifies the staged bytes.
+
+The trainer may do anything to those tensors meanwhile:
+
+- A change shows when the staged bytes are compared with the checksums from the call of `save`.
+- CUDA's allocator does not reuse freed memory before the side stream has read it (`record_stream`).
+- Host memory is read by the kernel, which returns EFAULT for a storage that was resized, where memcpy would crash.
+
+The thread calls neither torch nor CUDA, which could invalidate a graph that the trainer is capturing. It polls a flag
+that each side stream sets after its copies.
+"""
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from time import monotonic, sleep
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..format.sidecar import Item
+from ..state.memory import view_of
+from ..writer.shard_contents import checksum_of
+from .copying import as_plain_data
+from .device_sums import sum_on_devices, sum_on_host
+from .image import StagingBuffer
+from .tensor_reader import HASH_THREADS, TensorReader
+
+POLL_S = 0.002
+WAKE_S = 0.05
+"""A wait returns to the interpreter this often, to notice a failed device and to keep the heartbeat going."""
+LIMIT_S, LIMIT_S_PER_BYTE = 10.0, 1e-9
+"""The timeout for the copies from a GPU, which transfers over ten times as fast."""
+
+
+def checksums_of(items: Sequence[Item], tensors: Mapping[str, Tensor], known: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the checksums that `BackgroundCopy` verifies. known: results of `checksum_of` that exist already."""
+    on_host = [item for item in items if tensors[item.fqn].is_cpu]
+    found = {item.fqn: known[item.fqn] for item in on_host if item.fqn in known}
+    if left := [item for item in on_host if item.fqn not in known]:
+        found |= TensorReader(tensors).checksums(left)
+    return found | sum_on_devices({item.fqn: tensors[item.fqn] for item in items if item.fqn not in found})
+
+
+class BackgroundCopy:
+    """One copy. All public methods are for the training thread.
+
+    is_read: the tensors may change again.
+    is_done: the outcome has been reported.
+    """
+
+    def __init__(
+        self, image: StagingBuffer, items: Sequence[Item], tensors: Mapping[str, Tensor], checksums: Mapping[str, bytes]
+    ) -> None:
+        """Queue the copies from GPUs."""
+        self.is_read = self.is_done = False
+        self._limit_s = LIMIT_S + LIMIT_S_PER_BYTE * image.size
+        self._fd, self._staged, self._items, self._checksums = image.fd, image.memory, items, checksums
+        self._sources = {item.fqn: view_of(tensors[item.fqn]) for item in items if tensors[item.fqn].is_cpu}
+        self._kept: list[object] = [tensors[name].untyped_storage() for name in self._sources]
+        self._events: list[Any] = []
+        self._flags: list[memoryview] = []
+        self._device_error = ""
+        self._wakeups = SimpleQueue[None]()  # not an Event, whose lock an interrupt could leak
+        on_gpus = {item.fqn: tensors[item.fqn] for item in items if item.fqn not in self._sources}
+        with as_plain_data():
+            for stream in image.launch(on_gpus):
+                for tensor in on_gpus.values():
+                    if tensor.device == stream.device:
+                        tensor.record_stream(stream)
+                with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+                    flag = torch.zeros(1, dtype=torch.uint8, device="cpu").pin_memory()
+                    flag.copy_(torch.ones(1, dtype=torch.uint8, device=stream.device), non_blocking=True)
+                self._kept.append(flag)
+                self._flags.append(view_of(flag))
+                self._events.append(stream.record_event())
+
+    def start(self, then: Callable[[str], None]) -> None:
+        """Call `then` in a background thread, with the reason why the buffer is unusable or an empty string."""
+        try:
+            threading.Thread(target=self._run, args=(then,), name="perdure-overlap", daemon=True).start()
+        except RuntimeError:  # no thread is available
+            self._run(then)
+
+    def wait(self, *, for_outcome: bool) -> None:
+        """Wait for `is_done` or `is_read`. The thread blocks only for a GPU, and with a timeout."""
+        while not (self.is_done if for_outcome else self.is_read):
+            try:
+                self._events = [event for event in self._events if not event.query()]
+            except RuntimeError as error:  # the trainer's next CUDA call raises it too
+                self._events, self._device_error = [], str(error).partition("\n")[0]
+            with suppress(Empty):
+                self._wakeups.get(timeout=WAKE_S)
+        self._kept.clear()
+
+    # ---- in the thread ----------------------------------------------------------------------------------------
+
+    def _run(self, then: Callable[[str], None]) -> None:
+        try:
+            try:
+                why = self._read()
+                self.is_read = True
+                self._wakeups.put(None)
+                why = why or self._verify()
+            except Exception as error:
+                why = f"{type(error).__name__}: {error}"
+            then(why)
+        finally:
+            self.is_read = self.is_done = True
+            self._wakeups.put(None)
+
+    def _read(self) -> str:
+        why = next(filter(None, (self._read_host(item) for item in self._items if item.fqn in self._sources)), "")
+        until = monotonic() + self._limit_s
+        while not all(flag[0] for flag in self._flags):
+            if self._device_error or monotonic() > until:
+                return self._device_error or f"the GPU has not finished it within {self._limit_s:.0f} s"
+            sleep(POLL_S)
+        return why
+
+    def _read_host(self, item: Item) -> str:
+        source, done = self._sources[item.fqn], 0
+        try:
+            while done < item.nbytes:
+                done += os.pwrite(self._fd, source[done:], item.data_at + done)
+        except OSError as error:
+            return (
+                f"the trainer has freed {item.fqn!r} before the update" if error.errno == errno.EFAULT else str(error)
+            )
+        return ""
+
+    def _verify(self) -> str:
+        with ThreadPoolExecutor(HASH_THREADS, "perdure-verify") as pool:
+            found = list(pool.map(self._checksum, self._items))
+        changed = (item.fqn for item, each in zip(self._items, found, strict=True) if each != self._checksums[item.fqn])
+        return next((f"the trainer has changed {name!r} before the update" for name in changed), "")
+
+    def _checksum(self, item: Item) -> bytes:
+        data = self._staged[item.data_at : item.data_at + item.nbytes]
+        return checksum_of(item, [data]) if item.fqn in self._sources else sum_on_host(data)

@@ -1,0 +1,159 @@
+"""Decides which tensors of a save are copied during the next forward and backward pass.
+
+Rules:
+1. The first saves of a round are *trials*: they copy everything at once, and observe the large tensors until the next
+   update. Only tensors that kept their memory, their version counter and all their bytes in every trial overlap later.
+2. Trials only make a failure unlikely. Correctness rests on the verification of each copy (`background_copy.py`).
+   After one failure, the process copies everything at once.
+3. Host tensors overlap only if a core is spare, and if their checksums took less time than their copy.
+4. Ranks decide independently, because the staged bytes are the same either way.
+"""
+
+import os
+import weakref
+from collections.abc import Callable, Mapping
+from time import monotonic
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..format.sidecar import Item
+from ..state.flatten import Flat
+from ..state.layout import Layout
+from ..state.round_context import RoundContext
+from .background_copy import BackgroundCopy, checksums_of
+from .device_sums import is_summable
+from .image import StagingBuffer
+
+TRIALS = 2
+LEAST_BYTES = 1 << 20
+"""A smaller tensor is copied in the time that it takes to launch the kernels of its checksum."""
+HOST_SHARE = 0.75
+"""Host tensors overlap if their checksums take less than this share of the time of the copy."""
+
+
+class _Observed:
+    """A tensor during a trial. This keeps none of its memory alive, because the trainer may offload it."""
+
+    def __init__(self, item: Item, tensor: Tensor, checksum: bytes) -> None:
+        self.item, self.checksum = item, checksum
+        storage = tensor.untyped_storage()
+        self._storage, self._memory = weakref.ref(storage), (storage.data_ptr(), storage.nbytes())
+        self._offset = tensor.storage_offset()
+        self._alias: Any = tensor.detach()
+        self._alias.data = tensor.new_empty(0)  # the alias still shares the version counter
+        self._version: int = self._alias._version
+
+    def now(self) -> Tensor | None:
+        """Return the tensor's elements, or None if there is a sign that it was written, moved or freed."""
+        storage = self._storage()
+        if storage is None or (storage.data_ptr(), storage.nbytes()) != self._memory:
+            return None
+        if self._alias._version != self._version:
+            return None
+        return self._alias.new_empty(0).set_(storage, self._offset, (self.item.nbytes // self._alias.itemsize,))
+
+
+def has_spare_core(node_ranks: int) -> bool:
+    return len(os.sched_getaffinity(0)) > node_ranks * torch.get_num_threads()
+
+
+class Overlap:
+    """Fills the staging buffers of one process. All methods are for the training thread."""
+
+    def __init__(self) -> None:
+        self._has_failed = False
+        self._copy: BackgroundCopy | None = None
+        self.end_round()
+
+    def end_round(self) -> None:
+        self.finish()
+        self._sees_updates = self._host_pays = False
+        self._trials, self._trial = 0, list[_Observed]()
+        self._stable: set[str] = set()
+        self._signature: object = None
+
+    def fill(
+        self, image: StagingBuffer, layout: Layout, flat: Flat, context: RoundContext, known: Mapping[str, bytes]
+    ) -> BackgroundCopy | None:
+        """Copy the tensors that cannot overlap, and return the copy of the others for `start`.
+
+        known: see `checksums_of`.
+        """
+        if layout.signature != self._signature:
+            self._signature, self._trials = layout.signature, 0
+        tensors, began, self._trial = flat.tensors | flat.local, monotonic(), []
+        items = self._candidates(image, layout, tensors, context) if self._sees_updates and not self._has_failed else []
+        try:
+            checksums = checksums_of(items, tensors, known)
+        except torch.OutOfMemoryError:
+            items, checksums, self._has_failed = [], dict[str, bytes](), True
+        if items and self._trials >= TRIALS:
+            image.fill(layout.sources(flat), checksums.keys())
+            return BackgroundCopy(image, items, tensors, checksums)
+        hashed_at = monotonic()
+        image.fill(layout.sources(flat))
+        if items:
+            self._host_pays = hashed_at - began < HOST_SHARE * (monotonic() - hashed_at)
+            with torch.inference_mode(False):
+                self._trial = [_Observed(item, tensors[item.fqn], checksums[item.fqn]) for item in items]
+        return None
+
+    def _candidates(
+        self, image: StagingBuffer, layout: Layout, tensors: Mapping[str, Tensor], context: RoundContext
+    ) -> list[Item]:
+        on_host = self._host_pays or self._trials < TRIALS
+        usable = {"cpu": on_host and has_spare_core(context.node_ranks), "cuda": not image.pinning.failure}
+        return [
+            item
+            for item in layout.staged
+            if item.nbytes >= LEAST_BYTES
+            and (not self._trials or item.fqn in self._stable)
+            and usable.get((tensor := tensors[item.fqn]).device.type)
+            and is_summable(tensor)
+            and not tensor.is_inference()
+        ]
+
+    def start(self, copy: BackgroundCopy, then: Callable[[str], None]) -> None:
+        """See `BackgroundCopy.start`."""
+
+        def conclude(why: str) -> None:
+            self._has_failed = bool(why)
+            then(why)
+
+        copy.start(conclude)
+        self._copy = copy
+
+    def before_update(self, context: RoundContext) -> float:
+        """Wait until the state may change, and conclude a trial. Return the seconds for which the copy has blocked."""
+        self._sees_updates, copy = True, self._copy
+        if self._trial:
+            with context.atomic(), context.section():
+                self._conclude_trial()
+        if copy is None:
+            return 0.0
+        if copy.is_read:
+            copy.wait(for_outcome=False)
+            return 0.0
+        with context.atomic():  # waits for the backward pass on a GPU, which is not the copy's cost
+            began = monotonic()
+        with context.section():
+            copy.wait(for_outcome=False)
+        return monotonic() - began
+
+    def _conclude_trial(self) -> None:
+        trial, self._trial = self._trial, []
+        tensors = {each.item.fqn: tensor for each in trial if (tensor := each.now()) is not None}
+        try:
+            found = checksums_of([each.item for each in trial if each.item.fqn in tensors], tensors, {})
+        except torch.OutOfMemoryError:
+            found = {}
+        self._stable = {each.item.fqn for each in trial if found.get(each.item.fqn) == each.checksum}
+        self._trials += 1
+
+    def finish(self) -> None:
+        """Wait until the latest buffer has gone to the writer, or has failed."""
+        if self._copy is not None:
+            self._copy.wait(for_outcome=True)
+            self._copy = None

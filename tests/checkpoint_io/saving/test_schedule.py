@@ -1,0 +1,46 @@
+"""Which steps are due on which tier, and which of them may be lost."""
+
+import os
+import signal
+
+import pytest
+import torch
+
+from perdure.checkpoint_io.saving.schedule import Schedule
+from perdure.checkpoint_io.settings import CheckpointSettings
+from perdure.checkpoint_io.state.round_context import RoundContext
+from perdure.protocol.checkpoints import Tier
+
+from .test_saver import DEADLINE_S, ranks
+
+__all__ = ["ranks"]
+
+
+@pytest.mark.parametrize(
+    ("local", "durable", "steps"),
+    [(2, 4, [2, 6, 10]), (None, 4, []), (2, None, []), (None, "auto", [10]), ("auto", 2, [1, 3, 5, 7, 9])],
+)
+def test_a_step_that_the_user_wants_stored_is_not_dispensable(local, durable, steps):
+    settings = CheckpointSettings("n0", save=durable and "d", save_interval=durable, non_persistent_save_interval=local)
+    schedule = Schedule(settings, print)
+    schedule.begin(RoundContext(0, 1, 7, 0))
+    assert [step for step in range(1, 11) if schedule.reach(step) or schedule.is_dispensable(step)] == steps
+
+
+def test_automatic_local_checkpoints_pause_for_a_slow_disk_and_cost_no_durable_one(ranks, tmp_path, monkeypatch):
+    rank = ranks(tmp_path, local=str(tmp_path / "local"), non_persistent_save_interval="auto", save_interval=9)
+    saver, state = rank.saver, {"w": torch.ones(4)}
+    saver.prepare(state)
+    os.kill(writer := rank.writer_pid(), signal.SIGSTOP)
+    assert [step for step in range(1, 9) if saver.due(step) and [saver.save(step, state)]] == [1, 2]
+    wait_free = saver._buffers.staging.wait_free
+
+    def resume_writer(timeout):
+        if timeout:
+            os.kill(writer, signal.SIGCONT)
+        return wait_free(timeout)
+
+    monkeypatch.setattr(saver._buffers.staging, "wait_free", resume_writer)
+    saving = saver.save(9, state)
+    assert saving.wait(DEADLINE_S)
+    assert (saving.tiers, saving.failures) == (set(Tier), {})

@@ -1,0 +1,56 @@
+"""Real jobs with `non_persistent_save_interval = "auto"` lose at most one finished step when a process dies.
+
+The jobs stand for ones with long steps: a checkpoint is nearly free, and is written before the next update.
+"""
+
+import pytest
+
+from ..simgpu import Machine
+from .rescue_results import assert_same_bits, lost_steps
+
+pytestmark = pytest.mark.fault
+
+TRAINER = """
+import math, time, torch, rescue_kit
+from trainer_kit import emit
+from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
+
+overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
+cadence.Cost = lambda step_s, held_s, write_s: interval.Cost(step_s + 1000, held_s, write_s)
+rescue_kit.STEPS_OF_A_ROUND = 6
+before_update = saver.Saver.before_update
+
+def after_long_step(self):
+    if self._overlap._copy is not None:
+        emit("overlapped", perdure.current_round())
+    before_update(self)
+    while self._schedule._cadences[perdure.Tier.LOCAL]._writing:
+        time.sleep(0.005)
+
+saver.Saver.before_update = after_long_step
+rescue_kit.run({kind!r}, {plans!r}, device={device!r})
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "device", "faults"),
+    [
+        ("fsdp", "cpu", [("backward", "kill", 1), ("start", "kill", 0), ("updated", "kill", 1), ("start", "raise", 1)]),
+        ("ddp", "cuda", [("updated", "kill", 1), ("start", "kill", 0)]),
+    ],
+)
+def test_a_dead_process_costs_at_most_one_finished_step(launch, tmp_path, kind, device, faults):
+    job = launch(
+        TRAINER.format(kind=kind, plans=[[each] for each in faults], device=device),
+        nproc=2,
+        env=Machine(tmp_path / "gpus", gpus=2).environment() if device == "cuda" else {},
+        save=tmp_path / "save",
+        save_interval=8,
+        non_persistent_local_ckpt_dir=tmp_path / "local",
+        non_persistent_save_interval="auto",
+    )
+    assert_same_bits(job)
+    assert max(lost_steps(job)) <= 1
+    assert lost_steps(job)[-1] == 0, "the rescue completes the checkpoint whose copy was under way"
+    assert job.events("overlapped")
+    assert 8 in [each["step"] for each in job.log("checkpoint")]
