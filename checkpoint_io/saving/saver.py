@@ -11,7 +11,7 @@ Rules:
    buffer for the next one. The cancelled checkpoint is reported to the controller as failed, but is not logged.
 5. A step is saved once per round. The exception is `last=True`, which writes the step again if the controller reports
    that the first attempt is not stored.
-6. A copy may continue during the next step (`overlap`), at a small risk of failure. So it does only for checkpoints that
+6. A copy may continue during the next step (`overlap`), at a small risk of failure. That is only for checkpoints that
    the next one can replace (`Schedule.is_dispensable`). The writer receives a buffer only when it is verified.
 """
 

@@ -37,10 +37,11 @@ LEAST_BYTES = 16 << 20
 """Smaller states are staged by every rank, because the exchanges would take longer than the copy."""
 MAX_WORLD_SIZE = 2048
 """In larger jobs the exchanges, of about 25 requests per rank and save, would keep the store busy for seconds."""
-WAIT_S = 5.0
-"""How long a save waits for the node's other ranks. Those that have arrived then divide the state among themselves."""
+WAIT_S = 2.0
+"""A save waits this long for the node's other ranks, and as long again for each GB, because that is about what it takes
+to allocate their part. Those that have arrived then divide the state among themselves."""
 PREDICTION_S = 60.0
-"""How long the allocation of staging buffers waits for them, in the background."""
+"""The limit of that wait, and how long the allocation of staging buffers waits in the background."""
 _SAMPLE = 64
 """Elements per tensor."""
 
@@ -83,14 +84,15 @@ class NodeSharing:
                 then(self._omitted)
             return
         self._predicted, self._omitted, self._predictions = sizes, None, self._predictions + 1
-        samples = _samples({name: flat.tensors[name] for name in sizes})
+        samples, ties = _samples({name: flat.tensors[name] for name in sizes}), flat.ties
 
         def conclude(found: NodeChecksums) -> None:
             if found.members and sizes is self._predicted:
-                self._omitted = omitted = self._left_to_others(samples, sizes, found).keys()
+                self._omitted = omitted = self._left_to_others(samples, sizes, ties, found).keys()
                 self._on_prediction(omitted)
 
-        self._exchange.start(Contribution(f"layout-{self._predictions}", samples.values(), PREDICTION_S), conclude)
+        own = [*samples.values(), *map(_mark, ties.items())]
+        self._exchange.start(Contribution(f"layout-{self._predictions}", own, PREDICTION_S), conclude)
 
     def skip(self, topic: str) -> None:
         """Report that this rank skips a checkpoint, so that the others neither wait for it nor stage its part."""
@@ -104,8 +106,8 @@ class NodeSharing:
         """
         sizes, self.checksums = _sizes(flat), {}
         tensors = {name: flat.tensors[name] for name in sizes}
-        samples = _samples(tensors)
-        found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), WAIT_S))
+        samples, wait_s = _samples(tensors), min(WAIT_S * (1 + sum(sizes.values()) / 1e9), PREDICTION_S)
+        found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), wait_s))
         if found.is_skipped:
             raise PeerSkipped
         counts = Counter(sample for each in found.members.values() for sample in each)
@@ -114,22 +116,34 @@ class NodeSharing:
         items = [item for item in layout.items if samples.get(item.fqn) in common]
         if not items:
             return ()
-        began = monotonic()
+        began, ties = monotonic(), flat.ties
         checksums = self.checksums = TensorReader(tensors).checksums(items)
         expected = {rank for rank, each in found.members.items() if not common.isdisjoint(each)}
-        wait_s = WAIT_S + monotonic() - began
-        found = self._exchange.gather(Contribution(f"{topic}/checksums", checksums.values(), wait_s, expected))
-        others = self._left_to_others(checksums, sizes, found)
+        wait_s += monotonic() - began
+        own = [*checksums.values(), *map(_mark, ties.items())]
+        found = self._exchange.gather(Contribution(f"{topic}/checksums", own, wait_s, expected))
+        others = self._left_to_others(checksums, sizes, ties, found)
         self._omitted = others.keys()
         return tuple((name, checksums[name], rank) for name, rank in others.items())
 
     def _left_to_others(
-        self, own: Mapping[str, bytes], sizes: Mapping[str, int], found: NodeChecksums
+        self, own: Mapping[str, bytes], sizes: Mapping[str, int], ties: Mapping[str, str], found: NodeChecksums
     ) -> dict[str, int]:
         """Return the other member that stages each tensor, for the tensors that this rank does not stage."""
         members = sorted(found.members.items())
         holders = {name: tuple(rank for rank, each in members if checksum in each) for name, checksum in own.items()}
-        assigned = writers_of({name: (ranks, sizes[name]) for name, ranks in holders.items() if ranks})
+        # Tied tensors go to one member. That needs the same tie on all holders, or their assignments would differ.
+        tied = {
+            name: first
+            for name, first in ties.items()
+            if holders.get(name)
+            and holders[name] == holders.get(first)
+            and all(_mark((name, first)) in found.members[rank] for rank in holders[name])
+        }
+        assigned = writers_of(
+            {name: (each, sizes[name]) for name, each in holders.items() if each and name not in tied}
+        )
+        assigned |= {name: assigned[first] for name, first in tied.items()}
         return {name: rank for name, rank in assigned.items() if rank != self._rank}
 
 
@@ -137,6 +151,11 @@ def _sizes(flat: Flat) -> dict[str, int]:
     """Return the size of each large plain tensor. DTensors are divided by their mesh instead."""
     sizes = ((name, tensor.nbytes) for name, tensor in flat.tensors.items() if name not in flat.local)
     return {name: nbytes for name, nbytes in sizes if nbytes > SMALL_BYTES}
+
+
+def _mark(tie: tuple[str, str]) -> bytes:
+    """Return what a rank adds to its checksums to show that it has a tie."""
+    return xxh3_64_digest(ascii(tie).encode())
 
 
 def _samples(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:

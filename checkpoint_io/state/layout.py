@@ -5,6 +5,7 @@ A layout is built for the first save of a state and again when the state's signa
 - The rank's share comes first: every plain tensor, and the DTensor chunks that are assigned to this rank. The writer
   leaves out large plain tensors that another rank writes with the same checksum (`writer/shard_contents.py`).
 - Plain tensors that another rank of the node stages are omitted (`saving/sharing.py`).
+- Tied tensors share one position. The writer gives each a place of its own in the file.
 - With `atomic`, the DTensor chunks that are assigned to other replicas follow. Only the local tier stores those.
 - Each item starts at a multiple of 4 KiB and is a complete `torch.save` archive (see `framing`). Gaps are zero.
 - Python values go into a second file, because their size changes from checkpoint to checkpoint.
@@ -65,11 +66,14 @@ class Layout:
         numbers: dict[int, int] = {}
         items: list[Item] = []
         frames: list[tuple[int, bytes]] = []
-        removed = 0
+        moved: dict[int, int] = {}
+        end = share_bytes = 0
         for number, item in enumerate(self.items):
             if item.fqn in names:
-                removed += -(-item.length // PAGE) * PAGE
                 continue
+            if item.at not in moved:
+                moved[item.at], end = end, end - (-item.length // PAGE) * PAGE
+            removed, share_bytes = item.at - moved[item.at], end if number < self.share else share_bytes
             numbers[number] = len(items)
             items.append(msgspec.structs.replace(item, at=item.at - removed, data_at=item.data_at - removed))
             frames += [(at - removed, data) for at, data in self.frames[2 * number : 2 * number + 2]]
@@ -77,8 +81,8 @@ class Layout:
             self,
             items=tuple(items),
             share=self.share - (len(self.items) - len(items)),
-            share_bytes=self.share_bytes - removed,
-            image_bytes=self.image_bytes - removed,
+            share_bytes=share_bytes,
+            image_bytes=end,
             frames=tuple(frames),
             dtypes=tuple(self.dtypes[number] for number in numbers),
             hashed=tuple(numbers[number] for number in self.hashed if number in numbers),
@@ -88,8 +92,8 @@ class Layout:
 
     @property
     def staged(self) -> list[Item]:
-        """The items that have data to copy into the staging buffer."""
-        return [item for item in self.items if item.nbytes]
+        """The items that have data to copy into the staging buffer: one of each set of tied tensors."""
+        return list({item.at: item for item in self.items if item.nbytes}.values())
 
     def sources(self, flat: Flat) -> list[Tensor]:
         """Return the tensors of the `staged` items."""
@@ -106,11 +110,12 @@ class _Image:
         self.frames: list[tuple[int, bytes]] = []
         self.dtypes: list[torch.dtype] = []
         self.end = 0
+        self._positions: dict[str, int] = {}
 
     def add(self, fqn: str, chunk: Chunk) -> None:
         tensor = self._flat.tensors[fqn]
         framed = frame(tensor.dtype, chunk.sizes)
-        at = self.end
+        at = self._positions.setdefault(self._flat.ties.get(fqn, fqn) if framed.nbytes else fqn, self.end)
         data_at = at + len(framed.head)
         self.frames += [(at, framed.head), (data_at + framed.nbytes, framed.tail)]
         self.dtypes.append(tensor.dtype)
@@ -132,7 +137,7 @@ class _Image:
                 nbytes=framed.nbytes,
             )
         )
-        self.end = -(-(at + framed.length) // PAGE) * PAGE
+        self.end = max(self.end, -(-(at + framed.length) // PAGE) * PAGE)
 
 
 def _chunks_of(flat: Flat, rank: int, group: tuple[int, ...] = ()) -> dict[str, Chunk]:

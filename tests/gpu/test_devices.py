@@ -61,14 +61,15 @@ def test_a_lost_gpu_is_found_at_the_start_and_later(run_script):
 
 
 def test_saving_from_other_devices_does_not_initialise_cuda(run_script):
-    """The meta device stands for an accelerator that is not CUDA's: its tensors are copied directly."""
+    """The CPU stands for an accelerator that is not CUDA's: its tensors are copied directly."""
     run_script(
         """
         from perdure.checkpoint_io.collective_errors import check_collectives
         from perdure.checkpoint_io.saving.image import StagingBuffer
         check_collectives()
-        target = torch.zeros(2)
-        StagingBuffer(0)._fill_from({torch.device("meta"): ([target], [torch.ones(2)])})
+        buffer, target = StagingBuffer(0), torch.zeros(2)
+        buffer._views = {"w": target}
+        assert buffer.launch({"w": torch.ones(2)}) == []
         assert target.tolist() == [1.0, 1.0]
         assert not torch.cuda.is_initialized()
         """

@@ -161,6 +161,8 @@ class RoundCheckpoints:
     """The highest step in any heartbeat."""
     pinged: dict[int, int] = field(default_factory=dict[int, int])
     """For each checkpoint's step, the highest step that any rank had passed to `ping` when it called `save`."""
+    local_logged_at: float | None = None
+    """See `saves/local_log.py`."""
     called_off: int = 0
     """How many planned restarts have been called off; see `phases/calling_off.py`."""
     repeating: set[int] = field(default_factory=set[int])

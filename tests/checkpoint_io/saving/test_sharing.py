@@ -100,6 +100,15 @@ def test_the_first_save_finds_its_buffers_ready(world, monkeypatch, seeds):
     assert not grown.acquire(blocking=False)
 
 
+def test_tied_weights_are_staged_once_on_a_node(world):
+    group, state = world("aa"), state_of(1)
+    state |= {f"{name}-head": each for name, each in state.items()}
+    save(group, 1, [state] * 2)
+    assert staged_bytes(group) <= 2.2 * STATE
+    save(group, 2, [state, state | {"w0-head": state["w0"].clone()}])
+    save(group, 3, [state, state | state_of(2, 1)])
+
+
 def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
     monkeypatch.setattr(sharing, "WAIT_S", 0.0)
     group = world("aa")
