@@ -80,11 +80,10 @@ class StagingBuffer:
     def _make_views(self, layout: Layout) -> None:
         if (whole := self._bytes) is not None:
             _write_frames(whole, layout)
-            staged = {item.fqn for item in layout.staged}
-            for item, dtype in zip(layout.items, layout.dtypes, strict=True):
-                if item.fqn in staged:
-                    data = whole[item.data_at : item.data_at + item.nbytes]
-                    self._views[item.fqn] = data.view(dtype).view(item.sizes)
+            dtypes = {item.fqn: dtype for item, dtype in zip(layout.items, layout.dtypes, strict=True)}
+            for item in layout.staged:
+                data = whole[item.data_at : item.data_at + item.nbytes]
+                self._views[item.fqn] = data.view(dtypes[item.fqn]).view(item.sizes)
         self._shapes = [view.shape for view in self._views.values()]
         self._dtypes = [view.dtype for view in self._views.values()]
         self.layout = layout

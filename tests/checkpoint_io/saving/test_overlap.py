@@ -9,8 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from perdure.checkpoint_io.api.load import load
-from perdure.checkpoint_io.format.names import committed_name
+from perdure.checkpoint_io.api.load import read_back
 from perdure.checkpoint_io.saving import overlap
 from perdure.checkpoint_io.saving.background_copy import BackgroundCopy
 from perdure.checkpoint_io.saving.schedule import Schedule
@@ -57,9 +56,7 @@ class Training:
 
     def check(self):
         self.committed.result(DEADLINE_S)
-        found = {name: torch.empty_like(each) for name, each in self.expected.items()}
-        load(found, checkpoint_id=self.rank.root / committed_name(self.step))
-        torch.testing.assert_close(found, self.expected, rtol=0, atol=0)
+        torch.testing.assert_close(read_back(self.rank.root, step=self.step), self.expected, rtol=0, atol=0)
 
     def run(self, steps, forward=lambda: None):
         self.update()

@@ -109,6 +109,15 @@ def test_tied_weights_are_staged_once_on_a_node(world):
     save(group, 3, [state, state | state_of(2, 1)])
 
 
+@pytest.mark.parametrize("algorithm", ["fully_parallel", "atomic", "streamed"])
+def test_tied_weights_of_one_rank_reach_the_durable_tier_through_the_local_one(ranks, tmp_path, monkeypatch, algorithm):
+    rank = ranks(tmp_path, local=str(tmp_path / "local"), non_persistent_local_ckpt_algo=algorithm)
+    if algorithm == "streamed":
+        monkeypatch.setattr("perdure.checkpoint_io.saving.staging.headroom", lambda *_: 1 << 60)
+    state = state_of(1, 3)
+    save([rank], 1, [state | {"head": state["w0"], "bias": torch.ones(3), "again": state["w0"]}])
+
+
 def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
     monkeypatch.setattr(sharing, "WAIT_S", 0.0)
     group = world("aa")

@@ -9,9 +9,9 @@ from .test_speeds import TIERS, measured
 
 
 @pytest.mark.parametrize(
-    ("local", "durable", "spills"), [("auto", 1000, (130,)), (5, "auto", (125,)), ("auto", "continuous", ())]
+    ("local", "durable", "spills"), [("auto", 1000, (140,)), (5, "auto", (135,)), ("auto", "continuous", ())]
 )
 def test_a_spill_is_a_step_that_the_ranks_will_save(local, durable, spills) -> None:
     job = measured(100, **TIERS | {"non_persistent_save_interval": local, "save_interval": durable})
-    job.shards(103, SaveEvent.FAILED, LOCAL, alone=True, why="ENOSPC, No space left on device", seconds=0.0)
+    job.shards(111, SaveEvent.FAILED, LOCAL, alone=True, why="ENOSPC, No space left on device", seconds=0.0)
     assert job.order("n1").spills == spills
