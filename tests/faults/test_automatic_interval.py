@@ -24,7 +24,7 @@ def after_long_step(self):
     if self._overlap._copy is not None:
         emit("overlapped", perdure.current_round())
     before_update(self)
-    while self._schedule._cadences[saver.Tier.LOCAL]._writing:
+    while self._steps and self._schedule._cadences[saver.Tier.LOCAL]._writing:
         time.sleep(0.005)
 
 saver.Saver.before_update = after_long_step
