@@ -9,19 +9,21 @@ import random
 import shutil
 import signal
 import statistics
+import subprocess
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from itertools import count, islice, pairwise, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from goodput_systems import RANKS, STEP_S, Replace, Setup, System
+from goodput_columns import DDP, DURABLE_BYTES_PER_S, RANKS
+from goodput_systems import Replace, Setup, System
 from harness import Event, Job
 
-STATE_BYTES = 3 * 4 * 4 * 1_001_000
 START_S = 120.0
 POLL_S = 0.05
 CUT_OFF, MIN_CUT_OFF_S = 3.0, 120.0
@@ -54,6 +56,25 @@ def shared_memory_bytes() -> int:
 # ---- running --------------------------------------------------------------------------------------------------
 
 
+@contextmanager
+def slow_storage() -> Iterator[Path]:
+    """Yield a directory whose readers, and whose writers, share `DURABLE_BYTES_PER_S`."""
+    with Job() as server:
+        source, mount = server.folder / "source", server.folder / "slow"
+        source.mkdir()
+        mount.mkdir()
+        options = [f"--read-rate={DURABLE_BYTES_PER_S}", f"--write-rate={DURABLE_BYTES_PER_S}", "--multithreaded"]
+        version = subprocess.run(["bindfs", "--fuse-version"], capture_output=True, text=True, check=False).stdout
+        if "version 2." in version:
+            options += ["-o", "big_writes"]  # or each 4 KiB is a request, and bindfs takes the ranks' CPU time
+        server.essential.append(server.start(["bindfs", "-f", "--no-allow-other", *options, str(source), str(mount)]))
+        try:
+            server.wait_for("mount of bindfs", mount.is_mount, START_S)
+            yield mount
+        finally:
+            subprocess.run(["fusermount", "-uz", mount], capture_output=True, check=False, timeout=START_S)
+
+
 class Watched(NamedTuple):
     """What the benchmark saw of a run: the times of its SIGKILLs, the time of its end, and the peak shared memory."""
 
@@ -67,7 +88,7 @@ def latest_steps(job: Job, after: float) -> dict[int, Event]:
     return {event["rank"]: event for event in job.events("step", after=after)}
 
 
-def watch(job: Job, last_step: int, faults: Iterator[Fault], replace: Replace | None) -> Watched:
+def watch(job: Job, last_step: int, step_s: float, faults: Iterator[Fault], replace: Replace | None) -> Watched:
     """Kill ranks on schedule until the training has finished, has failed or is cut off.
 
     A fault that is due during a recovery waits until all ranks have finished a step, so a slow system still advances.
@@ -80,7 +101,7 @@ def watch(job: Job, last_step: int, faults: Iterator[Fault], replace: Replace | 
         now = time.monotonic()
         peak_bytes = max(peak_bytes, shared_memory_bytes())
         progressed = max([progressed, *(event["t"] for event in job.events("step", after=progressed))])
-        if now - began > max(CUT_OFF * last_step * STEP_S, MIN_CUT_OFF_S) or now - progressed > STALL_S:
+        if now - began > max(CUT_OFF * last_step * step_s, MIN_CUT_OFF_S) or now - progressed > STALL_S:
             break
         if any(process.poll() for process in job.essential):
             break
@@ -104,19 +125,24 @@ def victim(job: Job, rank: int, kills: Sequence[float], last_step: int) -> int |
     return steps[rank]["pid"] if Path(f"/proc/{steps[rank]['pid']}").exists() else None
 
 
-def run(
-    system: System, steps: list[int], wait_s: float, mtbf_s: float, seed: int, interval: int, logs: Path | None = None
-) -> dict[str, Any]:
+def run(system: System, setup: Setup, mtbf_s: float, seed: int, logs: Path | None = None) -> dict[str, Any]:
     """Run the training once, and return its record for the results file. Its output and events are copied to `logs`."""
-    slow_s = max(steps) * STEP_S / 0.7
+    steps, workload = setup.steps, setup.workload
+    slow_s = max(steps) * workload.step_s / 0.7
     expected = len(list(takewhile(lambda fault: fault.at_s < slow_s, schedule(mtbf_s, seed))))
     idle_bytes = shared_memory_bytes()
-    with tempfile.TemporaryDirectory(prefix="perdure-bench-", dir="/dev/shm") as checkpoints, Job() as job:
-        replace = system.start(job, Setup(steps, wait_s, interval, expected, Path(checkpoints)))
+    with (
+        tempfile.TemporaryDirectory(prefix="perdure-bench-", dir="/dev/shm") as checkpoints,
+        slow_storage() if workload.durable_interval else nullcontext() as durable,
+        Job() as job,
+    ):
+        replace = system.start(job, setup._replace(faults=expected, checkpoints=Path(checkpoints), durable=durable))
         faults = islice(schedule(mtbf_s, seed), expected if system.uses_up_spares else None)
-        watched = watch(job, max(steps), faults, replace)
+        watched = watch(job, max(steps), workload.step_s, faults, replace)
         events, log = job.events(), read_log(job.folder / "run" / "perdure.jsonl")
-        record = account(events, watched.kills, watched.ended, steps)
+        record = account(events, watched.kills, watched.ended, steps, workload.step_s)
+        if durable is not None:
+            record["durable_checkpoints"] = len([*durable.glob("*.pt"), *durable.glob("iter_???????")])
         if logs is not None:
             logs.mkdir(parents=True, exist_ok=True)
             for path in (job.events_file, *job.folder.glob("*.log")):
@@ -124,7 +150,7 @@ def run(
         if record["cut_off"]:
             record["output"] = job.tail()
     record["recoveries"] = [parts for kill in watched.kills if (parts := timeline(events, log, kill))]
-    record["shared_memory_copies"] = round((watched.peak_bytes - idle_bytes) / RANKS / STATE_BYTES, 2)
+    record["shared_memory_copies"] = round((watched.peak_bytes - idle_bytes) / RANKS / workload.rank_bytes, 2)
     return record
 
 
@@ -143,14 +169,16 @@ def finished_at(steps: Sequence[Event], step: int) -> float:
     return max({event["rank"]: event["t"] for event in reversed(steps) if event["step"] == step}.values())
 
 
-def account(events: Sequence[Event], kills: Sequence[float], ended: float, marks: Sequence[int]) -> dict[str, Any]:
+def account(
+    events: Sequence[Event], kills: Sequence[float], ended: float, marks: Sequence[int], step_s: float = DDP.step_s
+) -> dict[str, Any]:
     """Evaluate a run's events, which are in time order.
 
     Returns:
         `reached`: for each step in `marks` at which all ranks reported their weights, the seconds until the last report
         and the distinct digests. `recomputed`: how often a step that all ranks had finished was finished again.
-        `step_ms`: the mean time of the steps without a fault, checkpoints included. `cut_off`: the seconds and the
-        step at which an unfinished run ended.
+        `step_ms`: the mean time of the steps without a fault, checkpoints included, and `median_step_ms` their median.
+        `cut_off`: the seconds and the step at which an unfinished run ended.
     """
     steps = [event for event in events if event["kind"] == "step"]
     began = finished_at(steps, 1)
@@ -167,12 +195,13 @@ def account(events: Sequence[Event], kills: Sequence[float], ended: float, marks
     repeats = (min(times[step, rank] for rank in range(RANKS)) - 1 for step in {step for step, _ in times})
     pairs = pairwise(event for event in steps if event["rank"] == 0)
     gaps = [(before["t"], after["t"]) for before, after in pairs if after["step"] == before["step"] + 1]
-    quiet = [until - since for since, until in gaps if not any(since - STEP_S < kill < until for kill in kills)]
+    quiet = [until - since for since, until in gaps if not any(since - step_s < kill < until for kill in kills)]
     return {
         "reached": reached,
         "faults_at_s": [round(kill - began, 2) for kill in kills],
         "recomputed": sum(max(repeat, 0) for repeat in repeats),
         "step_ms": round(1e3 * statistics.mean(quiet), 2) if quiet else None,
+        "median_step_ms": round(1e3 * statistics.median(quiet), 2) if quiet else None,
         "cut_off": None
         if str(max(marks)) in reached
         else {"seconds": round(ended - began, 3), "step": steps[-1]["step"]},

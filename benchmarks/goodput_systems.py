@@ -1,6 +1,6 @@
 """Starts the training under each system that `goodput.py` compares, with the settings that suit the system best.
 
-All checkpoints go to tmpfs. A system with periodic checkpoints saves at Young and Daly's interval for the fault rate.
+The checkpoints for recovery go to tmpfs. A peer saves them at Young and Daly's interval for the fault rate.
 """
 
 import math
@@ -11,13 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from goodput_columns import DDP, RANKS, Column, Workload
 from harness import PEERS, PERDURE, Job, free_port
 from peer_packages import LM_RESILIENCY, NVRX, TORCHFT, Package, python_path
 
-RANKS = 2
-STEP_S = 0.2
-LOCAL_INTERVAL = 100
-"""Steps between perdure's periodic checkpoints with `round.update`, which needs them only as a fallback."""
+RARE_INTERVAL = 100
+"""Steps between checkpoints that are only a precaution: without faults, or beside perdure's rescues."""
 
 
 class Setup(NamedTuple):
@@ -25,19 +24,28 @@ class Setup(NamedTuple):
 
     steps: the steps after which the trainers report their weights. The greatest is the last step.
     wait_s: the fixed wait in each forward pass.
-    interval: the steps between checkpoints.
+    interval: the steps between checkpoints, or 0 to leave that to the system.
     faults: the number of faults in a run at 70 % goodput, for a system that needs a hot spare for each.
+    checkpoints, durable: the directories on tmpfs and on slow storage. `goodput_run.run` sets these and `faults`.
     """
 
+    workload: Workload
     steps: list[int]
     wait_s: float
-    interval: int
-    faults: int
-    checkpoints: Path
+    interval: int = 0
+    faults: int = 0
+    checkpoints: Path | None = None
+    durable: Path | None = None
 
     def trainer(self, job: Job, name: str, *more: str) -> list[str]:
         """Return the trainer's script and its arguments."""
-        arguments = [f"--events={job.events_file}", f"--wait={self.wait_s}", f"--interval={self.interval}", *more]
+        workload = self.workload
+        arguments = [f"--events={job.events_file}", f"--wait={self.wait_s * workload.waits}", *more]
+        arguments += [f"--width={workload.width}", f"--layers={workload.layers}", f"--interval={self.interval}"]
+        if workload.is_sharded:
+            arguments += ["--sharded"]
+        if self.durable is not None:
+            arguments += [f"--durable={self.durable}", f"--durable-interval={workload.durable_interval}"]
         arguments += [f"--checkpoints={self.checkpoints}", "--steps", *map(str, self.steps)]
         return [str(PEERS / f"goodput_{name}.py"), *arguments]
 
@@ -49,8 +57,9 @@ Replace = Callable[[int], None]
 class System(NamedTuple):
     """A system that is compared.
 
-    save_cost_s: the training time that one periodic checkpoint costs, if the system recovers from those.
+    save_cost_s: the training time that a periodic checkpoint of `DDP` costs, if the system recovers from those.
     uses_up_spares: whether it never replaces a process. It then gets no more faults than it has hot spares.
+    needs_replicas: whether it recovers only from a rank with the same state.
     """
 
     label: str
@@ -58,12 +67,19 @@ class System(NamedTuple):
     save_cost_s: float | None = None
     package: Package | None = None
     uses_up_spares: bool = False
+    needs_replicas: bool = False
 
-    def interval(self, mtbf_s: float) -> int:
-        """Return Young and Daly's checkpoint interval in steps. An `mtbf_s` of 0 means no faults."""
-        if self.save_cost_s is None or not mtbf_s:
-            return LOCAL_INTERVAL
-        return max(round(math.sqrt(2 * self.save_cost_s * mtbf_s) / STEP_S), 1)
+    def can_run(self, workload: Workload) -> bool:
+        return not (self.needs_replicas and workload.is_sharded)
+
+    def interval(self, column: Column) -> int:
+        """Return Young and Daly's checkpoint interval in steps, or 0 if the system needs none."""
+        if self.save_cost_s is None:
+            return 0
+        if not column.mtbf_s:
+            return RARE_INTERVAL
+        cost_s = self.save_cost_s * column.workload.rank_bytes / DDP.rank_bytes
+        return max(round(math.sqrt(2 * cost_s * column.mtbf_s) / column.workload.step_s), 1)
 
 
 def start_ranks(job: Job, command: list[str], processes: int, **environment: str) -> None:
@@ -78,14 +94,18 @@ def plain(job: Job, setup: Setup) -> None:
 
 
 def perdure(job: Job, setup: Setup, save_interval: str | None = None) -> None:
-    """Start perdure with one hot spare. With `save_interval`, the trainer does not call `round.update`."""
+    """Start perdure with one hot spare. With `save_interval`, the trainer has a loop of its own and no rescues."""
     options = [f"--nproc={RANKS + 1}", f"--active-world-size={RANKS}", "--granularity=rank"]
     if save_interval is None:
         options += [f"--non-persistent-local-ckpt-dir={setup.checkpoints}"]
-        options += [f"--non-persistent-save-interval={setup.interval}"]
+        interval = setup.interval or (RARE_INTERVAL if setup.workload == DDP else "auto")
+        options += [f"--non-persistent-save-interval={interval}"]
+        if setup.durable is not None:
+            options += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
     else:
-        options += [f"--save={setup.checkpoints}", f"--save-interval={save_interval}", "--most-recent-k=2"]
-    trainer = setup.trainer(job, "perdure", f"--update={int(save_interval is None)}")
+        directory = setup.durable or setup.checkpoints
+        options += [f"--save={directory}", f"--save-interval={save_interval}", "--most-recent-k=2"]
+    trainer = setup._replace(durable=None).trainer(job, "perdure", f"--rescue={int(save_interval is None)}")
     run = [*PERDURE, "run", f"--run-dir={job.folder / 'run'}", *options, "--", sys.executable, *trainer]
     job.essential.append(job.start(run))
 
@@ -137,7 +157,8 @@ def torchft(job: Job, setup: Setup) -> Replace:
     job.essential.append(job.start([*lighthouse, "--heartbeat_timeout_ms=500"], **environment))
 
     def start_spare() -> subprocess.Popen[bytes]:
-        return job.start([sys.executable, *setup.trainer(job, "torchft")], commands=True, **environment)
+        timeout = f"--timeout={max(2, 4 * setup.workload.step_s)}"  # the survivor waits for the new replica's model
+        return job.start([sys.executable, *setup.trainer(job, "torchft", timeout)], commands=True, **environment)
 
     def assign(rank: int) -> None:
         commands = spares.pop(0).stdin
@@ -159,7 +180,7 @@ def torchft(job: Job, setup: Setup) -> Replace:
 PLAIN = System("no fault tolerance", plain)
 SYSTEMS = {
     "perdure": System("perdure", perdure),
-    "torchft": System("torchft 0.2.0", torchft, package=TORCHFT),
+    "torchft": System("torchft 0.2.0", torchft, package=TORCHFT, needs_replicas=True),
     "nvrx": System("NVRx 0.7.0, in process", nvrx_in_process, 0.06, NVRX, uses_up_spares=True),
     "ft_launcher": System("NVRx 0.7.0, ft_launcher", ft_launcher, 0.06, NVRX),
     "lm-resiliency": System("lm-resiliency 0.2.0", lm_resiliency, 0.02, LM_RESILIENCY),

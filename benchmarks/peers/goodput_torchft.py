@@ -20,7 +20,6 @@ from goodput_training import Training, parse_options
 from torchft.checkpointing.pg_transport import PGTransport
 
 RANKS = 2
-TIMEOUT = timedelta(seconds=2)
 
 
 class TolerantDataParallel(torchft.DistributedDataParallel):
@@ -48,12 +47,13 @@ def load_generator(training: Training, step: int) -> None:
 
 
 def main() -> None:
-    options = parse_options()
+    options = parse_options(timeout=float)
+    timeout = timedelta(seconds=options.timeout)
     events = Events(options.events)
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     events.emit("imported")
     training = Training(options, events, int(sys.stdin.readline()))
-    group = torchft.ProcessGroupGloo(timeout=TIMEOUT)
+    group = torchft.ProcessGroupGloo(timeout=timeout)
     manager = torchft.Manager(
         pg=group,
         load_state_dict=training.load_state_dict,
@@ -61,14 +61,14 @@ def main() -> None:
         min_replica_size=RANKS,
         use_async_quorum=False,  # otherwise a new replica contributes no gradients to its first step
         init_sync=False,
-        checkpoint_transport=PGTransport(group, timeout=TIMEOUT, device=torch.device("cpu")),
+        checkpoint_transport=PGTransport(group, timeout=timeout, device=torch.device("cpu")),
         store_addr="127.0.0.1",
         store_port=store.port,
         rank=0,
         world_size=1,
         hostname="127.0.0.1",
         replica_id=f"replica{training.rank}",
-        timeout=TIMEOUT,
+        timeout=timeout,
     )
     training.build(partial(TolerantDataParallel, manager))
     if not generator_file(training, 0).exists():

@@ -1,7 +1,7 @@
 """The training that `goodput.py` runs under every system, so that the systems differ in nothing else.
 
-The model has four million parameters, which makes 48 MB with AdamW's moments. Each rank draws its batches and dropout
-masks from its own random stream, so the final weights are right only if every rank's generator was restored.
+Each rank draws its batches and dropout masks from its own random stream, so the final weights are right only if every
+rank's generator was restored.
 """
 
 import argparse
@@ -12,12 +12,17 @@ from typing import Any
 
 import torch
 import torch._dynamo  # the first optimizer imports this, which would take a hot spare a second
+import torch.distributed as dist
 import xxhash
 from events import Events
+from goodput_durable import WRITER
 from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 
-WIDTH, LAYERS, BATCH = 1000, 4, 4
+BATCH = 4
 
 
 def parse_options(**more: Any) -> argparse.Namespace:
@@ -28,6 +33,11 @@ def parse_options(**more: Any) -> argparse.Namespace:
     parser.add_argument("--wait", type=float, required=True, help="seconds that the forward pass waits")
     parser.add_argument("--checkpoints", type=Path, required=True)
     parser.add_argument("--interval", type=int, required=True, help="steps between checkpoints")
+    parser.add_argument("--width", type=int, required=True)
+    parser.add_argument("--layers", type=int, required=True)
+    parser.add_argument("--sharded", action="store_true", help="use FSDP2 instead of DDP")
+    parser.add_argument("--durable", type=Path, help="also save to this directory")
+    parser.add_argument("--durable-interval", type=int)
     for name, kind in more.items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=kind, required=True)
     torch.set_num_threads(1)
@@ -50,9 +60,16 @@ class Training:
         """Build the model and the optimizer. Call this once the process group exists."""
         self.report("joined")
         torch.manual_seed(0)
-        blocks = [(nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Dropout(0.1)) for _ in range(LAYERS)]
+        width = self.options.width
+        blocks = [(nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1)) for _ in range(self.options.layers)]
         self.model = nn.Sequential(*(layer for block in blocks for layer in block))
-        self.parallel = parallelize(self.model, gradient_as_bucket_view=True)
+        if self.options.sharded:
+            mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+            for linear, *_ in blocks:
+                fully_shard(linear, mesh=mesh)
+            self.parallel = fully_shard(self.model, mesh=mesh)
+        else:
+            self.parallel = parallelize(self.model, gradient_as_bucket_view=True)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
         torch.manual_seed(1 + self.rank)
         self.report("built")
@@ -66,7 +83,7 @@ class Training:
     def forward(self) -> Tensor:
         """Return the loss of the next batch. All random numbers of a step are drawn here."""
         self.optimizer.zero_grad()
-        batch = torch.randn(BATCH, WIDTH)
+        batch = torch.randn(BATCH, self.options.width)
         loss: Tensor = nn.functional.mse_loss(self.parallel(batch), batch)
         time.sleep(self.options.wait)  # stands for the time in which the host waits for a GPU
         return loss
@@ -74,18 +91,28 @@ class Training:
     def finished(self, step: int) -> None:
         self.report("step", step=step)
         self.report_weights(step)
+        if self.options.durable and self.rank == 0 and step % self.options.durable_interval == 0:
+            WRITER.save(self.state_dict(), self.options.durable / f"{step}.pt")
 
     def report_weights(self, step: int) -> None:
         if step in self.options.steps:
             digest = xxhash.xxh3_128()
-            for parameter in self.model.parameters():
+            for parameter in self.local(list(self.model.parameters())):
                 digest.update(parameter.detach().numpy().data)
             self.report("weights", step=step, digest=digest.hexdigest())
 
+    def local(self, tree: Any) -> Any:
+        """Replace each sharded tensor by this rank's shard."""
+        return tree_map_only(DTensor, DTensor.to_local, tree) if self.options.sharded else tree
+
     def state_dict(self) -> dict[str, Any]:
-        """Return the state that is equal on all ranks."""
-        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
+        """Return this rank's part of the model and the optimizer."""
+        return self.local({"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        if isinstance(first := next(self.model.parameters()), DTensor):
+            layout = first.device_mesh, first.placements
+            state = {name: state[name] for name in ("model", "optimizer")}
+            state = tree_map_only(Tensor, lambda each: DTensor.from_local(each, *layout) if each.ndim else each, state)
         self.model.load_state_dict(state["model"])
         self.optimizer.load_state_dict(state["optimizer"])

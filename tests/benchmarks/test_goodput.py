@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 import pytest
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
-UNDISTURBED = {"5": {"seconds": 4.0, "digests": ["right"]}}
+REFERENCE = {"seconds": 4.0, "digests": ["right"]}
 
 
 @pytest.fixture
@@ -39,14 +39,21 @@ def events_with_a_fault(digest: str = "right") -> list[dict[str, Any]]:
     return events + both(9.0, "weights", step=5, digest=digest)
 
 
+def recorded(goodput: ModuleType, system: str, events: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a run as the first format of the results file has it."""
+    run = {"system": system, "label": system, "mtbf_s": 10, "steps": 5}
+    return run | goodput.goodput_run.account(events, [4.1], 11.0, [5])
+
+
 def evaluated(goodput: ModuleType, system: str, events: list[dict[str, Any]]) -> dict[str, Any]:
-    run = {"system": system, "mtbf_s": 10, "steps": 5, **goodput.goodput_run.account(events, [4.1], 11.0, [5])}
-    return goodput.evaluate(run, UNDISTURBED)
+    return goodput.evaluate(recorded(goodput, system, events) | {"workload": "ddp", "seed": 0, "reference": REFERENCE})
 
 
+@pytest.mark.parametrize("name", ["ddp", "fsdp", "large", "slow"])
 @pytest.mark.parametrize("mtbf_s", [10, 30, 120])
-def test_each_training_has_as_many_faults_as_its_label_promises(goodput: ModuleType, mtbf_s: int) -> None:
-    duration_s = goodput.STEPS[mtbf_s] * goodput.STEP_S
+def test_each_training_has_as_many_faults_as_its_label_promises(goodput: ModuleType, name: str, mtbf_s: int) -> None:
+    column = goodput.COLUMNS[name]._replace(mtbf_s=mtbf_s)
+    duration_s = column.steps * column.workload.step_s
     faults, again, other = (list(islice(goodput.goodput_run.schedule(mtbf_s, seed), 20)) for seed in (0, 0, 1))
     assert faults == again != other
     assert sum(fault.at_s < duration_s for fault in faults) == duration_s / mtbf_s >= 1
@@ -74,13 +81,43 @@ def test_the_parts_of_a_recovery_add_up(goodput: ModuleType) -> None:
     assert parts == {**restart, "process group": 100, "model": 200, "restore": 200, "first step": 1000}
 
 
-def test_the_chart_sorts_the_systems_and_marks_wrong_weights(goodput: ModuleType) -> None:
-    slower = evaluated(goodput, "perdure", events_with_a_fault("wrong"))
-    faster = evaluated(goodput, "torchrun", events_with_a_fault()) | {"goodput": 0.75}
-    skipped = {"system": "torchft", "mtbf_s": 10, "problem": "skipped"}
-    chart = ElementTree.fromstring(goodput.goodput_chart.draw([slower, faster, skipped]))
+def test_an_invocation_adds_only_the_missing_runs_to_a_file_of_the_first_format(
+    goodput: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path, started = tmp_path / "results.json", []
+    runs = [recorded(goodput, "perdure", events_with_a_fault()) | {"shared_memory_copies": 2}]
+    path.write_text(json.dumps({"method": {"seed": 1, "wait_s": 0.16}, "undisturbed": {"5": REFERENCE}, "runs": runs}))
+
+    def run(system: Any, setup: Any, mtbf_s: float, seed: int, logs: object = None) -> dict[str, Any]:
+        started.append((system.label, setup.workload.name, mtbf_s, seed))
+        return goodput.goodput_run.account(events_with_a_fault(), [], 11.0, [5]) | {"shared_memory_copies": 2}
+
+    def invoke(options: str) -> list[Any]:
+        started.clear()
+        monkeypatch.setattr(sys, "argv", ["goodput.py", f"--results={path}", "--steps=5", *options.split()])
+        assert goodput.main() == 0
+        return started
+
+    monkeypatch.setattr(goodput.goodput_run, "run", run)
+    monkeypatch.setattr(goodput, "isolate_network", lambda: None)
+    missing = invoke("--systems perdure --columns ddp --seeds 0 1 --missing --keep-reference")
+    assert missing == [("perdure", "ddp", 10, 0)]
+    assert invoke("--systems torchft --columns fsdp") == []
+    again = invoke("--systems perdure --mtbf 10 --seed 0")
+    assert again == [("no fault tolerance", "ddp", 0, 0), ("perdure", "ddp", 10, 0)]
+    assert "75.0% (50.0 to 100.0)" in capsys.readouterr().out  # seed 1 keeps its own reference
+
+
+def test_the_chart_sorts_the_systems_by_median_and_marks_wrong_weights_of_any_seed(goodput: ModuleType) -> None:
+    right, wrong = (evaluated(goodput, "perdure", events_with_a_fault(digest)) for digest in ("right", "wrong"))
+    rows = [right, wrong | {"seed": 1, "goodput": 0.4}, right | {"seed": 2, "goodput": 0.9}]
+    rows += [right | {"workload": "fsdp"}, right | {"system": "torchft", "goodput": 0.75}]
+    rows += [{"system": "nvrx", "workload": "ddp", "mtbf_s": 10, "problem": "skipped"}]
+    chart = ElementTree.fromstring(goodput.goodput_chart.draw(goodput.summarize(rows)))
     texts = [each.text for each in chart.findall("{*}text")]
-    assert texts[-5:] == ["torchrun + DCP", "perdure", "SIGKILL every 10 s", "75.0%", "50.0%*"]
+    assert texts[3:5] == ["torchft 0.2.0", "perdure"]
+    assert texts[5:11] == ["DDP", "SIGKILL every 10 s", "75.0%", "one run", "50.0%*", "40.0 to 90.0"]
+    assert texts[11:] == ["FSDP2", "SIGKILL every 10 s", "needs replicas", "50.0%", "one run"]
     widths = {each.get("class"): float(each.attrib["width"]) for each in chart.findall("{*}rect")}
     assert (widths["peer"], widths["ours"]) == pytest.approx((0.75 * widths["track"], 0.5 * widths["track"]), abs=0.1)
 
@@ -88,7 +125,7 @@ def test_the_chart_sorts_the_systems_and_marks_wrong_weights(goodput: ModuleType
 @pytest.mark.slow
 def test_a_short_training_under_perdure_ends_with_the_undisturbed_weights(tmp_path: Path) -> None:
     """This seed's faults are due after 2.1 and 17 s. The waits in the steps alone take longer than the first."""
-    options = ["--systems=perdure:2", "--mtbf=10", "--seed=290", "--steps=16", f"--results={tmp_path / 'results.json'}"]
+    options = ["--systems=perdure", "--mtbf=10", "--seed=290", "--steps=16", f"--results={tmp_path / 'results.json'}"]
     command = [sys.executable, str(BENCHMARKS / "goodput.py"), "--json", *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
