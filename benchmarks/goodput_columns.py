@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 RANKS = 2
-DURABLE_BYTES_PER_S = 20_000_000
+DURABLE_BYTES_PER_S = 10_000_000
 
 
 class Workload(NamedTuple):
@@ -32,8 +32,8 @@ class Workload(NamedTuple):
 
 DDP = Workload("ddp", "DDP", 200)
 FSDP = Workload("fsdp", "FSDP2", 120, step_s=0.25, is_sharded=True)
-LARGE = Workload("large", "480 MB of state", 30, step_s=1.0, waits=3, width=2000, layers=10)
-SLOW = Workload("slow", "Slow storage", 150, durable_interval=25)
+LARGE = Workload("large", "480 MB of state", 30, step_s=1.0, waits=4, width=2000, layers=10)
+SLOW = Workload("slow", "Slow storage", 150, durable_interval=40)
 WORKLOADS = {each.name: each for each in (DDP, FSDP, LARGE, SLOW)}
 
 

@@ -1,6 +1,6 @@
 """Starts the training under each system that `goodput.py` compares, with the settings that suit the system best.
 
-The checkpoints for recovery go to tmpfs. A peer saves them at Young and Daly's interval for the fault rate.
+The checkpoints for recovery go to tmpfs. A system saves them at Young and Daly's interval for the fault rate.
 """
 
 import math
@@ -16,7 +16,7 @@ from harness import PEERS, PERDURE, Job, free_port
 from peer_packages import LM_RESILIENCY, NVRX, TORCHFT, Package, python_path
 
 RARE_INTERVAL = 100
-"""Steps between checkpoints that are only a precaution: without faults, or beside perdure's rescues."""
+"""Steps between checkpoints in a run without faults."""
 
 
 class Setup(NamedTuple):
@@ -60,6 +60,8 @@ class System(NamedTuple):
     save_cost_s: the training time that a periodic checkpoint of `DDP` costs, if the system recovers from those.
     uses_up_spares: whether it never replaces a process. It then gets no more faults than it has hot spares.
     needs_replicas: whether it recovers only from a rank with the same state.
+    fallback_share: the share of faults that need a periodic checkpoint although the dead rank has a replica. If this
+        is below 1, the system chooses its own interval for a sharded model.
     """
 
     label: str
@@ -68,18 +70,19 @@ class System(NamedTuple):
     package: Package | None = None
     uses_up_spares: bool = False
     needs_replicas: bool = False
+    fallback_share: float = 1.0
 
     def can_run(self, workload: Workload) -> bool:
         return not (self.needs_replicas and workload.is_sharded)
 
     def interval(self, column: Column) -> int:
         """Return Young and Daly's checkpoint interval in steps, or 0 if the system needs none."""
-        if self.save_cost_s is None:
+        if self.save_cost_s is None or (self.fallback_share < 1 and column.workload.is_sharded):
             return 0
         if not column.mtbf_s:
             return RARE_INTERVAL
         cost_s = self.save_cost_s * column.workload.rank_bytes / DDP.rank_bytes
-        return max(round(math.sqrt(2 * cost_s * column.mtbf_s) / column.workload.step_s), 1)
+        return max(round(math.sqrt(2 * cost_s * column.mtbf_s / self.fallback_share) / column.workload.step_s), 1)
 
 
 def start_ranks(job: Job, command: list[str], processes: int, **environment: str) -> None:
@@ -98,10 +101,11 @@ def perdure(job: Job, setup: Setup, save_interval: str | None = None) -> None:
     options = [f"--nproc={RANKS + 1}", f"--active-world-size={RANKS}", "--granularity=rank"]
     if save_interval is None:
         options += [f"--non-persistent-local-ckpt-dir={setup.checkpoints}"]
-        interval = setup.interval or (RARE_INTERVAL if setup.workload == DDP else "auto")
-        options += [f"--non-persistent-save-interval={interval}"]
+        interval = setup.interval
         if setup.durable is not None:
             options += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
+            interval = min(interval, setup.workload.durable_interval // 2)  # local checkpoints must be more frequent
+        options += [f"--non-persistent-save-interval={interval or 'auto'}"]
     else:
         directory = setup.durable or setup.checkpoints
         options += [f"--save={directory}", f"--save-interval={save_interval}", "--most-recent-k=2"]
@@ -179,7 +183,7 @@ def torchft(job: Job, setup: Setup) -> Replace:
 
 PLAIN = System("no fault tolerance", plain)
 SYSTEMS = {
-    "perdure": System("perdure", perdure),
+    "perdure": System("perdure", perdure, 0.04, fallback_share=0.05),
     "torchft": System("torchft 0.2.0", torchft, package=TORCHFT, needs_replicas=True),
     "nvrx": System("NVRx 0.7.0, in process", nvrx_in_process, 0.06, NVRX, uses_up_spares=True),
     "ft_launcher": System("NVRx 0.7.0, ft_launcher", ft_launcher, 0.06, NVRX),

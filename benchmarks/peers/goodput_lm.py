@@ -12,7 +12,10 @@ import torch.distributed as dist
 from events import Events
 from goodput_training import Training, parse_options
 from lm_resiliency import InMemoryCkptConfig, enable_resiliency
+from lm_resiliency.checkpointing import manager
 
+# After a kill during a replication, the survivor would wait 10 s for the dead rank before it flushes.
+manager._FLUSH_REPLICATION_TIMEOUT_S = 0.1
 # If Megatron is installed, each process would spend 3 s importing it for its first checkpoint.
 sys.modules["megatron"] = None  # type: ignore[assignment]
 
