@@ -26,35 +26,47 @@ _Memory = ctypes.c_char * _ADDRESSES
 def sample(tensors: Sequence[Tensor]) -> bytes:
     """Return the samples of plain dense tensors, which must have their storage."""
     spans: list[int] = []
+    others: list[Tensor] = []
+    for each in tensors:
+        if each.is_cpu and each.is_contiguous():
+            spans += each.data_ptr(), each.nbytes, each.itemsize
+        else:
+            others.append(each)
+    pieces = _read_views(others) if others else []
+    return b"".join([*pieces, *(_read(*places) for places in _host_places(tuple(spans)))])
+
+
+def _read_views(tensors: Sequence[Tensor]) -> list[bytes]:
     views: dict[object, list[Tensor]] = {}
     with torch.no_grad():
         for each in tensors:
-            if each.is_cpu and each.is_contiguous():
-                spans += each.data_ptr(), each.numel(), each.itemsize
-            else:
-                view = each.as_strided(*_layout(each.shape, each.stride()))
-                views.setdefault((each.device, each.dtype), []).append(view)
-        pieces = read_bytes([torch.cat(group) for group in views.values()])
-    return b"".join([*pieces, *(_read(size, addresses) for size, addresses in _host_places(tuple(spans)))])
+            view = each.as_strided(*_layout(each.shape, each.stride()))
+            views.setdefault((each.device, each.dtype), []).append(view)
+        return read_bytes([torch.cat(group) for group in views.values()])
 
 
 @lru_cache(maxsize=4)
 def _host_places(spans: tuple[int, ...]) -> list[tuple[int, Any]]:
-    """Return, for each element size, the addresses to read.
+    """Return pairs of a word size and the indices of the words to read. A word is an element, if all are aligned.
 
-    spans: the address, the number of elements and the element size of each tensor in turn.
+    spans: the address, the size in bytes and the element size of each tensor in turn.
     """
     by_size: dict[int, list[Any]] = {}
-    for address, count, size in zip(spans[::3], spans[1::3], spans[2::3], strict=True):
-        if count:
-            by_size.setdefault(size, []).append(np.arange(address, address + count * size, _spacing(count) * size))
-    return [(size, np.concatenate(pieces)) for size, pieces in by_size.items()]
+    for address, length, size in zip(spans[::3], spans[1::3], spans[2::3], strict=True):
+        if length:
+            by_size.setdefault(size, []).append(np.arange(address, address + length, _spacing(length // size) * size))
+    places: list[tuple[int, Any]] = []
+    for size, pieces in by_size.items():
+        addresses: Any = np.concatenate(pieces)
+        word = 1 if (addresses % size).any() else size
+        places.append((word, (addresses[:, None] // word + np.arange(size // word) - 1).ravel()))
+    return places
 
 
-def _read(size: int, addresses: Any) -> bytes:
-    """Index an array over the address space, from address 1. It gets no name, because printing it would crash."""
+def _read(word: int, indices: Any) -> bytes:
+    """Index an array over the address space, from its second word. It gets no name, because printing it would crash."""
     array: Any = np.ndarray
-    return array((_ADDRESSES - size,), f"V{size}", _Memory.from_address(1), strides=(1,))[addresses - 1].tobytes()
+    return array((_ADDRESSES // word,), f"V{word}", _Memory.from_address(word)).take(indices).tobytes()
 
 
 @lru_cache(maxsize=4096)

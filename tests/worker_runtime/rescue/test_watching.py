@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from perdure.worker_runtime.rescue.sampling import sample
 from perdure.worker_runtime.rescue.snapshot import Snapshot
 from perdure.worker_runtime.rescue.watching import TensorWatch
 
@@ -31,6 +32,13 @@ def test_a_write_through_data_is_found(kind):
     assert not watch.changed(snapshot)
     tensor.data.fill_(1)
     assert watch.changed(snapshot)
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.bfloat16, torch.float32, torch.complex128])
+@pytest.mark.parametrize("offset", [0, 1])
+def test_the_sample_of_a_short_tensor_is_its_bytes_at_any_alignment(dtype, offset):
+    data = bytes(range(1, 33))
+    assert sample([torch.frombuffer(bytearray(offset) + data, dtype=dtype, offset=offset)]) == data
 
 
 def test_a_sample_covers_the_last_rows_and_stays_inside_its_view():
