@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.messages.agent_rank import Imported, Importing, Step
+from ...shared.late_imports import LATE_MODULES
 
 LATE_NAMES = frozenset(
     {
@@ -33,13 +34,7 @@ LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
 BASE = frozenset({"numpy", "torch"})
 """Packages that are preloaded whenever the ranks use them, regardless of the `preload` setting."""
 OURS = ("perdure.worker_runtime.rank.entry",)
-WITH_TORCH = (
-    "numpy",
-    "torch.distributed",
-    "torch._dynamo",
-    "perdure.checkpoint_io.api.checkpointer",
-    "perdure.worker_runtime.rescue.updates",
-)
+WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo", *LATE_MODULES)
 """Modules preloaded with torch, which ranks import on first use. Every optimizer needs torch._dynamo (800 modules)."""
 AUTO = "auto"
 
