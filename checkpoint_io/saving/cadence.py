@@ -108,7 +108,7 @@ class Cadence:
 
     def after(self, due: DueStep, now: float, rate: FaultRate, ranks: int) -> DueStep:
         """Return the next step at which the ranks save or poll. Called when `due` is reached, before it is saved."""
-        step_s = max((now - self._since) / max(due.step - self._step, 1), 1e-6)
+        step_s = max((now - self._since) / (due.step - self._step), 1e-6) if due.step > self._step else 0.0
         self._step, self._since = due.step, now
         if due.saved:
             self._saved_at = due.step
@@ -117,10 +117,10 @@ class Cadence:
         return self._next(due, step_s, rate, ranks)
 
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
-        """Like `after`, when no earlier checkpoint is pending."""
+        """Like `after`, when no earlier checkpoint is pending. step_s: 0 at the first step of a round."""
         if due.saved and not self._durable:
             return DueStep(due.step + 1, saved=False)
-        if not self._durable:
+        if not self._durable or not step_s:
             return DueStep(due.step + self.steps)  # the first checkpoint failed, or the trainer did not save it
         cost = self._cost(step_s, max(self._durable))
         return self._adopt(due, *next_interval(self.steps, cost, rate, ranks, continuous=self._continuous))
@@ -147,7 +147,7 @@ class LocalCadence(Cadence):
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
         if self._failures > 1:
             return DueStep((due.step // RETRY_STEPS + 1) * RETRY_STEPS)
-        if len(self._durable) < MIN_SAVES:
+        if len(self._durable) < MIN_SAVES or not step_s:
             return self._adopt(due, self.steps, "")
         cost = self._cost(step_s, median(self._durable))
         return self._adopt(due, *next_local_interval(self.steps, cost, rate, ranks))

@@ -66,29 +66,34 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
     """Return the new interval in steps and the reason for it, or `steps` and an empty string if it is unchanged."""
     between_s = between_faults_s(rate, ranks)
     wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s, rate.recovery_s)
-    least, wanted = (max(math.ceil(seconds / cost.step_s), 1) for seconds in (cost.durable_s, wanted_s))
+    return _approach(steps, math.ceil(wanted_s / cost.step_s), cost, "" if continuous else _risk(cost, rate, between_s))
+
+
+def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
+    why = f", a checkpoint costs {_time(cost.held_s)} of training, a fault occurs every {_time(between_s)}"
+    return f"{why} ({rate.faults or 'none'} so far)"
+
+
+def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]:
+    least = max(math.ceil(cost.durable_s / cost.step_s), 1)
     new = max(min(wanted, steps * GROWTH), least)
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, ""
-    why = f"a checkpoint is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}"
-    if not continuous:
-        why += f", a checkpoint costs {_time(cost.held_s)} of training, a fault occurs every {_time(between_s)}"
-        why += f" ({rate.faults or 'none'} so far)"
-    return new, why
+    return new, f"a checkpoint is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
 
 
 def next_local_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int) -> tuple[int, str]:
     """Like `next_interval`, but choose every step if that is nearly as good, because it bounds the loss at a fault."""
-    cycle_s = max(between_faults_s(rate, ranks) + rate.recovery_s, cost.step_s)
+    between_s = between_faults_s(rate, ranks)
+    cycle_s = max(between_s + rate.recovery_s, cost.step_s)
 
     def lost_share(interval: float) -> float:
         return cost.held_s / (interval * cost.step_s) + (interval - 1) * cost.step_s / (2 * cycle_s)
 
-    best = max(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s, 1.0)
+    best = max(int(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s), 1)
     allowed = NEARLY_FREE * (1 + TOLERANCE if steps == 1 else 1)
-    if cost.durable_s <= cost.step_s and lost_share(1) - lost_share(best) <= allowed:
-        return 1, f"a checkpoint costs only {_time(cost.held_s)} of training, and a step takes {_time(cost.step_s)}"
-    return next_interval(steps, cost, rate, ranks, continuous=False)
+    is_free = cost.durable_s <= cost.step_s and lost_share(1) - lost_share(best) <= allowed
+    return _approach(steps, 1 if is_free else best, cost, _risk(cost, rate, between_s))
 
 
 def _time(seconds: float) -> str:

@@ -110,12 +110,15 @@ def test_slower_steps_count_as_checkpoint_cost() -> None:
 
 
 def local_saves(held_s: float, write_s: float, rate: FaultRate, failing: range = range(0)) -> list[int]:
-    """Return the saved steps among 2000 of one second. The first checkpoint is slow, because it allocates."""
+    """Return the saved steps among 2000 of one second. The first checkpoint is slow, and a round begins at 900."""
     cadence, due, saves, done_at = LocalCadence(lambda level, text: None), DueStep(1), [], {}
     cadence.begin(1, 1.0)
     for step in range(1, 2000):
         for save in [save for save, at in done_at.items() if at <= step]:
             cadence.settled(save, done_at.pop(save), written=save.step not in failing)
+        if step == 900:
+            due, done_at = DueStep(step), {}
+            cadence.begin(step, float(step))
         if step == due.step:
             saved, due = due.saved, cadence.after(due, float(step), rate, 8)
             if saved:

@@ -118,6 +118,21 @@ def test_tied_weights_of_one_rank_reach_the_durable_tier_through_the_local_one(r
     save([rank], 1, [state | {"head": state["w0"], "bias": torch.ones(3), "again": state["w0"]}])
 
 
+def test_an_overlapped_copy_reuses_the_checksums_of_the_agreement(world, monkeypatch):
+    monkeypatch.setattr("perdure.checkpoint_io.saving.schedule.Schedule.is_dispensable", lambda *_: True)
+    for name, value in {"LEAST_BYTES": 8, "HOST_SHARE": float("inf"), "has_spare_core": bool}.items():
+        monkeypatch.setattr(f"perdure.checkpoint_io.saving.overlap.{name}", value)
+    group, state = world("aa"), {name: each.t() for name, each in state_of(1).items()}
+    for step in (1, 2, 3):
+        for rank in group:
+            rank.saver.before_update()
+        torch._foreach_add_(list(state.values()), 1)
+        with monkeypatch.context() as during_save:
+            during_save.delattr("perdure.checkpoint_io.saving.background_copy.TensorReader")
+            save(group, step, [state] * 2)
+    assert [len(rank.saver._overlap._copy._items) for rank in group] == [6, 6]
+
+
 def test_a_late_rank_omits_what_the_others_have_staged(world, monkeypatch):
     monkeypatch.setattr(sharing, "WAIT_S", 0.0)
     group = world("aa")
