@@ -49,6 +49,8 @@ class Cadence:
         self._continuous = continuous
         self._step, self._since, self._saved_at = 0, 0.0, 0
         """The last due step, the time when it was reached, and the last step that was due for a checkpoint."""
+        self._first_step = 0
+        """The first step of the round, whose time is not measured."""
         self._last = self._saving_s = 0.0
         """When the last step finished, and the seconds spent in `save` since then."""
         self._idle: deque[float] = deque(maxlen=STEPS_REMEMBERED)
@@ -67,7 +69,7 @@ class Cadence:
     def begin(self, step: int, now: float) -> None:
         """Restart the step timing, at the first call of `checkpointer.due` in a round."""
         self._writing.clear()
-        self._step = self._saved_at = step
+        self._step = self._saved_at = self._first_step = step
         self._since = self._last = now
         self._saving_s = 0.0
 
@@ -108,7 +110,7 @@ class Cadence:
 
     def after(self, due: DueStep, now: float, rate: FaultRate, ranks: int) -> DueStep:
         """Return the next step at which the ranks save or poll. Called when `due` is reached, before it is saved."""
-        step_s = max((now - self._since) / (due.step - self._step), 1e-6) if due.step > self._step else 0.0
+        step_s = max((now - self._since) / max(due.step - self._step, 1), 1e-6)
         self._step, self._since = due.step, now
         if due.saved:
             self._saved_at = due.step
@@ -117,10 +119,10 @@ class Cadence:
         return self._next(due, step_s, rate, ranks)
 
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
-        """Like `after`, when no earlier checkpoint is pending. step_s: 0 at the first step of a round."""
+        """Like `after`, when no earlier checkpoint is pending."""
         if due.saved and not self._durable:
             return DueStep(due.step + 1, saved=False)
-        if not self._durable or not step_s:
+        if not self._durable:
             return DueStep(due.step + self.steps)  # the first checkpoint failed, or the trainer did not save it
         cost = self._cost(step_s, max(self._durable))
         return self._adopt(due, *next_interval(self.steps, cost, rate, ranks, continuous=self._continuous))
@@ -147,7 +149,7 @@ class LocalCadence(Cadence):
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
         if self._failures > 1:
             return DueStep((due.step // RETRY_STEPS + 1) * RETRY_STEPS)
-        if len(self._durable) < MIN_SAVES or not step_s:
+        if len(self._durable) < MIN_SAVES or due.step == self._first_step:
             return self._adopt(due, self.steps, "")
         cost = self._cost(step_s, median(self._durable))
         return self._adopt(due, *next_local_interval(self.steps, cost, rate, ranks))
