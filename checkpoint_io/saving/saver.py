@@ -325,7 +325,7 @@ class Saver:
         """Whether an automatic local checkpoint holds a buffer, which must not cost a durable checkpoint."""
         if Tier.DURABLE not in asked.folders or self._settings.non_persistent_save_interval != "auto":
             return False
-        return any(saving.tiers == {Tier.LOCAL} for saving, _ in self._unfinished().values())
+        return any(Tier.DURABLE not in saving.tiers for saving, _ in self._unfinished().values())
 
     def _await_writer(self, wait: Callable[[float], T], stall_s: float, total_s: float = inf) -> T:
         """Call `wait` with a timeout until its result is true, or the writer has not advanced for `stall_s` seconds.
