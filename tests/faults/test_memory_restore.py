@@ -38,7 +38,8 @@ def strike(round, step):
     at, how, rank = FAULTS[round.index] if round.index < len(FAULTS) else (-1, "", 0)
     if at == step:
         set_flag(f"there-{round.index}-{round.rank}")
-        wait_flag(f"there-{round.index}-{1 - rank}" if rank == round.rank else "never", round)
+        for other in range(round.world_size):
+            wait_flag(f"there-{round.index}-{other}" if rank == round.rank else "never", round)
         if how == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         raise ValueError(f"planned for round {round.index}")
@@ -63,6 +64,7 @@ def train(round):
         if round.checkpointer.due(step):
             round.checkpointer.save(step, state)
     reference, optimizer = build()
+    perdure.exact_state(model=reference, optimizer=optimizer)  # for the same order of summation
     for step in range(1, 8):
         backward(reference, step)
         optimizer.step()
@@ -74,18 +76,19 @@ train()
 CASES = {
     "a dead rank's shard, and a second fault": ("fsdp", [(6, "kill", 1), (0, "kill", 0)], 4, {}, [4]),
     "two rescues": ("ddp", [(4, "raise", 0), (6, "kill", 1)], 100, {}, [3, 5]),
-    "two nodes": ("zero", [(6, "kill", 0)], 4, {"nodes": ("n0", "n1"), "nproc": 1}, [4]),
+    "new processes": ("zero", [(6, "kill", 0)], 4, {"restart_mode": "process"}, [4]),
+    "a rescue on two nodes": ("ddp", [(4, "kill", 3)], 100, {"nodes": ("n0", "n1")}, [3]),
 }
 
 
 @pytest.mark.parametrize(("kind", "faults", "interval", "knobs", "resumed"), CASES.values(), ids=CASES)
 def test_the_next_round_does_not_wait_for_the_disk(launch, tmp_path, kind, faults, interval, knobs, resumed):
     here = Path(__file__).parent
-    env = {"FAULTS_SLOW": json.dumps([[999, 999]] * 2), "PYTHONPATH": f"{here / 'injected'}{os.pathsep}{here}"}
+    env = {"FAULTS_SLOW": json.dumps([[999, 999]] * 4), "PYTHONPATH": f"{here / 'injected'}{os.pathsep}{here}"}
     script = f"KIND, FAULTS = {kind!r}, {faults!r}{TRAINER}"
-    job = launch(script, env=env, save=tmp_path / "save", save_interval=interval, **{"nproc": 2, **knobs})
+    job = launch(script, env=env, save=tmp_path / "save", save_interval=interval, nproc=2, **knobs)
     assert job.wait_end(120) == 0, job.output()
     assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, *resumed]
-    assert [each.more["is_exact"] for each in job.events("finished")] == [True, True]
+    assert {each.more["is_exact"] for each in job.events("finished")} == {True}
     assert [each["step"] for each in job.log("checkpoint")] == resumed
     assert job.log("write_wait") == []

@@ -387,3 +387,16 @@ def test_3000_tensors_take_no_fds_and_a_kill_leaves_nothing() -> None:
         process.send_signal(signal.SIGKILL)
         process.communicate(timeout=300)
     assert [name for name in shared_memory() - shared_before if "perdure" in name or f"_{pid}_" in name] == []
+
+
+def test_a_rescue_of_twice_the_size_takes_the_memory_of_both_buffers_and_returns_it(staged: list[Staging]) -> None:
+    small, large = (laid_out({"w": torch.ones(count << 20)})[1] for count in (1, 2))
+    staged.append(pool := Staging(small))
+    assert all(pool.acquire() for _ in range(2))
+    pool.take_back()
+    image = pool.borrow(large)
+    os.pwrite(image.fd, bytes(large.image_bytes), 0)
+    assert sorted(os.fstat(each.fd).st_size for each in pool.images) == [0, large.image_bytes]
+    pool.release(image.index)
+    assert [os.fstat(pool.acquire().fd).st_size for _ in range(2)] == [small.image_bytes] * 2
+    assert os.pread(image.fd, 2, 0) == b"PK"

@@ -1,5 +1,6 @@
 """A streamed shard equals a staged one, and the memory budget decides between them."""
 
+import inspect
 import os
 import threading
 
@@ -7,10 +8,11 @@ import pytest
 import torch
 
 from perdure.checkpoint_io import memory_budget
-from perdure.checkpoint_io.saving import staging, tensor_reader
+from perdure.checkpoint_io.saving import staging, streaming, tensor_reader
 from perdure.checkpoint_io.writer.shard_file import ByteMemory, ShardUnwritable, write_shard
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.host.memory import AvailableMemory
+from perdure.protocol.reports.rescue import RescueOrder
 
 from ..writing import names, tmpfs
 from .test_saver import DEADLINE_S
@@ -50,6 +52,44 @@ def test_a_stream_that_training_has_stopped_waiting_for_is_never_completed(ranks
         if thread.name == "perdure-write":
             thread.join(DEADLINE_S)
     assert names(tmp_path) == []
+
+
+def test_an_interrupted_stream_does_not_remove_the_files_of_a_rescue(ranks, tmp_path, monkeypatch):
+    stuck, thawed, pwrite, state = threading.Event(), threading.Event(), os.pwrite, {"w": torch.ones(9)}
+    rank, first = ranks(tmp_path), []
+
+    def write_slowly(*args):
+        if not first:
+            first.append(threading.current_thread())
+            stuck.set()
+            thawed.wait(DEADLINE_S)
+        elif threading.current_thread() is not first[0]:
+            thawed.set()
+            first[0].join(DEADLINE_S)
+        return pwrite(*args)
+
+    def interrupt(*_):
+        if stuck.is_set():
+            raise InterruptedStream
+
+    def check(transfer, real=streaming.Transfer.check):
+        if inspect.currentframe().f_back.f_code.co_name == "_write":  # the rescue waits for the first stream
+            thawed.set()
+        real(transfer)
+
+    monkeypatch.setattr(staging, "room", lambda: AvailableMemory(0, "the machine"))
+    monkeypatch.setattr(os, "pwrite", write_slowly)
+    monkeypatch.setattr(streaming.Transfer, "check", check)
+    with monkeypatch.context() as patch:
+        patch.setattr(streaming.Transfer, "progress", interrupt)
+        with pytest.raises(InterruptedStream):
+            rank.saver.save(1, state)
+    rank.saver.rescue(RescueOrder(0, 1, (Tier.DURABLE,), limit_s=DEADLINE_S), [0], lambda _: state, [])
+    assert [name for name in names(tmp_path) if name.endswith(".shard")]
+
+
+class InterruptedStream(BaseException):
+    pass
 
 
 @pytest.mark.parametrize(("free", "has_tier", "buffers"), [(2, False, 0), (4, False, 1), (7, False, 2), (7, True, 1)])

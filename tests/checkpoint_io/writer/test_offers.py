@@ -1,0 +1,54 @@
+"""A restore reads a staging buffer only while that holds the checkpoint, and otherwise the files."""
+
+import os
+import socket
+from dataclasses import replace
+
+import pytest
+import torch
+
+from perdure.checkpoint_io.api.checkpointer import Checkpointer
+from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, restore
+from perdure.checkpoint_io.settings import CheckpointSettings
+from perdure.checkpoint_io.state.round_context import RoundContext
+from perdure.checkpoint_io.writer.offers import request
+from perdure.protocol.checkpoints import Resume, Tier
+
+from ..saving.test_saver import DEADLINE_S
+
+
+def test_a_changed_or_released_buffer_is_not_restored(tmp_path):
+    (agent, end), reports, saved = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET), [], torch.rand(1 << 16)
+    saver = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), reports.append, print, end.fileno())
+    context = RoundContext(rank=0, world_size=2, epoch=1, round=0)
+
+    def restored(root):
+        state = {"w": torch.zeros_like(saved)}
+        restore(state, resume, ShardLocations(save=root, rank=0, world_size=2, on_bad=pytest.fail))
+        return state["w"].equal(saved)
+
+    with agent, end:
+        try:
+            saver.begin(context)
+            saver.restore({"w": saved})
+            saver._writer.assign = lambda *_: None  # the writer waits for this before it writes
+            saving = saver.save(1, {"w": saved})
+            saver.report_pending()
+            address = reports[-1].staged.address
+            resume = Resume(saving.save, 2, writing=Tier.DURABLE, staged=((0, address),), carried=(saving.save,))
+            saver.begin(replace(context, round=1, resume=resume))
+            assert restored(None)
+            del saver._writer.assign
+            saver._writer.assign(saving.save, ())
+            assert saving.wait(DEADLINE_S)
+            assert restored(None)
+            for image in saver._buffers.staging.images:
+                os.pwrite(image.fd, b"other bytes", 9000)
+            with pytest.raises(RestoreError, match="corrupt"):
+                restored(None)
+            assert restored(tmp_path)
+            saver.due(2)
+            with pytest.raises(OSError, match="released"):
+                request(address, saving.save)
+        finally:
+            saver.close()
