@@ -142,14 +142,14 @@ class Child:
         moved_at: The monotonic time at which the process last made progress.
     """
 
-    def __init__(self, agent: int) -> None:
+    def __init__(self, agent: int, *, outlives: bool) -> None:
         """Start a writer process. See `Writer` for `agent`. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.address, readers = "", -1
         try:
             with theirs, ExitStack() as stack:
-                with suppress(OSError):  # the next round then waits for the files
-                    if agent >= 0:
+                with suppress(OSError):  # the process then ends with its rank
+                    if outlives:
                         address = new_address()
                         self.address, readers = address, stack.enter_context(listen(address)).fileno()
                 self.pid = _launch(theirs.fileno(), agent, readers)
@@ -284,14 +284,15 @@ class Writer:
         on_outcome: Callable[[Outcome], None],
         note: Callable[[str, str], None],
         agent: int = -1,
-        report: Callable[[SaveReport], None] = lambda report: None,
+        report: Callable[[SaveReport], None] | None = None,
     ) -> None:
         """agent: the descriptor of the rank's socket to its agent, on which written shards are reported, or -1.
-        report: sends a report to the agent.
+        report: sends a report to the agent. Only an announced shard may outlive the rank, or a rescue writes it too.
         """
         self.serves_readers = False
         """Whether the trainer is known to restore with perdure, which alone can read staged shards."""
-        self._report = report
+        self._announces = agent >= 0 and report is not None
+        self._report: Callable[[SaveReport], None] = report or (lambda _: None)
         self._held: dict[SaveId, ImageReleased | None] = {}
         """The checkpoints whose staging buffers are kept for readers, each with its withheld release."""
         self._staged: dict[int, StagedShard] = {}
@@ -408,7 +409,7 @@ class Writer:
         with self._open():
             flights = [each for child in self._children for each in child.flights.values() if each.left]
             for flight in flights:
-                flight.is_offered = self._agent >= 0
+                flight.is_offered = flight.staged is not None
                 if flight.reads and flight.staged is not None and flight.staged.address:
                     self._held[flight.order.save] = None
             for child in self._children if self._held else ():
@@ -481,7 +482,7 @@ class Writer:
         if pause_s := self._restarts.pause_s(monotonic()):
             deaths = self._restarts.deaths
             raise WriterRefused(f"it died {deaths} times in a row; the next restart is allowed in {pause_s:.0f} s")
-        child = Child(self._agent)
+        child = Child(self._agent, outlives=self._announces)
         self._children.append(child)
         self._wake_thread()
         return child
@@ -508,7 +509,7 @@ class Writer:
             self._wake_thread()
 
     def _describe(self, order: WriteSave, child: Child) -> StagedShard | None:
-        if self._agent < 0 or (known := self._staged.get(order.layout)) is None:
+        if not child.address or (known := self._staged.get(order.layout)) is None:
             return None
         peers = tuple(sorted({*known.peers, *(rank for _, _, rank in order.omitted)}))
         address = child.address if self.serves_readers and len(peers) <= MAX_PEERS else ""

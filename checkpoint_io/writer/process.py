@@ -105,7 +105,7 @@ class ShardWriter:
 
     def __init__(self, end: socket.socket, agent: socket.socket | None, readers: socket.socket | None) -> None:
         """agent: the socket to the agent, shared with the rank; None if there is no agent.
-        readers: the listening socket for restoring ranks.
+        readers: the listening socket for restoring ranks. Without it, the process ends with its rank.
         """
         self._readers = readers
         self._is_orphan = False
@@ -136,7 +136,7 @@ class ShardWriter:
         try:
             while self._await(self._end, select.POLLIN) and (received := receive_order(self._end)) is not None:
                 self._handle(*received)
-            if self._agent is not None:
+            if self._agent is not None and self._readers is not None:
                 self._outlive_rank(self._agent)
         finally:
             self._stop()
