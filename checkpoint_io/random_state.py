@@ -11,15 +11,14 @@ import random
 import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
-from ctypes import string_at
 from typing import Any
 
 import numpy as np
 import torch
 import xxhash
 
-Streams = dict[str, Any]
-"""The states of generators, by name."""
+from .host_random import MERSENNE_BYTES, host_streams, set_host_streams, state_bytes, state_tensor
+from .host_random import Streams as Streams
 
 RandomSnapshot = tuple[Any, ...]
 """The states of the `BASIC` streams, and from format 2 on a dict with the other streams and the world size. A
@@ -29,17 +28,8 @@ FORMAT = 2
 BASIC = ("python", "numpy", "torch", "cuda")
 MEGATRON = "megatron.core.tensor_parallel.random"
 
-_MERSENNE_BYTES = 624 * 4 + 4
 _SEED_BYTES = 8
 """The state of a CUDA generator is its seed, followed by its offset."""
-
-
-def state_bytes(state: torch.Tensor) -> bytes:
-    return state.numpy().tobytes()
-
-
-def state_tensor(state: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(state), dtype=torch.uint8)
 
 
 def launched_world_size() -> int:
@@ -52,7 +42,7 @@ def get_random(gpus: Sequence[torch.device] | None = None) -> RandomSnapshot:
 
     gpus: the GPUs to include. By default the current one, and all others on which random numbers were drawn.
     """
-    streams = _host_streams() | _gpu_streams(gpus)
+    streams = host_streams() | _gpu_streams(gpus)
     for name, state in _tracked_states().items():
         streams[f"megatron/{name}"] = state_bytes(state if isinstance(state, torch.Tensor) else state.get_state())
     return snapshot_of(streams)
@@ -93,21 +83,15 @@ def world_size_of(snapshot: RandomSnapshot) -> int | None:
 
 def basic_streams() -> Streams:
     current = [torch.device("cuda", torch.cuda.current_device())] if torch.cuda.is_initialized() else []
-    return _host_streams() | _gpu_streams(current)
+    return host_streams() | _gpu_streams(current)
 
 
 def set_streams(streams: Mapping[str, Any]) -> None:
     """Set the global streams among `streams`, and ignore other names."""
+    set_host_streams(streams)
     tracked: Streams = {}
     for name, state in streams.items():
-        if name == "python":
-            random.setstate(state)
-        elif name == "numpy":
-            _NumpyCache.latest = b"", None
-            np.random.set_state(state)
-        elif name == "torch":
-            torch.set_rng_state(state_tensor(state))
-        elif name.startswith("megatron/"):
+        if name.startswith("megatron/"):
             tracked[name.removeprefix("megatron/")] = state_tensor(state)
         elif name.partition("+")[0] == "cuda" and torch.cuda.is_available():
             _set_gpu(int(name.partition("+")[2] or 0), state)
@@ -145,7 +129,7 @@ def set_state(generator: Any, state: Any) -> None:
 def generator_like(state: Any) -> Any:
     """Return a new generator of the kind that has `state`."""
     if isinstance(state, bytes):
-        return torch.Generator("cpu" if len(state) > _MERSENNE_BYTES else "cuda")
+        return torch.Generator("cpu" if len(state) > MERSENNE_BYTES else "cuda")
     if isinstance(state, tuple):
         return random.Random()
     bits = getattr(np.random, state["bit_generator"])()
@@ -155,7 +139,7 @@ def generator_like(state: Any) -> Any:
 def seeded_like(state: Any, seed: int) -> Any:
     """Return the state that a generator of the same kind has after it is seeded with the 64-bit `seed`."""
     if isinstance(state, bytes):
-        if len(state) > _MERSENNE_BYTES:
+        if len(state) > MERSENNE_BYTES:
             return state_bytes(torch.Generator().manual_seed(seed).get_state())
         return seed.to_bytes(_SEED_BYTES, sys.byteorder).ljust(len(state), b"\0")
     if isinstance(state, tuple):
@@ -174,29 +158,6 @@ def digest_of(state: Any) -> int:
 
 
 # ---- the global generators --------------------------------------------------------------------------------------
-
-
-class _NumpyCache:
-    latest: tuple[bytes, Any] = b"", None
-    """The memory of NumPy's global generator, and the state that it stands for."""
-
-
-def _numpy_state() -> Any:
-    """Return NumPy's global state. That call is slow, so its result is cached until the generator changes."""
-    module: Any = np.random
-    generator = module.get_bit_generator()
-    if generator.__class__ is not module.MT19937:
-        return module.get_state(legacy=False)
-    memory = string_at(generator.ctypes.state_address, _MERSENNE_BYTES)
-    kept, state = _NumpyCache.latest
-    if memory != kept or state["has_gauss"]:  # the second normal value of a pair is kept outside that memory
-        state = module.get_state(legacy=False)
-        _NumpyCache.latest = memory, state
-    return state
-
-
-def _host_streams() -> Streams:
-    return {"python": random.getstate(), "numpy": _numpy_state(), "torch": state_bytes(torch.get_rng_state())}
 
 
 def _gpu_streams(gpus: Sequence[torch.device] | None) -> Streams:

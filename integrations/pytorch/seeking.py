@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from ...checkpoint_io.random_state import state_bytes, state_tensor
+from ...checkpoint_io.host_random import state_bytes, state_tensor
 from .loader_parts import LoaderParts
 
 OPTIONAL_INTERNALS = ("_initial_iter_for_state_dict",)

@@ -265,8 +265,9 @@ class _SupervisedCall:
         return None if order.code == 0 else _exit_with(order)
 
     def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
-        self._random.begin(enter)
         with scope_of(round) as scope:
+            scope.callback(self._random.end)
+            self._random.begin(enter)
             scope.kept, scope.keep_random = self._kept, self._random.keep
             return function(round)
 

@@ -7,6 +7,8 @@ Another process may have other generators: the script is unseeded, seeds by the 
 function. So they are also stored for each rank in the checkpoint directory. A later launch uses that file only if the
 checkpoints include the generators. Otherwise an unseeded script would draw its first launch's numbers again.
 
+If that file is unusable, such a resume is refused, unless the function seeds each generator before it draws from it.
+
 This module imports neither torch nor NumPy, and the file holds no pickle.
 """
 
@@ -14,11 +16,15 @@ import json
 import os
 import random
 import sys
+import zlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ...checkpoint_io.host_random import host_streams, libraries, set_host_streams, state_tensor
 from ...protocol.messages.agent_rank import Enter
+from ...protocol.patching.patches import Patches
 from ..collectives.devices import devices_with_context
 
 DIRECTORY = ".perdure-random"
@@ -38,55 +44,125 @@ class InitialRandom:
         self._own = self._used = _generators()
         self._enter: Enter | None = None
         self._is_kept = self._has_run = False
+        self._error: Exception | None = None
+        """Why the file that this round's resume may depend on is unusable."""
+        self._seeded, self._patches = set[str](), Patches()
 
     def begin(self, enter: Enter) -> None:
         """Set the generators for a round."""
         previous, self._enter = self._enter, None  # an interrupt may end this method
-        if previous is None or previous.rank != enter.rank:
+        if previous is None or previous.rank != enter.rank or self._error:
             stored = self._read(enter)
             self._used, self._is_kept = (stored["generators"], stored["kept"]) if stored else (self._own, False)
-            if not stored and enter.function:  # a replacement would not run the earlier functions
+            if stored and stored["attempt"] != enter.epoch and enter.rank == 0:
+                self._log_other_seed()
+            if not (stored or self._error) and enter.function:  # a replacement would not run the earlier functions
                 self._write(enter, kept=False)
         if self._has_run or self._used != self._own:
             self._has_run = True
             _set_generators(self._used)
+        if self._error:
+            self._watch_seeds()
         self._enter, self._has_run = enter, True
 
+    def end(self) -> None:
+        self._patches.close()
+
     def keep(self) -> None:
-        """Store this round's first generators for other processes and later launches."""
-        if self._enter is not None and not self._is_kept:
-            self._write(self._enter, kept=True)
-            self._is_kept = True
+        """Store this round's first generators for other processes and later launches. Raises StateMismatch."""
+        if self._enter is None or self._is_kept:
+            return
+        if self._error:
+            self._refuse_if_needed(self._enter, self._error)
+        self._is_kept = bool(self._error) or self._write(self._enter, kept=True)
+
+    def _watch_seeds(self) -> None:
+        def note(name: str) -> None:
+            if _generators()[name] == self._used.get(name):
+                self._seeded.add(name)
+
+        self._seeded.clear()
+        for name, module in zip(("python", "numpy", "torch"), (random, *libraries()), strict=True):
+            if module is not None:
+                self._patches.before(module, "manual_seed" if name == "torch" else "seed", partial(note, name))
+
+    def _refuse_if_needed(self, enter: Enter, error: Exception) -> None:
+        from ...checkpoint_io.restore.plan import StateMismatch  # imports torch
+
+        self.end()
+        now = _generators()
+        drawn = {name for name in ("python", "numpy") if now.get(name) != self._used.get(name)}
+        if enter.resume is None or self._seeded >= {"torch", *drawn}:  # torch's seed also covers the GPUs
+            return
+        if isinstance(error, OSError) and not isinstance(error, PermissionError):
+            raise error  # the storage may recover for the next round
+        reason = (
+            f"cannot use {_path(enter)} ({_reason(error)}), so this rank may have split its data or built its model "
+            "with other random numbers than the saved run: put the file back, or delete it if the script sets the "
+            "same seeds as then"
+        )
+        raise StateMismatch(enter.resume.save, [reason])
+
+    def _log_other_seed(self) -> None:
+        own, used = (_seed_of(each.get("torch", [])) for each in (self._own, self._used))
+        if "torch" in self._own and "torch" in self._used and used != own < LARGEST_CHOSEN_SEED:
+            self._warn(
+                f"the script has set the seed {own}, but the training resumes with the random numbers of its first "
+                f"seed, {used}: to train with the new seed, use another save directory"
+            )
 
     def _read(self, enter: Enter) -> dict[str, Any] | None:
+        self._error = None
         if (path := _path(enter)) is None or not (enter.round or enter.resume):
             return None
         try:
             stored = json.loads(path.read_bytes())
-            applies = stored["attempt"] == enter.epoch or (stored["kept"] and enter.resume is not None)
-            return stored if stored["format"] == FORMAT and applies else None
+            if stored["format"] != FORMAT:
+                raise NotImplementedError(f"format {stored['format']} needs a newer perdure")
+            if stored.get("checksum") not in (None, _checksum(stored["generators"])):  # the first files have none
+                raise ValueError("wrong checksum")
+            applies = (stored["kept"] and enter.resume is not None) or stored["attempt"] == enter.epoch
+            return stored if applies else None
         except (FileNotFoundError, NotADirectoryError):
             return None
-        except (OSError, ValueError, KeyError, TypeError) as error:
+        except (OSError, ValueError, KeyError, TypeError, NotImplementedError) as error:
+            self._error = None if enter.resume is None else error
             self._warn_of(error, path)
             return None
 
-    def _write(self, enter: Enter, *, kept: bool) -> None:
+    def _write(self, enter: Enter, *, kept: bool) -> bool:
         if (path := _path(enter)) is None:
-            return
+            return True
         stored = {"format": FORMAT, "attempt": enter.epoch, "kept": kept, "generators": self._used}
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.with_suffix(".new").write_text(json.dumps(stored))
-            os.replace(path.with_suffix(".new"), path)
+            with open(path.with_suffix(".new"), "w") as file:
+                print(json.dumps(stored | {"checksum": _checksum(self._used)}), file=file, flush=True)
+                os.fsync(file)
+            os.replace(file.name, path)
         except OSError as error:
             self._warn_of(error, path)
+            return False
+        return True
 
     def _warn_of(self, error: Exception, path: Path) -> None:
         self._warn(
-            f"cannot use {path.parent} ({getattr(error, 'strerror', None) or 'a file is damaged'}), so a new process "
-            "may enter the training function with other random numbers: seed the generators inside the function"
+            f"cannot use {path.parent} ({_reason(error)}), so a new process may enter the training function with other "
+            "random numbers: seed the generators inside the function"
         )
+
+
+def _reason(error: Exception) -> str:
+    return str(error) if isinstance(error, NotImplementedError) else getattr(error, "strerror", "damaged contents")
+
+
+def _checksum(generators: Generators) -> int:
+    return zlib.crc32(json.dumps(generators).encode())
+
+
+def _seed_of(state: list[int]) -> int:
+    """Return the seed with which the state of any torch generator begins."""
+    return int.from_bytes(state[:8], sys.byteorder)
 
 
 def _path(enter: Enter) -> Path | None:
@@ -94,40 +170,25 @@ def _path(enter: Enter) -> Path | None:
     return None if save is None else Path(save, DIRECTORY, f"function{enter.function}-rank{enter.rank}.json")
 
 
-def _libraries() -> tuple[Any, Any]:
-    torch = sys.modules.get("torch")
-    return getattr(sys.modules.get("numpy"), "random", None), torch if hasattr(torch, "get_rng_state") else None
-
-
 def _generators() -> Generators:
-    numpy, torch = _libraries()
-    states: Generators = {"python": random.getstate()}
-    if numpy is not None:
-        states["numpy"] = numpy.get_state(legacy=False)
-    if torch is not None:
-        states["torch"] = torch.get_rng_state()
-        if torch.cuda.is_initialized():
-            states["cuda"] = torch.cuda.get_rng_state(_own_gpu(torch))
-    return json.loads(json.dumps(states, default=lambda array: array.tolist()))
+    states, (_, torch) = host_streams(), libraries()
+    if torch is not None and torch.cuda.is_initialized():
+        states["cuda"] = torch.cuda.get_rng_state(_own_gpu(torch))
+    return json.loads(json.dumps(states, default=lambda each: list(each) if isinstance(each, bytes) else each.tolist()))
 
 
 def _set_generators(states: Generators) -> None:
-    numpy, torch = _libraries()
-    version, words, gauss = states["python"]
-    random.setstate((version, tuple(words), gauss))
-    if numpy is not None and "numpy" in states:
-        numpy.set_state(states["numpy"])
+    _, torch = libraries()
+    seed = torch and torch.initial_seed()
+    set_host_streams(states)
     if torch is None or "torch" not in states:
         return
-    seed = torch.initial_seed()
-    torch.set_rng_state(torch.tensor(states["torch"], dtype=torch.uint8, device="cpu"))
     if "cuda" in states and torch.cuda.is_initialized():
-        torch.cuda.set_rng_state(torch.tensor(states["cuda"], dtype=torch.uint8, device="cpu"), _own_gpu(torch))
+        torch.cuda.set_rng_state(state_tensor(states["cuda"]), _own_gpu(torch))
     elif seed != torch.initial_seed() < LARGEST_CHOSEN_SEED:
         torch.cuda.manual_seed_all(torch.initial_seed())
     elif torch.cuda.is_initialized():  # reading its generator before the first round would have initialized CUDA
-        state = torch.cuda.get_rng_state(_own_gpu(torch))  # a seed of 8 bytes, and an offset
-        torch.cuda.manual_seed_all(int.from_bytes(state[:8].tolist(), sys.byteorder))
+        torch.cuda.manual_seed_all(_seed_of(torch.cuda.get_rng_state(_own_gpu(torch)).tolist()))
 
 
 def _own_gpu(torch: Any) -> int:

@@ -3,11 +3,13 @@
 import random
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 
+from perdure import StateMismatch
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.initial_random import DIRECTORY, InitialRandom
@@ -21,8 +23,10 @@ def process(seed, warn=pytest.fail):
 
 @pytest.fixture
 def draws(tmp_path):
-    def begin(initial, round=0, rank=0, **fields):
+    def begin(initial, round=0, rank=0, seeds=(), **fields):
         initial.begin(Enter(round, rank, 2, 0, 2, "", 0, "job", settings=Settings(save=str(tmp_path)), **fields))
+        for seed_with in seeds:
+            seed_with()
         return random.random(), np.random.rand(), torch.rand(()).item()
 
     return begin
@@ -37,7 +41,14 @@ def test_kept_generators_follow_the_rank(draws):
     first = draws(initial := process(1))
     initial.keep()
     assert draws(other := process(2), rank=1) != first
-    assert draws(other, 1) == draws(process(3), 1) == draws(process(4), epoch=1, resume=object()) == first
+    assert (
+        draws(other, 1)
+        == draws(process(3), 1)
+        == draws(process(4, (warnings := []).append), epoch=1, resume=object())
+        == first
+    )
+    assert "the seed 4, but the training resumes with the random numbers of its first seed, 1" in warnings[0]
+    assert draws(process(1), epoch=1, resume=object()) == first, "no warning for the same seed"
     assert draws(process(5), 1, epoch=1) != first, "a new training"
 
 
@@ -54,3 +65,24 @@ def test_a_stored_file_opens_and_a_damaged_one_is_reported(draws, tmp_path):
     file.write_text("{")
     draws(process(2, (warnings := []).append), 1)
     assert "seed the generators inside the function" in warnings[0]
+
+
+SEEDS = (lambda: random.seed(0), lambda: np.random.seed(0), lambda: torch.manual_seed(0))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "text"),
+    [("{", "", "damaged"), ("624", "623", "damaged"), ('"format": 1', '"format": 9', "format 9")],
+)
+def test_a_resume_that_depends_on_an_unusable_file_is_refused(draws, tmp_path, old, new, text):
+    draws(initial := process(1))
+    initial.keep()
+    (file,), original = (tmp_path / DIRECTORY).iterdir(), torch.manual_seed
+    file.write_text(contents := file.read_text().replace(old, new))
+    for seeds in ((), SEEDS[1:], (lambda: torch.rand(1), *SEEDS)):
+        draws(initial := process(2, print), resume=Mock(), seeds=seeds)
+        with pytest.raises(StateMismatch, match=f"rank0.json .{text}.*delete it"):
+            initial.keep()
+    draws(initial, 1, resume=Mock(), seeds=SEEDS)
+    initial.keep()
+    assert (file.read_text(), torch.manual_seed) == (contents, original)
