@@ -37,6 +37,28 @@ def test_a_process_whose_cache_cannot_be_reset_runs_no_further_round(launch):
     assert "could not reset DeepSpeed's backend" in job.output()
 
 
+def test_a_reset_that_fails_when_a_round_begins_replaces_the_process(launch):
+    source = """
+        import types
+        sys.modules["lightning_utilities.core.rank_zero"] = types.ModuleType("changed")
+        sys.modules["lightning_utilities.core.rank_zero"].rank_zero_only = None
+
+        @perdure.resilient
+        def train(round):
+            emit("called", round, process=os.getpid())
+            if not round.index:
+                del sys.modules["lightning_utilities.core.rank_zero"].rank_zero_only
+                raise OSError("injected")
+
+        train()
+        """
+    job = launch(source, nproc=1)
+    assert job.wait_end() == 0, job.output()
+    first, second = (each.more["process"] for each in job.events("called"))
+    assert first != second
+    assert "could not reset Lightning's rank" in job.output()
+
+
 def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(f"import sys\n{OTHER_TORCH}")
     (tmp_path / "torchtitan" / "components").mkdir(parents=True)

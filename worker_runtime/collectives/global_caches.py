@@ -282,7 +282,11 @@ class GlobalCaches:
         self._is_reset = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
-        """Reset stale caches and expire old device meshes before a round. Its environment variables must be set."""
+        """Reset stale caches and expire old device meshes before a round. Its environment variables must be set.
+
+        Raises:
+            RuntimeError: If a cache may hold an earlier round's entries. The round's cleanup then replaces the process.
+        """
         assignment = RankAssignment(round, rank, world_size)
         moved = self._assignment is not None and not self._assignment.same_place(assignment)
         if not self._is_reset:
@@ -294,6 +298,8 @@ class GlobalCaches:
         except Exception as error:
             self._log_failure(f"meshes ({MESH_MODULE})", error)
         self._reset_all(ENTRIES)
+        if self.stale and self._assignment is not None:
+            raise RuntimeError(f"this process could not reset {min(self.stale)}, so it is replaced")
         self._tag.set(rank, world_size)
         self._assignment = assignment
         self._is_reset = False
