@@ -7,8 +7,8 @@ block by block. A sample that is taken beforehand shows whether the tensor that 
 A tensor that differs is, in this order:
 
 1. repaired, if an optimizer has cast it (`optimizer_casts.py`);
-2. accepted and logged, if it is a deliberate conversion: the world size has changed, or a later job has built the
-   object with another dtype, another shape or other entries;
+2. accepted and logged, if it is a deliberate conversion: the object adapts to another world size, or a later job has
+   built it with another dtype, another shape or other entries;
 3. repaired, if the object reports its own memory;
 4. accepted, if the object has kept the saved tensor to apply it later, or if it is a clock;
 5. refused.
@@ -17,6 +17,7 @@ Other values may differ, and are only listed. Data loaders and samplers are not 
 may start an epoch.
 """
 
+import re
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -170,15 +171,21 @@ class Loader:
                 each.undo()
             return
         values = (name for name in loading.saved if name not in tensors)
-        self.differing += [name for name in values if not same_value(loading.saved[name], reported.get(name))]
+        differing = [name for name in values if not same_value(loading.saved[name], reported.get(name))]
+        self.differing += differing
         wrong = [name for name in tensors if not loading.matches(name, reported.get(name))]
         wrong = self._undo_casts(loading, wrong, reported, casts)
         is_migrated = any(name not in loading.saved and _is_dense(each) for name, each in reported.items())
+        has_adapted = is_migrated or any(reported.get(name) is not None for name in (*differing, *wrong))
+        collections = {
+            key for name, each in reported.items() if wrong and _is_dense(each) for key in _collections(name, loading)
+        }
         doubts: dict[str, bytes | None] = {}
         for name in wrong:
             now = reported.get(name)
             is_cast = _is_dense(now) and same_bits(tensors[name], cast("Tensor", now), cast("Tensor", now).dtype)
-            is_resharded = not self._same_world and not is_cast
+            is_lost = not has_adapted and collections.isdisjoint(_collections(name, loading))
+            is_resharded = not (self._same_world or is_cast or is_lost)
             if is_resharded or (not self._same_job and (is_migrated or self._is_built_so(loading, name, now))):
                 self._converted.append(name)
             elif not self._repair(loading, name, now) and not _is_deferred(loading, name):
@@ -254,6 +261,11 @@ class Loader:
                 forms = [f"{each.dtype} of shape {list(each.shape)}" for each in (saved, now)]
                 what = "has other values" if forms[0] == forms[1] else f"was saved as {forms[0]}, and is {forms[1]}"
                 yield f"{name!r} {what} after load_state_dict; {_FIX}"
+
+
+def _collections(name: str, loading: Loading) -> tuple[str, str]:
+    """Return keys for the numbered series and the entry that a leaf is in. A rank may keep only its share of these."""
+    return re.sub(r"\d+", "#", name), name.removeprefix(f"{loading.name}.").partition(".")[0]
 
 
 def _is_dense(value: Any) -> bool:

@@ -9,7 +9,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from perdure import checkpoint_io
+from perdure.checkpoint_io.restore.loading import Loader, Loading
 from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
+from perdure.checkpoint_io.restore.plan import MismatchReasons
 from perdure.checkpoint_io.restore.restore import StateMismatch
 
 from .test_target import App, Holder, equal, saved  # noqa: F401
@@ -159,3 +161,18 @@ def test_a_parameter_group_that_was_added_later_is_refused_with_the_fix(saved):
     old.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
     with pytest.raises(StateMismatch, match="create all groups at the start"):
         checkpoint_io.load(saved({"optimizer": old}), {"optimizer": new})
+
+
+def test_another_world_excuses_a_dropped_tensor_only_if_the_object_has_adapted():
+    def load(state, reported):
+        loader = Loader(same_world=False, same_job=True, kept=())
+        with loader.checking({}):
+            loader.load(Loading("x", Closures(lambda: reported, lambda _: None)), state)
+        return loader.notes()
+
+    one = torch.ones(2)
+    assert load({"rank0": one, "rank1": one}, {"rank0": one})
+    assert load({"shards": {"a": one, "b": one}}, {"shards": {"b": one}})
+    assert load({"ranks": 2, "error": one}, {"ranks": 1, "error": None})
+    with pytest.raises(MismatchReasons, match=r"x\.average.*has dropped it"):
+        load({"count": one, "average": one}, {"count": one, "average": None})
