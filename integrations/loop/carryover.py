@@ -2,36 +2,41 @@
 
 - Gradients that no optimizer has applied, as when two optimizers step at different intervals. The loop cannot know
   whether the trainer will use or clear them.
+- Gradients that the trainer keeps after an update (`kept_gradients.py`). They are also listed as allocated.
 - Which other parameters have a gradient. They get zeros, because after `zero_grad(set_to_none=False)` an optimizer
   updates even a parameter that the next step does not use.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from .contents import StateContents, parameters_of
+from .observer import StepObserver
 
 
 class Carryover:
-    """The gradients of a state's parameters. `applied` returns the optimizers that have used their gradients."""
+    """The gradients of a state's parameters."""
 
-    def __init__(self, contents: StateContents, applied: Callable[[], Iterable[Optimizer]]) -> None:
-        self._applied = applied
+    def __init__(self, contents: StateContents, observer: StepObserver) -> None:
+        self._observer, self._optimizers = observer, contents.optimizers
         self._parameters = contents.parameters()
 
     def record(self) -> dict[str, Any]:
-        applied = {id(each) for optimizer in self._applied() for each in parameters_of(optimizer)}
+        applied = {id(each) for optimizer in self._observer.applied for each in parameters_of(optimizer)}
+        kept = {id(each) for optimizer in self._observer.kept.optimizers for each in parameters_of(optimizer)}
         pending: dict[str, Tensor] = {}
         allocated: list[str] = []
         for name, parameter in self._parameters.items():
             # FSDP1 manages the gradients of its parameters itself.
             if (gradient := parameter.grad) is None or hasattr(parameter, "_fsdp_flattened"):
                 continue
-            if id(parameter) not in applied:
+            if kept and id(parameter) in kept and gradient.layout is torch.strided:
+                pending[name] = gradient.detach()
+                allocated.append(name)
+            elif id(parameter) not in applied:
                 pending[name] = gradient.detach()
             elif gradient.layout is torch.strided and gradient.dtype == parameter.dtype:
                 allocated.append(name)
@@ -47,3 +52,10 @@ class Carryover:
                 parameter.grad = pending.to(parameter.device)
             elif name in zeroed and parameter.grad is None and parameter.requires_grad:
                 parameter.grad = torch.zeros_like(parameter)
+        names = {id(each): name for name, each in self._parameters.items()}
+        for optimizer in self._optimizers.values():
+            allocated = zeroed.intersection(names.get(id(each)) for each in parameters_of(optimizer))
+            if not allocated.isdisjoint(record["gradients"]):
+                self._observer.kept.optimizers.add(optimizer)
+            elif allocated:
+                self._observer.kept.note_unsaved(optimizer)

@@ -17,6 +17,7 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 _POPS = frozenset({"POP_TOP", "POP_ITER"})
+_EXITS = ("exit", "_exit", "quit", "SystemExit")
 _ENDS_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
@@ -74,18 +75,31 @@ def uses_length(statements: list[ForStatement]) -> bool:
     )
 
 
-def line_of_later_loop(frame: FrameType | None) -> int | None:
-    """Return the line of a call of `round.steps` that can follow the running `for` statement of `frame`, if any."""
+class LaterLoop(NamedTuple):
+    """A call of `round.steps`. `is_certain`: the function can neither return nor exit before such a call."""
+
+    line: int
+    is_certain: bool
+
+
+def later_loop(frame: FrameType | None) -> LaterLoop | None:
+    """Return a call of `round.steps` that can follow the running `for` statement of `frame`, if any."""
     for each in _consumers(frame):
         flow = _flow(each.f_code)
+        calls = {
+            method.offset: method.positions.lineno or 0
+            for (owner, _), (method, _) in pairwise(flow.values())
+            if (owner.argval, method.argval) == ("round", "steps") and method.positions
+        }
         reached, todo = set[int](), [each.f_lasti]
         while todo:
             if (offset := todo.pop()) not in reached and offset in flow:
                 reached.add(offset)
-                todo += flow[offset].successors
-        for (owner, _), (method, _) in pairwise(flow.values()):
-            if (owner.argval, method.argval) == ("round", "steps") and method.offset in reached and method.positions:
-                return method.positions.lineno
+                todo += () if offset in calls else flow[offset].successors
+        if lines := [line for offset, line in calls.items() if offset in reached]:
+            before = (flow[offset].instruction for offset in reached)
+            may_end = any(one.opname.startswith(("RETURN", "YIELD")) or one.argval in _EXITS for one in before)
+            return LaterLoop(lines[0], not may_end)
     return None
 
 

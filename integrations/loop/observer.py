@@ -20,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ...protocol.patching.patches import Patches, ignored
 from .contents import StateContents
+from .kept_gradients import KeptGradients
 
 
 class StepObserver:
@@ -31,6 +32,7 @@ class StepObserver:
 
     def __init__(self, contents: StateContents) -> None:
         self.applied: list[Optimizer] = []
+        self.kept = KeptGradients()
         self._contents = contents
         self._before_update: Callable[[], None] = ignored
         self._refuse: Callable[[str], None] = ignored
@@ -44,6 +46,7 @@ class StepObserver:
         """Observe until `patches` is closed. `before_update` is called before the first update of each step."""
         patches.replace(self, "_before_update", before_update)
         patches.replace(self, "_refuse", refuse)
+        patches.callback(self.kept.close)
         patches.enter_context(register_optimizer_step_pre_hook(uncompiled(self._before_step)))
         patches.enter_context(register_optimizer_step_post_hook(uncompiled(self._after_step)))
         patches.before(torch.autograd, "backward", uncompiled(self._before_backward))
@@ -55,6 +58,7 @@ class StepObserver:
                 patches.wrap(kind, name, functools.partial(_checked_call, uncompiled(check)))
 
     def begin_step(self, step: int) -> None:
+        self.kept.begin_step(self.applied)
         self._step, self.has_updated, self.applied = step, False, []
 
     @property
@@ -64,6 +68,7 @@ class StepObserver:
 
     def _before_backward(self) -> None:
         self._has_gradients, self.applied = True, []
+        self.kept.before_backward()
 
     def _before_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
         if not self._is_saved(optimizer, "optimizer"):
@@ -81,6 +86,11 @@ class StepObserver:
         if optimizer in self._checked:
             self._has_gradients = False
             self.applied.append(optimizer)
+            if self.kept.after_update(optimizer):
+                self._refuse(
+                    f"the gradients of {type(optimizer).__name__} add up from step to step, but the resumed checkpoint "
+                    "was saved before that showed and lacks them: call zero_grad in each step, or start a new training"
+                )
 
     def _check_scheduler(self, scheduler: LRScheduler) -> None:
         optimizer = getattr(scheduler, "optimizer", None)

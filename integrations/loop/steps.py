@@ -30,7 +30,7 @@ from ..pytorch.resizing import GlobalBatch
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
-from .control_flow import is_at_last_line, is_breaking, line_of_later_loop, running_statements, uses_length
+from .control_flow import LaterLoop, is_at_last_line, is_breaking, later_loop, running_statements, uses_length
 from .last_step import confirm_last_step
 from .observer import StepObserver, uncompiled
 from .state import ENTRY, LoopProgress, LoopState
@@ -152,9 +152,7 @@ class TrainingLoop:
 
     def __iter__(self) -> Generator[tuple[int, Any]]:
         statements = running_statements(_consumer())
-        self._begin(
-            line_of_later_loop(_consumer()), adjustable=self._accumulate is not None and uses_length(statements)
-        )
+        self._begin(later_loop(_consumer()), adjustable=self._accumulate is not None and uses_length(statements))
         is_left = False
         while not is_left and (batch := self._begin_step()):
             try:
@@ -175,15 +173,17 @@ class TrainingLoop:
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
-    def _begin(self, later_loop: int | None, *, adjustable: bool) -> None:
+    def _begin(self, later: LaterLoop | None, *, adjustable: bool) -> None:
         training, scope = self._training, self._scope
         if scope.has_loop:
             self._refuse(f"the function begins a second loop over round.steps, but {ONE_LOOP}")
         scope.has_loop, self._stage = True, _Stage.BETWEEN_STEPS
         scope.push(self._at_exit)
         self._hooks.replace(scope, "is_in_step", lambda: self._stage is _Stage.IN_STEP)
-        if later_loop is not None and self._round.rank == 0:
-            text = f"the job will fail if it reaches round.steps in line {later_loop} after this loop"
+        if later is not None and later.is_certain:
+            self._refuse(f"a second loop over round.steps follows in line {later.line}, but {ONE_LOOP}")
+        if later is not None and self._round.rank == 0:
+            text = f"the job will fail if it reaches round.steps in line {later.line} after this loop"
             self._round.log(f"{text}: {ONE_LOOP}", "warning")
         self._refuse_used_iterator()
         self._restore(adjustable=adjustable)
@@ -214,7 +214,7 @@ class TrainingLoop:
         self._observer = observer = StepObserver(self._contents)
         self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=adjustable)
         entries = self._entries if loader is None else {**self._entries, "loader": loader}
-        carryover = Carryover(self._contents, lambda: observer.applied)
+        carryover = Carryover(self._contents, observer)
         self._state = LoopState(entries, progress, self._global_batch, carryover)
         if training.saves:
             self.step = self._resumed = self._state.restore(round)

@@ -140,11 +140,14 @@ def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, t
         def train(round):
             dist.init_process_group("gloo")
             emit("resumed", round, step=round.resume and round.resume.step)
-            for step, _ in round.steps(9):
+            loop = round.steps(9)
+            for step, _ in loop:
                 dist.barrier()
                 if (round.index, round.rank, step) == (1, 1, 2):
                     for _ in DataLoader(range(30)):
                         time.sleep(0.1)
+                    with loop.evaluating():
+                        time.sleep(3)  # longer than soft_timeout
                 if step == 2 and (round.index or round.rank == 0):
                     break
             emit("result", round, values=round.index)

@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 import pytest
 from tqdm import tqdm
 
-from perdure.integrations.loop.control_flow import is_breaking, line_of_later_loop, running_statements, uses_length
+from perdure.integrations.loop.control_flow import is_breaking, later_loop, running_statements, uses_length
 
 
 class Probe:
@@ -16,7 +16,7 @@ class Probe:
 
     def steps(self):
         statements = running_statements(sys._getframe(1))
-        self.later.append(line_of_later_loop(sys._getframe(1)))
+        self.later.append(later_loop(sys._getframe(1)))
         try:
             yield from range(3)
         except GeneratorExit:
@@ -70,8 +70,10 @@ def test_an_exception_from_a_debugger_at_an_inner_break_is_no_break():
 @pytest.mark.parametrize(
     ("body", "line"),
     [
-        ("for each in round.steps(): pass\nfor each in round.steps(): pass", 3),
-        ("for epoch in 'ab':\n for each in round.steps(): pass", 3),
+        ("for each in round.steps(): pass\nfor each in round.steps(): pass", (3, True)),
+        ("for each in round.steps(): pass\nif round:\n for each in round.steps(): pass", (4, False)),
+        ("for each in round.steps(): round or exit()\nfor each in round.steps(): pass", (3, False)),
+        ("for epoch in 'ab':\n for each in round.steps(): pass", (3, False)),
         ("if round:\n for each in round.steps(): pass\nelse:\n for each in round.steps(): pass", None),
     ],
 )

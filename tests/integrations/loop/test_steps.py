@@ -391,3 +391,81 @@ def test_the_loop_leaves_no_hook_and_no_reference():
     finally:
         gc.enable()
     assert torch.autograd.backward is original
+
+
+def clearing(clear):
+    def train(round):
+        model, optimizer, loader = build()
+        for step, batch in round.steps(6, model=model, optimizer=optimizer, loader=loader):
+            loss = model(batch).square().mean()
+            if step > 1:
+                clear(model, step)
+            loss.backward()
+            optimizer.step()
+        return weights(model)
+
+    return train
+
+
+@pytest.mark.parametrize(
+    "clear", [lambda *_: None, lambda model, _: model[0].zero_grad(), lambda model, step: step % 4 or model.zero_grad()]
+)
+def test_gradients_that_are_not_cleared_are_saved(clear):
+    calm = Run(train := clearing(clear))
+    for step in range(2, 6):
+        resumed = Run(train, {step: calm.saved[step]}, step)
+        assert resumed.result == Run(train, resumed.saved, step + 1).result == calm.result
+    with pytest.raises(RuntimeError, match=r"add up from step to step.*zero_grad"):
+        Run(train, calm.saved, 1)
+
+
+def with_master_weights(round):
+    (model, _, loader), (master, optimizer, _) = build(), build()
+    for _, batch in round.steps(4, model=model, master=master, optimizer=optimizer, loader=loader):
+        model(batch).sum().backward()
+        for own, other in zip(master.parameters(), model.parameters(), strict=True):
+            own.grad, other.grad = other.grad if own.grad is None else own.grad.copy_(other.grad), None
+        optimizer.step()
+    return weights(master)
+
+
+@pytest.mark.parametrize(
+    "train",
+    [
+        epochs,
+        with_closure,
+        with_master_weights,
+        clearing(lambda model, _: [p.grad.data.zero_() for p in model.parameters()]),
+    ],
+)
+def test_gradients_that_are_cleared_or_overwritten_are_not_saved(train):
+    calm = Run(train)
+    assert not any(each["perdure_loop"]["gradients"] for each in calm.saved.values())
+    assert Run(train, calm.saved, 1).result == calm.result
+
+
+def test_a_second_loop_that_is_certain_is_refused_before_the_first_step():
+    def train(round):
+        for _ in round.steps(2):
+            pytest.fail("has trained")
+        for _ in round.steps(4):
+            pass
+
+    with pytest.raises(RuntimeError, match=r"second loop .* follows in line"):
+        Run(train)
+
+
+def test_a_requested_save_happens_once_at_the_next_boundary():
+    def train(round):
+        model, optimizer, loader = build()
+        loop = round.steps(10, model=model, optimizer=optimizer, loader=loader)
+        for step, batch in loop:
+            if step in (2, 5):
+                loop.request_save()
+            model(batch).sum().backward()
+            if step % 2 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    with patch.object(Run, "due", return_value=False):
+        assert list(Run(train).saved) == [2, 6, 10]
