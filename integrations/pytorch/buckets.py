@@ -8,12 +8,16 @@ torch cannot be given a layout. But it can rebuild the buckets in the order of t
 restore creates a new reducer whose parameters are in the saved order, and schedules that rebuild. Unlike a dummy
 backward pass, this computes nothing and runs none of the trainer's hooks.
 
+With `static_graph`, DDP learns the order only in its second backward pass. A model that was saved between the two would
+thus rebuild its buckets one step late, so the order is recorded here during its first pass after the restore.
+
 A communication hook such as PowerSGD keeps a step count and the compression error in its state. That is saved as one
 value, because it differs between ranks and must not prevent a resume with another world size.
 """
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from typing import Any
 
 import torch
@@ -50,6 +54,38 @@ def before_next_forward(model: Any, action: Callable[[], None]) -> None:
     hook = model.register_forward_pre_hook(vars(torch.compiler)["disable"](run_once))
 
 
+class _ReadyOrder:
+    """Records the order in which the gradients of a `static_graph` model become ready in its first backward pass."""
+
+    def __init__(self, model: Any, before_forward: Callable[..., None]) -> None:
+        self._model, self._order = model, tuple[str, ...]()
+        self._parameters: list[Any] = model._build_params_for_reducer()[0]
+        ready = self._ready = list[int]()
+        self._hooks = [model.register_forward_pre_hook(vars(torch.compiler)["disable"](before_forward))]
+        for place, each in enumerate(self._parameters):
+            self._hooks.append(each.register_post_accumulate_grad_hook(partial(_note_ready, ready, place)))
+
+    def agreed(self) -> tuple[str, ...]:
+        """Return the first rank's order, as DDP uses it; empty before the pass. The first result is a collective."""
+        model = self._model
+        if not self._order and model._static_graph_delay_allreduce_enqueued:
+            last = {place: number for number, place in enumerate(self._ready)}
+            places = sorted(range(len(self._parameters)), key=lambda place: last.get(place, inf))  # unused ones last
+            shared: Any = torch.tensor(places, device=model.device)
+            vars(dist)["broadcast"](shared, group=model.process_group, group_src=0)
+            names = {id(parameter): name for name, parameter in model.module.named_parameters()}
+            self._order = tuple(names[id(self._parameters[place])] for place in shared.tolist())
+        return self._order
+
+    def close(self) -> None:
+        for each in self._hooks:
+            each.remove()
+
+
+def _note_ready(ready: list[int], place: int, parameter: object) -> None:
+    ready.append(place)
+
+
 class BucketLayout:
     """The bucket layout and the hook state of one DDP model, as an entry of a state.
 
@@ -64,6 +100,7 @@ class BucketLayout:
         self._model: Any = model
         self._order: tuple[str, ...] = ()
         """The parameters' names in bucket order. Empty until DDP has rebuilt its buckets, which it does only once."""
+        self._ready: _ReadyOrder | None = None
 
     def state_dict(self) -> dict[str, Any]:
         model = self._model
@@ -74,15 +111,26 @@ class BucketLayout:
                 with _NoZeros():
                     buckets = model.reducer._get_zeros_like_grad_buckets()
                 self._order = tuple(names[id(each)] for bucket in buckets for each in bucket.parameters())
+        layout: dict[str, Any] = {"order": self._ready.agreed() if self._ready else self._order}
+        if model.static_graph and hasattr(model, "reducer"):
+            layout["has_run"] = bool(self._ready or self._order or model._static_graph_delay_allreduce_enqueued)
         hook = self._hook_state()
-        return {"order": self._order} | ({} if hook is None else {"hook": (hook.state_dict(),)})
+        return layout | ({} if hook is None else {"hook": (hook.state_dict(),)})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._set_order(tuple(state["order"]))
+        if state.get("has_run") and not (state["order"] or self._ready) and self._model.static_graph:
+            self._ready = _ReadyOrder(self._model, self._use_ready_order)
         if "hook" in state and self._hook_state() is None:  # the trainer may register the hook after the restore
             before_next_forward(self._model, partial(self._load_hook, *state["hook"]))
         elif "hook" in state:
             self._load_hook(*state["hook"])
+
+    def _use_ready_order(self, *_: object) -> None:
+        if self._ready and torch.is_grad_enabled() and (order := self._ready.agreed()):
+            self._ready.close()
+            self._ready = None
+            self._set_order(order)
 
     def _load_hook(self, saved: Any) -> None:
         if (hook := self._hook_state()) is not None:

@@ -22,7 +22,10 @@ dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=3
 
 def build(hook, options):
     torch.manual_seed(0)
-    model = DistributedDataParallel(torch.nn.Sequential(*(torch.nn.Linear(31, 31) for _ in range(4))), **options)
+    inner = torch.nn.Sequential(*(torch.nn.Linear(31, 31) for _ in range(4)))
+    if "static_graph" in options:
+        inner[1].unused = torch.nn.Linear(17, 17)
+    model = DistributedDataParallel(inner, **options)
     hook(model)
     torch.manual_seed(rank)
     return model, perdure.exact_state(models=[model])["perdure"]["buckets"]["models/0"]
@@ -30,7 +33,7 @@ def build(hook, options):
 def step(model, number):
     model.zero_grad()
     model(torch.randn(5, 31, generator=torch.Generator().manual_seed(3 * number + rank))).square().sum().backward()
-    return torch.cat([each.grad.flatten() for each in model.parameters()]).tolist()
+    return torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None]).tolist()
 
 none = lambda model: None
 CASES = {
@@ -39,6 +42,7 @@ CASES = {
     "hook": (lambda model: model.register_comm_hook(None, fp16_compress_hook), {}, 1),
     "built-in hook": (lambda model: model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS), {}, 1),
     "static": (none, {"static_graph": True}, 2),
+    "static, first step": (none, {"static_graph": True, "gradient_as_bucket_view": True}, 1),
     "unused": (none, {"find_unused_parameters": True}, 1),
 }
 for name, (hook, options, saved_at) in CASES.items():
@@ -54,6 +58,11 @@ for name, (hook, options, saved_at) in CASES.items():
         if restores:
             layout.load_state_dict(saved)
         results.append([step(model, number) for number in range(saved_at, 5)] == expected)
+    for number in range(saved_at, 5):
+        model, layout = build(hook, options)
+        layout.load_state_dict(saved)
+        assert step(model, number) == expected[number - saved_at], (name, number)
+        saved = layout.state_dict()
     if not rank:
         print(name, *results, flush=True)
 
@@ -94,5 +103,5 @@ def test_a_restored_layout_gives_the_same_gradients(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     done = run_warm([sys.executable, "-c", SOURCE, tmp_path / "store"])
     assert done.returncode == 0, done.stderr
-    rebuilt = ("default", "small buckets", "hook", "built-in hook", "static")
+    rebuilt = ("default", "small buckets", "hook", "built-in hook", "static", "static, first step")
     assert done.stdout.splitlines() == [*(f"{name} True False" for name in rebuilt), "unused True True"]
