@@ -42,6 +42,7 @@ def test_leaks_and_costs_are_reported_and_no_real_directory_is_used(rehearse, wo
     env = {"PERDURE_SAVE": "variable", "PERDURE_RUN_DIR": "run"}
     report = rehearse("exact", FLAWED / "leaking.py", options=["--save=option"], env=env)
     assert len(report["unreached_lines"]) == 1
+    assert report["not_restored"] == ["flag.resumed"]
     assert report["leaks"]["model"] >= 2
     assert report["seconds"].keys() == {"step", "save", "exception", "kill", "stop"}
     assert [each.name for each in work.iterdir()] == ["perdure.toml"]

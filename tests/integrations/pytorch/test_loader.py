@@ -299,6 +299,9 @@ def test_the_position_of_a_long_shuffled_stream_is_bounded_and_exact(monkeypatch
     monkeypatch.setattr(replay, "log_once", lambda text, level: logged.append(text))
     replay._log_separate_stream.cache_clear()
     assert steps(make, 12, restarts=True) == steps(make, 12, restarts=False)
+    seed(0)
+    plain = [(batch.tolist(), False, 0, noise()) for batch in islice(make(), 3)]
+    assert steps(make, 3, restarts=False) == plain, "up to the limit, with three generators for each batch"
     loader = perdure.ResumableLoader(make())
     sizes = [(noise(), len(pickle.dumps(loader.state_dict())))[1] for _ in loader]
     assert sizes[-1] < sizes[10] + 100

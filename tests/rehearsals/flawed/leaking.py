@@ -13,13 +13,25 @@ from perdure.tests.rehearsals import toy
 perdure.configure({"save": "real", "non_persistent_local_ckpt_dir": "real-local", "non_persistent_save_interval": 1})
 
 
+class ResumeFlag:
+    resumed = False
+
+    def state_dict(self):
+        return {"resumed": self.resumed}
+
+    def load_state_dict(self, state):
+        self.resumed = True
+
+
 @perdure.resilient
 def train(round):
     torch.manual_seed(0)
     model = toy.mlp()
     atexit.register(model.cpu)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    for step, (x, y) in round.steps(100, loader=DataLoader(toy.vectors(20), 4), model=model, optimizer=optimizer):
+    loader, flag = DataLoader(toy.vectors(20), 4), ResumeFlag()
+    for step, (x, y) in round.steps(100, loader=loader, model=model, optimizer=optimizer, flag=flag):
+        flag.resumed = False
         optimizer.zero_grad()
         F.cross_entropy(model(x), y).backward()
         optimizer.step()
