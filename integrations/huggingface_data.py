@@ -10,30 +10,16 @@ import json
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from .common.training import FrameworkRound
 from .pytorch.dealing import division_of, length_of
 from .pytorch.loader import FrameworkLoader
 from .pytorch.resizing import GlobalBatch, refuse_unless_allowed
+from .pytorch.schedules import StretchedSchedule
 from .pytorch.seeking import is_plain_loader
 
 OPTIONAL_INTERNALS = ("_created_lr_scheduler", "_train_batch_size")
-
-
-class StretchedSchedule(NamedTuple):
-    """Maps the steps from `first` to `last` onto those from `reached` to `planned` of the original schedule."""
-
-    planned: int
-    reached: float
-    first: int
-    last: int
-
-    def step(self, step: int) -> float:
-        return self.reached + (step - self.first) * (self.planned - self.reached) / max(self.last - self.first, 1)
-
-    def factor(self, original: Callable[[float], float], step: int) -> float:
-        return original(self.step(step))
 
 
 class TrainerData:
@@ -162,14 +148,15 @@ class TrainerData:
     def stretch_schedule(self) -> None:
         """Apply `schedule` to the restored scheduler."""
         trainer, schedule = self._trainer, self.schedule
-        if schedule is None:
+        if schedule is None or not schedule.is_stretched:
             return
-        text = f"the training ends after step {schedule.last} instead of {schedule.planned}"
-        if getattr(trainer, "_created_lr_scheduler", False) and hasattr(trainer.lr_scheduler, "lr_lambdas"):
-            trainer.lr_scheduler.lr_lambdas = [partial(schedule.factor, f) for f in trainer.lr_scheduler.lr_lambdas]
-            self._training.log(f"{text}; the rest of the learning rate schedule is spread over the remaining steps")
+        scheduler, done = trainer.lr_scheduler, trainer.state.global_step
+        if getattr(trainer, "_created_lr_scheduler", False) and hasattr(scheduler, "lr_lambdas"):
+            scheduler.lr_lambdas = [partial(schedule.factor, each) for each in scheduler.lr_lambdas]
+            schedule.log(scheduler, done, is_adjusted=True)
         else:
-            self._training.log(f"{text}; the learning rate scheduler is not adjusted to that")
+            patches = self._training.patches
+            schedule.apply(scheduler, done, lambda: trainer.state.global_step + 1, patches, is_planned=False)
 
     def _restore_position(self, progress: dict[str, Any]) -> None:
         batch, position, length = self._batch, self._position, length_of(self.loader)
@@ -217,9 +204,7 @@ class TrainerData:
             return epochs, last  # the user has chosen a new schedule
         before = StretchedSchedule(*(progress.get("schedule") or (planned, 0, 0, planned)))
         last = done if done >= planned else last
-        self.schedule = (
-            before if last == before.last else StretchedSchedule(before.planned, before.step(done), done, last)
-        )
+        self.schedule = before.ending_at(last, done)
         return epochs, last
 
 

@@ -27,6 +27,7 @@ from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import StateParts
+from .lightning_schedule import FitSchedule
 from .pytorch.dealing import length_of
 from .pytorch.loader import FrameworkLoader
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
@@ -129,6 +130,7 @@ class _FitAdapter:
         if training.saves and (not is_known or isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)):
             training.use_native_checkpoints(f"perdure cannot save the state of {type(trainer.strategy).__name__}")
         patches, loop, connector = training.patches, trainer.fit_loop, trainer._checkpoint_connector
+        self._schedule = FitSchedule(trainer, patches, resumes=training.resumes)
         patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
         patches.wrap(connector, "resume_start", self._restore)
         patches.wrap(package.loops.fetchers._DataFetcher, "setup", self._track_loaders)
@@ -203,6 +205,7 @@ class _FitAdapter:
             "should_stop": trainer.should_stop,
             "accumulation": trainer.accumulate_grad_batches,
             "global_batch": self._batch and self._batch.state_dict(),
+            "schedule": self._schedule.state(),
             "created": self._loaders_created,
             "reloaded": loop._last_train_dl_reload_epoch,
             "metrics": {name: each.detach() for name, each in trainer._logger_connector._callback_metrics.items()},
@@ -309,7 +312,9 @@ class _FitAdapter:
             given, loader, adjustable=adjustable, replicas=sampling and sampling["num_replicas"]
         )
         if self._training.resumes:
-            batch.resume((self._restored or read_entry("progress", SavedProgress()).value).get("global_batch"))
+            saved = self._restored or read_entry("progress", SavedProgress()).value
+            batch.resume(saved.get("global_batch"))
+            self._schedule.resume(saved.get("schedule"), is_resized=batch.size != batch.saved.size)
             for name in COUNTS_OF_BATCHES if batch.accumulation != given else ():
                 if type(count := getattr(trainer, name)) is int:
                     setattr(trainer, name, math.ceil(count * batch.accumulation / given))

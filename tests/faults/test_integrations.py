@@ -239,15 +239,31 @@ def test_another_world_keeps_the_global_batch_the_schedule_and_the_samples(scrip
     assert sorted(chain(*samples[:12])) == sorted(chain(*samples[12:])) == list(range(96))
 
 
-@pytest.mark.parametrize("name", ["huggingface", pytest.param("lightning", marks=pytest.mark.release)])
-def test_another_world_with_another_global_batch_trains_on_all_samples(script, name):
-    rates, samples = script("resized", name=name).resized((1, 7), (3, 9), (1, 100))
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"name": "huggingface"},
+        {"name": "lightning"},
+        pytest.param({"name": "huggingface", "scheduler": True}, marks=pytest.mark.release),
+    ],
+    ids=["huggingface", "lightning", "huggingface-scheduler"],
+)
+def test_another_world_with_another_global_batch_trains_on_all_samples(script, options):
+    rates, samples = script("resized", **options).resized((1, 7), (3, 9), (1, 100))
     seen = list(chain(*samples))
     assert sorted(seen[:96]) == sorted(seen[96:]) == list(range(96))
     assert (len(samples[8]), len(samples[-1])) == (12, 4)
-    if name == "huggingface":
-        assert rates == sorted(rates, reverse=True)
-        assert rates[-1] == pytest.approx(rates[-2] / 2), "the schedule reaches zero with the last step"
+    assert rates == sorted(rates, reverse=True)
+    assert rates[8] == pytest.approx(1 - 10 / 48, abs=0.005), "step 8 has had the samples of three steps"
+    assert rates[-1] == pytest.approx(rates[-2] / 2), "the schedule reaches zero with the last step"
+
+
+def test_a_state_that_one_rank_cannot_save_falls_back_to_the_frameworks_checkpoints(script):
+    run = script("lightning", sparse=True, resumes=False)
+    job = run.run_job({"step 13": "raise 1"})
+    assert "restarts use the checkpoints of Lightning" in job.output()
+    assert (run.last_step(), run.first_steps()) == (20, [1, 11])
+    assert not list((run.folder / "saved").glob("iter_*"))
 
 
 def test_another_world_continues_torchtitans_batches(script):

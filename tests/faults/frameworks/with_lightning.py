@@ -71,6 +71,11 @@ class Network(pl.LightningModule):
         ]
 
 
+class Sparse(pl.Callback):
+    def state_dict(self):
+        return {"table": torch.eye(2).to_sparse() if rank() else torch.eye(2)}
+
+
 def die_in_save():
     """Make the end of a checkpoint's file a place for faults, as if Lightning's copy from /tmp were cut off."""
     module = importlib.import_module(pl.plugins.TorchCheckpointIO.__module__)
@@ -100,6 +105,8 @@ def main():
     callbacks = [pl.callbacks.ModelCheckpoint("out", "{step:02}", every_n_train_steps=SAVE_EVERY, save_top_k=-1)]
     if OPTIONS.get("last"):
         callbacks = [pl.callbacks.ModelCheckpoint("last", every_n_train_steps=6, save_last=True)]
+    if OPTIONS.get("sparse"):
+        callbacks.append(Sparse())
     if OPTIONS.get("average"):
         callbacks.append(pl.callbacks.WeightAveraging())
     if OPTIONS.get("swa"):

@@ -37,6 +37,8 @@ def huggingface():
     options |= {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "learning_rate": 1.0}
     args = transformers.TrainingArguments("out", **options | OPTIONS.get("args", {}))
     trainer = transformers.Trainer(Network(96, 2), args, train_dataset=Stream() if OPTIONS.get("stream") else ROWS)
+    if OPTIONS.get("scheduler"):
+        trainer.lr_scheduler = transformers.get_linear_schedule_with_warmup(trainer.create_optimizer(), 0, 48)
     trainer.train()
 
 
