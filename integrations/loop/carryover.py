@@ -2,7 +2,7 @@
 
 - Gradients that no optimizer has applied, as when two optimizers step at different intervals. The loop cannot know
   whether the trainer will use or clear them.
-- Gradients that the trainer keeps after an update (`kept_gradients.py`). They are also listed as allocated.
+- Gradients that the trainer keeps after an update (`pytorch/kept_gradients.py`). They are also listed as allocated.
 - Which other parameters have a gradient. They get zeros, because after `zero_grad(set_to_none=False)` an optimizer
   updates even a parameter that the next step does not use.
 """

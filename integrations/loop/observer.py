@@ -19,8 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...protocol.patching.patches import Patches, ignored
+from ..pytorch.kept_gradients import KeptGradients
 from .contents import StateContents
-from .kept_gradients import KeptGradients
 
 
 class StepObserver:

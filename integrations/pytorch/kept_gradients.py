@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ...checkpoint_io.state.subclasses import plain_parts
-from .contents import parameters_of
 
 UPDATES, STEPS = 2, 64
 """How many updates of an optimizer are followed, and for how many steps at most."""
@@ -26,7 +25,8 @@ class _Watch:
     def __init__(self, optimizer: Optimizer, *, is_restored: bool) -> None:
         """is_restored: they are the zeros that a restore has put in their place."""
         self.is_restored, self.steps = is_restored, 0
-        self._left = [each for each in parameters_of(optimizer) if not hasattr(each, "_fsdp_flattened")]
+        parameters = (each for group in optimizer.param_groups for each in group["params"])
+        self._left: list[Tensor] = [each for each in parameters if not hasattr(each, "_fsdp_flattened")]
         self._added, self._hooks = set[Tensor](), dict[Tensor, Any]()
 
     def before_backward(self) -> None:
