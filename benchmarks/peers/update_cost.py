@@ -1,14 +1,14 @@
-"""Measure the CPU time that rescues add to a step, in all threads of a rank.
+"""Measure the time that `round.steps` spends in each step, which is smaller than the noise of `goodput.py`.
 
-    perdure run --nproc 2 --save /tmp/cost --save-interval 1000000 benchmarks/peers/update_cost.py
+    perdure run --nproc 2 --save $(mktemp -d) --save-interval 1000000 benchmarks/peers/update_cost.py [LAYERS WIDTH]
 
-The first model is that of `goodput.py`, and the second has as many tensors as a Llama with 32 layers. The ranks use
-equal data instead of DDP, whose threads would blur the result.
+The default model is that of `goodput.py`. With `146 160`, it has as many tensors as a Llama with 32 layers. The ranks
+really train, because perdure's code runs faster in a tight loop than with cold caches.
 """
 
-from contextlib import nullcontext
-from statistics import median
-from time import process_time, thread_time
+import sys
+from statistics import mean, median
+from time import perf_counter, sleep
 
 import torch
 import torch.distributed as dist
@@ -16,41 +16,35 @@ from torch import nn
 
 import perdure
 
-STEPS = 100
-
-
-def measure(round: perdure.Round, layers: int, width: int, *, rescues: bool) -> tuple[float, float]:
-    """Return the seconds of a step that are not spent on training, and those of the optimizer."""
-    torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)))
-    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    state = perdure.exact_state(model=model, optimizer=optimizer)
-    for parameter in model.parameters():
-        parameter.grad = torch.randn_like(parameter)
-    starts: list[float] = []
-    updates: list[float] = []
-    for step in range(1, STEPS + 1):
-        starts.append(process_time())
-        with round.update(step, state) if rescues else nullcontext():
-            began = thread_time()
-            optimizer.step()
-            updates.append(thread_time() - began)
-        round.ping(step)
-        round.checkpointer.due(step)
-    return median(starts[at + 1] - starts[at] - updates[at] for at in range(STEPS - 1)), median(updates)
+STEPS, WARM_UP, WAIT_S = 100, 40, 0.06
 
 
 @perdure.resilient
-def train(round: perdure.Round, layers: int, width: int) -> None:
+def train(round: perdure.Round, layers: int = 4, width: int = 1000) -> None:
     dist.init_process_group("gloo")
-    bare_s, _ = measure(round, layers, width, rescues=False)
-    cost_s, update_s = measure(round, layers, width, rescues=True)
-    if round.rank == 0:
-        print(f"{2 * layers} parameters: rescues add {1e3 * (cost_s - bare_s):.2f} ms; AdamW {1e3 * update_s:.1f} ms")
+    torch.manual_seed(0)
+    blocks = (each for _ in range(layers) for each in (nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1)))
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(*blocks), gradient_as_bucket_view=True)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+    gates: list[float] = []
+    boundaries: list[float] = []
+    since = perf_counter()
+    optimizer.register_step_pre_hook(lambda *_: gates.append(perf_counter() - since))  # runs after perdure's hook
+    for _ in round.steps(STEPS, model=model, optimizer=optimizer):
+        boundaries.append(perf_counter() - since)
+        optimizer.zero_grad()
+        loss = model(torch.randn(4, width)).square().mean()
+        sleep(WAIT_S)
+        loss.backward()
+        since = perf_counter()
+        optimizer.step()
+        since = perf_counter()
+    for name, times in (("before the update", gates[WARM_UP:]), ("at the step boundary", boundaries[WARM_UP:])):
+        print(f"rank {round.rank}, {name}: median {1e3 * median(times):.2f} ms, mean {1e3 * mean(times):.2f} ms")
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    train(4, 1000)
-    train(146, 160)
+    torch.set_flush_denormal(True)  # the gradients of a deep model vanish
+    train(*map(int, sys.argv[1:]))
