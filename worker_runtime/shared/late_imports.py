@@ -3,13 +3,19 @@
 The fork server and hot spares import them ahead, so that a recovery does not wait for that.
 """
 
+import os
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
+from queue import Empty, SimpleQueue
+from typing import TypeVar
 
-from ...protocol.settings import Settings
+from .torchrun_variables import SPARE
 
+T = TypeVar("T")
+
+IDLE_S = 1.0
+"""A hot spare waits this long before it imports, so that it does not slow down the start of the ranks."""
 LATE_MODULES = (
     "perdure.checkpoint_io.api.checkpointer",
     "perdure.worker_runtime.rescue.updates",
@@ -17,10 +23,13 @@ LATE_MODULES = (
 )
 
 
-def import_ahead(settings: Settings, is_idle: Callable[[], bool]) -> None:
-    """Import the modules while `is_idle()`, if the job has checkpoints and the script itself has imported torch."""
-    if "torch" in sys.modules and (settings.save or settings.non_persistent_local_ckpt_dir):
+def await_order(orders: SimpleQueue[T]) -> T:
+    """Wait for an order. Meanwhile, a new hot spare imports the modules, if its script has imported torch."""
+    if SPARE in os.environ and "torch" in sys.modules:
+        with suppress(Empty):
+            return orders.get(timeout=IDLE_S)
         with suppress(Exception):  # a trainer that needs the module gets the error
             for module in LATE_MODULES:
-                if is_idle():
+                if orders.empty():
                     import_module(module)
+    return orders.get()

@@ -1,24 +1,26 @@
 """The imports of a hot spare."""
 
 import sys
+from queue import SimpleQueue
 
 import pytest
 
-from perdure.protocol.settings import Settings
 from perdure.worker_runtime.shared import late_imports
+from perdure.worker_runtime.shared.torchrun_variables import SPARE
 
 
-@pytest.mark.parametrize(
-    ("has_torch", "save", "idle_for", "count"),
-    [(True, "/c", 9, 3), (True, "/c", 1, 1), (True, None, 9, 0), (False, "/c", 9, 0)],
-)
-def test_a_spare_imports_only_what_the_job_can_use_and_only_while_it_waits(
-    monkeypatch, has_torch, save, idle_for, count
-):
-    imported = []
-    monkeypatch.setattr(late_imports, "import_module", imported.append)
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_spare_imports_until_it_gets_an_order(monkeypatch, count):
+    imported, orders = [], SimpleQueue()
+
+    def import_module(name):
+        imported.append(name)
+        if len(imported) == count:
+            orders.put("enter")
+
+    monkeypatch.setattr(late_imports, "import_module", import_module)
+    monkeypatch.setattr(late_imports, "IDLE_S", 0)
     monkeypatch.setitem(sys.modules, "torch", sys.modules.get("torch"))
-    if not has_torch:
-        monkeypatch.delitem(sys.modules, "torch")
-    late_imports.import_ahead(Settings(save=save), lambda: len(imported) < idle_for)
+    monkeypatch.setenv(SPARE, "1")
+    assert late_imports.await_order(orders) == "enter"
     assert imported == list(late_imports.LATE_MODULES[:count])
