@@ -75,7 +75,7 @@ class Cadence:
 
     def passed(self, now: float) -> None:
         """Record the end of a step."""
-        times = self._busy if self._writing else self._idle
+        times = self._busy if self._writing or self._saving_s else self._idle
         times.append(now - self._last - self._saving_s)
         self._last, self._saving_s = now, 0.0
 
@@ -103,7 +103,7 @@ class Cadence:
         held_s = median(self._held) if self._held else 0.0
         if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
             busy_s = median(self._busy)
-            held_s += max(1 - median(self._idle) / busy_s, 0.0) * durable_s
+            held_s += max(1 - median(self._idle) / busy_s, 0.0) * max(durable_s, busy_s)
         return Cost(step_s, held_s, durable_s)
 
     # ---- scheduling -------------------------------------------------------------------------------------------

@@ -145,3 +145,14 @@ def test_local_checkpoints_are_rarer_if_they_are_costly_or_slow() -> None:
 def test_a_failing_local_tier_is_tried_at_steps_that_the_controller_can_predict() -> None:
     saves = local_saves(0.001, 0.5, NO_FAULTS, failing=range(4, 35))
     assert saves[:13] == [1, 2, 3, 4, 5, 6, 10, 20, 30, 40, 50, 51, 52]
+
+
+def test_a_write_that_ends_within_its_step_counts_with_that_steps_slowdown() -> None:
+    cadence, now = LocalCadence(print), 0.0
+    for step in range(20):
+        if step % 2:
+            cadence.called(SaveId(step, 1, 0), now)
+            cadence.held(0.01)
+            cadence.settled(SaveId(step, 1, 0), now + 0.3, written=True)
+        cadence.passed(now := now + 1 + 0.04 * (step % 2))
+    assert cadence._cost(1.0, 0.3).held_s == pytest.approx(0.04)
