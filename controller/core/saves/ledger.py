@@ -39,6 +39,7 @@ from . import (
     cancelled,
     carried,
     lead_time,
+    local_log,
     orders,
     outcomes,
     progress,
@@ -253,7 +254,8 @@ def _complete(
         job.saves.tallies[tier].note(record.function, record.step, saved=True)
     amount = f"{counted(record.world_size, 'rank')}, {size(record.local.nbytes)}"
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
-    job.log(LocalSaveEvent(text, level="debug", step=record.step))
+    if local_log.admit(job, record):
+        job.log(LocalSaveEvent(text, level="debug", step=record.step))
     if round is not None and REPLACED in record.durable.failures:
         cancelled.consider(job, record)
     retention.drop_superseded(job, tier)
@@ -312,6 +314,7 @@ def _log_failure(job: JobState, report: SaveReport, logged: int, *, copy: bool) 
     if report.why == REPLACED:
         _log_replaced(job, report)
         return
+    local_log.note_failure(job)
     if logged >= MAX_LOGGED_ERRORS:
         return
     what = (
