@@ -34,7 +34,7 @@ class FrameworkCheckpointEvent(LogEvent, tag="framework_checkpoint", frozen=True
 
 
 class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
-    """A checkpoint is complete on the local tier. The level is `debug`."""
+    """A checkpoint is complete on the local tier. The level is `debug`. An automatic interval logs one a minute."""
 
     step: int
     """The step of the checkpoint."""
