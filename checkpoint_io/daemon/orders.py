@@ -9,6 +9,7 @@ Rules:
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
 4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
+   The tiers share no queue and no limit, so slow durable storage cannot make the local tier fill up.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 7. Each change to the durable tier is fenced by the term of the controller that ordered it (`directory/fence.py`).
@@ -72,7 +73,7 @@ from .training import scan_home, scan_node
 
 REPLICAS_AT_ONCE = 2
 STUCK_LIMIT = 8
-"""With this many threads blocked on a file system, further orders fail at once."""
+"""With this many threads blocked on a tier, its further orders fail at once."""
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
@@ -155,7 +156,7 @@ class Work:
         """The deadline of each order that has been started."""
         self._changed = trio.Event()
         """Set when the orders change or the job ends."""
-        self._lanes = {CommitOrder: _Lane(1), Prune: _Lane(1), Certify: _Lane(1), Replicate: _Lane(REPLICAS_AT_ONCE)}
+        self._lanes: dict[tuple[type[AnOrder], Tier], _Lane] = {}
         self._quiet = trio.Event()
         self._finishing = False
         """Whether the job is ending, so that failures are no longer retried."""
@@ -206,7 +207,8 @@ class Work:
         self._changed = trio.Event()
 
     def _queue(self, order: AnOrder) -> None:
-        lane = self._lanes[type(order)]
+        width = REPLICAS_AT_ONCE if isinstance(order, Replicate) else 1
+        lane = self._lanes.setdefault((type(order), _tier_of(order)), _Lane(width))
         lane.queue.append(order)
         if lane.busy < lane.width:
             lane.busy += 1
@@ -243,7 +245,7 @@ class Work:
 
     async def _result(self, order: AnOrder) -> tuple[SaveReport, ...] | None:
         """Try a controller's order once and return the reports about it, or None if it should be retried."""
-        if order in self._stuck or len(self._stuck) >= STUCK_LIMIT:
+        if order in self._stuck or sum(_tier_of(each) is _tier_of(order) for each in self._stuck) >= STUCK_LIMIT:
             return self._failed(order, "an earlier attempt is still blocked on the file system")
         call = _OrderAttempt(order, self._term)
         token = trio.lowlevel.current_trio_token()
@@ -433,6 +435,7 @@ def _replicate(
         0.9 * begin.limit_s,
         wanted=over,
         on_progress=on_progress,
+        is_optional=begin.home is not None,
     )
     remove_file(folder / f"{BAD}-{rank}")  # the mark applied to the shard that was just replaced
     sidecar, _, digest = read_sidecar(folder, rank)

@@ -11,12 +11,14 @@ transfer is cancelled. The error names the address.
 """
 
 import contextlib
+import errno
 import fcntl
 import os
 import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -25,6 +27,7 @@ import zmq
 
 from ...protocol.checkpoints import SaveId, ShardPlace
 from ...protocol.host.files import start_writing, sync_directory, write_all
+from ...protocol.host.mounts import mount_of
 from ...protocol.messages.agent_daemon import (
     FILE_LIMIT,
     LOCATIONS,
@@ -45,6 +48,7 @@ from ...protocol.run_files.keys import JobKeys, KeysError, keys_from_environment
 from ...protocol.transport.wire import new_context, parse_monitor_event, ping_peer, set_common_options
 from ..format.names import data_name, local_name, local_save, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, decode_sidecar, digest_of
+from ..memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
 from .task import ERROR_LIMIT, PACKET_LIMIT, FetchAnswer, FetchTask, decode_task
 from .task import encode as encode_answer
 
@@ -82,6 +86,8 @@ def fetch_shard(
     digest: bytes = b"",
     wanted: int | None = None,
     on_progress: Callable[[int], None] | None = None,
+    *,
+    is_optional: bool = False,
 ) -> int:
     """Fetch a rank's shard from the checkpoint daemon at `address`, replacing existing files. Return its byte count.
 
@@ -90,6 +96,7 @@ def fetch_shard(
     digest: the expected digest of the sidecar, if known.
     wanted: a descriptor that cancels the transfer when it becomes readable, including by EOF.
     on_progress: receives the size of each piece that is written. With it, `deadline_s` limits the time between pieces.
+    is_optional: see `tmpfs_shortage`.
 
     Raises FetchError.
     """
@@ -103,9 +110,11 @@ def fetch_shard(
     try:
         data = client.whole(SIDECAR)
         sidecar = _checked(data, save, rank, digest)
+        mount = mount_of(into.resolve())
+        shortage = partial(tmpfs_shortage, is_optional=is_optional) if mount and mount.kind in MEMORY_KINDS else None
         with _Temporaries(into / local_name(save)) as files:
             for number, file in enumerate(sidecar.files):
-                _receive(client, files.new(data_name(rank, number)), number, file, advance)
+                _receive(client, files.new(data_name(rank, number)), number, file, advance, shortage)
             last = files.new(sidecar_name(rank))
             write_all(last, data)
             os.fsync(last)
@@ -311,10 +320,19 @@ class _Temporaries:
             self._folder.rmdir()
 
 
-def _receive(client: _Client, descriptor: int, number: int, file: DataFile, advance: Callable[[int], None]) -> None:
-    """Fetch one file, verify it against its digests, and sync it."""
+def _receive(
+    client: _Client,
+    descriptor: int,
+    number: int,
+    file: DataFile,
+    advance: Callable[[int], None],
+    shortage: Callable[[int, int, int], str] | None,
+) -> None:
+    """Fetch one file, verify it against its digests, and sync it. `shortage` applies the memory budget on tmpfs."""
     covered, chunk, digest = 0, 0, xxhash.xxh3_64()
     for data in client.pieces(number, file.size):
+        if shortage and covered % STRIDE == 0 and (why := shortage(descriptor, file.size, file.size - covered)):
+            raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}: {why}")
         write_all(descriptor, data)
         digest.update(data)
         covered += len(data)

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from perdure.protocol.checkpoints import (
     RESUME_CANDIDATES,
     CommitOrder,
     DaemonOrders,
+    Prune,
     SaveEvent,
     SaveId,
     SaveReport,
@@ -115,3 +117,24 @@ def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):
     assert listed() == steps[3:]
     assert listed(ckpt_step=2) == [2, *steps[3:]]
     assert listed(lists_all=True) == steps
+
+
+def test_a_slow_durable_deletion_does_not_delay_local_ones(monkeypatch, tmp_path):
+    carry_out, released = orders.carry_out, threading.Event()
+
+    def slow(order, *rest):
+        if order.tier is Tier.DURABLE:
+            released.wait(2 * WITHIN_S)
+        return carry_out(order, *rest)
+
+    async def main():
+        work = FailingWork(monkeypatch, 0, str(tmp_path))
+        work.begin = replace(work.begin, local=str(tmp_path))
+        monkeypatch.setattr(orders, "carry_out", slow)
+        async with trio.open_nursery() as nursery:
+            prunes = Prune(ORDER.save, Tier.DURABLE), Prune(ORDER.save, Tier.LOCAL)
+            work.start(nursery).order(1, DaemonOrders(prune=prunes))
+            await work.until(lambda: work.told == [SaveEvent.PRUNED])
+            released.set()
+
+    trio.run(main)

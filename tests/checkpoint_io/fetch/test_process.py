@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import zmq
 
+from perdure.checkpoint_io import memory_budget
 from perdure.checkpoint_io.directory.catalog import scan_local
 from perdure.checkpoint_io.fetch import process as fetch
 from perdure.checkpoint_io.fetch.process import TEMPORARY, FetchError, fetch_shard, sweep
@@ -382,3 +383,14 @@ def test_requests_beyond_the_window_are_refused(depot: DaemonProcess) -> None:
         assert all("requests at once" in answer.why for answer in refused)
         assert len(answers) - len(refused) >= WINDOW
         assert isinstance(client.ask(encode(Read(1, SAVE, 1, 0, 0, 100))), Piece)
+
+
+def test_a_replica_on_tmpfs_leaves_the_headroom_that_a_restore_may_use(depot, tmp_path, monkeypatch):
+    memory = SimpleNamespace(nbytes=8192, total=1 << 30, where="the cgroup")
+    monkeypatch.setattr(fetch, "mount_of", lambda path: SimpleNamespace(kind="tmpfs"))
+    monkeypatch.setattr(memory_budget, "room", lambda: memory)
+    monkeypatch.setattr(memory_budget, "LEAST_FREE", 1024)
+    with pytest.raises(FetchError, match="tmpfs uses memory"):
+        fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0, is_optional=True)
+    assert names_in(home(tmp_path)) == []
+    assert fetch_shard(depot.address, KEYS, SAVE, 1, home(tmp_path), 20.0) == 4096
