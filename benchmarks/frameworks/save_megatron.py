@@ -15,6 +15,7 @@ from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
 
 import perdure.megatron
+from perdure.integrations.megatron.checkpoint_option import BRIDGES_MANAGER, MANAGER
 
 
 class Gaps(Callback):
@@ -48,6 +49,6 @@ for method in options["methods"]:
     checkpoint.save = checkpoint.load = method
     checkpoint.save_interval, checkpoint.most_recent_k = options["every"], 1
     checkpoint.async_save = checkpoint.ckpt_assume_constant_structure = True
-    checkpoint.custom_manager_class = "perdure.megatron.CheckpointManager" if method == "perdure" else None
+    checkpoint.custom_manager_class = MANAGER if method == "perdure" else BRIDGES_MANAGER
     pretrain(config, forward_step, callbacks=[Gaps(method)])
     assert any(Path(method).glob("iter_*/manifest.json")) == (method == "perdure"), "the other writer has saved"

@@ -27,7 +27,7 @@ from torch.distributed.checkpoint.metadata import Metadata
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
 from ..directory.publish import publish
-from ..drop_in_reports import report, track
+from ..drop_in_reports import await_drop_ins, awaiting, note_progress, report, track
 from ..format.names import DCP_METADATA, MANIFEST, committed_name
 from ..format.sidecar import Manifest
 from ..saving.saver import Saver
@@ -48,7 +48,7 @@ from .dcp_arguments import (
 from .store_commit import Committer, NotPublished
 
 LIMIT_S = 1800.0
-"""Timeout for all ranks to write a checkpoint."""
+"""How long a checkpoint may make no progress."""
 _TEMPORARY = re.compile(r"\.\d+\.saving$")
 FAILING_S = 10.0
 """The timeout at the exit of a failed process. It is short because the other ranks may never write their shards."""
@@ -61,7 +61,15 @@ class _Saved(Future[bytes]):
     """
 
     def result(self, timeout: float | None = None) -> Any:
-        return pickle.loads(super().result(timeout))
+        with awaiting():
+            return pickle.loads(super().result(timeout))
+
+
+class _GroupSaver(Saver):
+    """A saver whose writer has no agent to report its progress to."""
+
+    def moved_at(self) -> float:
+        return self._writer.moved_at
 
 
 class _Group:
@@ -78,11 +86,19 @@ class _Group:
         """The pending saves whose outcome the job's controller is to receive."""
         self.folders: dict[SaveId, Path] = {}
         connect = None if store is None else store.clone
-        self.committer = Committer(rank, world_size, connect, self._publish, LIMIT_S, self.folders.__getitem__)
-        self.epoch = self._agree_on_epoch()
-        self.saver = Saver(
-            CheckpointSettings(node="", on_busy="wait", save_timeout=LIMIT_S), self.committer.on_report, _note
+        self.committer = Committer(
+            rank,
+            world_size,
+            connect,
+            self._publish,
+            LIMIT_S,
+            self.folders.__getitem__,
+            lambda: self.saver.moved_at(),
+            partial(note_progress, reports=rank == 0),
         )
+        self.epoch = self._agree_on_epoch()
+        settings = CheckpointSettings(node="", on_busy="wait", save_timeout=LIMIT_S, save_timeout_mode="stall")
+        self.saver: _GroupSaver = _GroupSaver(settings, self.committer.on_report, _note)
         self.saver.begin(RoundContext(rank, world_size, self.epoch, 0, store=connect, group=of.ranks))
 
     def _agree_on_epoch(self) -> int:
@@ -150,12 +166,12 @@ def temporary_directory(final: Path, save: SaveId) -> Path:
 def _sweep(final: Path) -> None:
     """Delete temporary directories beside `final` that were abandoned because their rank 0 was killed.
 
-    No checkpoint is written for longer than LIMIT_S. Both timestamps come from the file system's clock.
+    A checkpoint that is being written changes a file within LIMIT_S. Both timestamps come from the file system's clock.
     """
     old_ns = final.stat().st_ctime_ns - 2 * int(LIMIT_S * 1e9)
     for aside in final.parent.iterdir():
         inside = list(aside.glob("iter_*.saving-*")) if _TEMPORARY.search(aside.name) else []
-        if inside and max(path.stat().st_mtime_ns for path in (aside, *inside)) < old_ns:
+        if inside and max(path.stat().st_mtime_ns for path in (aside, *aside.rglob("*"))) < old_ns:
             delete_tree(aside)
 
 
@@ -231,7 +247,8 @@ def async_save(
         try:
             _refuse_folder(final, replaces)
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
-            group.saver.save(save.step, state_dict, into=str(aside), home=str(final.parent))
+            with awaiting():
+                group.saver.save(save.step, state_dict, into=str(aside), home=str(final.parent))
         except BaseException as error:
             group.unreported.discard(save)  # the caller gets this error
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
@@ -397,18 +414,19 @@ def close() -> None:
 
     A later save creates new ones.
     """
-    _close(LIMIT_S)
+    await_drop_ins(LIMIT_S)
+    _close()
 
 
 def _at_exit() -> None:
     if _ProcessState.pid == os.getpid():
         _ProcessState.exiting = True
         # The interpreter sets `last_type` after an uncaught exception.
-        _close(FAILING_S if hasattr(sys, "last_type") else LIMIT_S)
+        _close() if hasattr(sys, "last_type") else close()
 
 
-def _close(limit_s: float) -> None:
-    deadline = monotonic() + limit_s
+def _close() -> None:
+    deadline = monotonic() + FAILING_S
     for group in list(_ProcessState.groups.values()):
         group.committer.wait(max(deadline - monotonic(), 0.0))
     with _ProcessState.lock:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any
 
@@ -21,6 +21,7 @@ from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 from ...protocol.checkpoints import CommitOrder, SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.errors import PerdureError
 from ...protocol.host.forking import ForkSafeProxy
+from ...protocol.progress import report_interval_s
 from ..format.sidecar import Manifest, checkpoint_digest
 from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
@@ -39,8 +40,10 @@ class Committer:
 
     connect: opens a connection to the shared store; None in a world of one rank.
     publish: commits a checkpoint; called on rank 0.
-    limit_s: timeout from the first rank that finishes writing to the last.
+    limit_s: how long a rank waits for the others while no shard advances.
     folder_of: returns this rank's directory for a checkpoint, to check that all ranks use the same.
+    moved_at: returns the monotonic time at which this rank's writer last advanced.
+    on_progress: called with the oldest pending checkpoint while the shard of any rank advances.
     """
 
     def __init__(
@@ -51,7 +54,14 @@ class Committer:
         publish: Callable[[CommitOrder], Manifest],
         limit_s: float,
         folder_of: Callable[[SaveId], object] = str,
+        moved_at: Callable[[], float] = float,
+        on_progress: Callable[[SaveId], None] = lambda save: None,
     ) -> None:
+        self._moved_at, self._on_progress = moved_at, on_progress
+        self._interval_s = report_interval_s(0.0, world_size, limit_s)
+        self._followed_at = self._advanced_at = self._streamed_at = self._counted_at = 0.0
+        self._advances = 0
+        """How often the ranks together have found that their shards advance."""
         self._folder_of = folder_of
         self._rank = rank
         self._world_size = world_size
@@ -73,6 +83,8 @@ class Committer:
         future: Future[Manifest | None] = Future()
         future.set_running_or_notify_cancel()
         with self._changed:
+            if not self._futures:
+                self._followed_at = monotonic()  # a fast save needs no report
             self._futures[save] = future
         if self._thread is None:
             self._thread = threading.Thread(target=self._work, name="perdure-commit", daemon=True)
@@ -81,6 +93,8 @@ class Committer:
 
     def on_report(self, report: SaveReport) -> None:
         """Receive a report from a `Saver`. Called in the writer client's thread."""
+        if report.event is SaveEvent.PROGRESS:
+            self._streamed_at = monotonic()
         if (
             report.tier is Tier.DURABLE
             and report.event in (SaveEvent.WRITTEN, SaveEvent.FAILED)
@@ -119,11 +133,30 @@ class Committer:
         order could deadlock.
         """
         reports: dict[SaveId, SaveReport] = {}
-        while (report := self._reports.get()) is not None:
+        while (report := self._next_report()) is not None:
             if report.save in self._futures:
                 reports.setdefault(report.save, report)
             while (save := self._first()) in reports:
                 self._commit(reports.pop(save), self._futures[save])
+
+    def _next_report(self) -> SaveReport | None:
+        while True:
+            with suppress(Empty):
+                return self._reports.get(timeout=self._interval_s)
+            with suppress(OSError):  # the commit reports a lost store
+                self._follow()
+
+    def _follow(self) -> None:
+        """Once in each interval, count this rank's progress in the store, and notice that of the other ranks."""
+        if monotonic() < self._followed_at + self._interval_s or (save := self._first()) is None:
+            return
+        moved_at = max(self._moved_at(), self._streamed_at)
+        own, self._counted_at, self._followed_at = int(moved_at > self._counted_at), moved_at, monotonic()
+        key = f"perdure/save/{save.epoch:x}/advances"
+        advances = self._call_store("add", key, own) if self._world_size > 1 and self._connect else self._advances + own
+        if advances != self._advances:
+            self._advances, self._advanced_at = advances, monotonic()
+            self._on_progress(save)
 
     def _first(self) -> SaveId | None:
         with self._changed:
@@ -149,7 +182,7 @@ class Committer:
             self._call_store("set", f"{heard}/{self._rank}", "")
             return
         everyone = [f"{heard}/{rank}" for rank in range(1, self._world_size)]
-        self._wait(everyone, monotonic() + ACK_S, "all ranks to have read it")
+        self._wait(everyone, monotonic() + ACK_S, "all ranks to have read it", is_total=True)
 
     def _agree(self, report: SaveReport) -> Manifest | None:
         mine = (
@@ -184,12 +217,15 @@ class Committer:
             results.append(self._call_store("get", f"{key}/{rank}").decode())
         return results
 
-    def _wait(self, keys: list[str], deadline: float, whom: str) -> None:
+    def _wait(self, keys: list[str], deadline: float, whom: str, *, is_total: bool = False) -> None:
         pause = FIRST_PAUSE_S
         # Poll, because the client's blocking wait cannot be cancelled and the interpreter must not exit in it.
         while not self._call_store("check", keys):
+            self._follow()
+            if self._advanced_at and not is_total:
+                deadline = max(deadline, self._advanced_at + self._limit_s)
             if monotonic() >= deadline or self._closing.wait(min(pause, max(deadline - monotonic(), 0.0))):
-                raise TimeoutError(f"timed out waiting for {whom} (at most {self._limit_s:g} s)")
+                raise TimeoutError(f"timed out waiting for {whom} (at most {self._limit_s:g} s without progress)")
             pause = min(pause * 1.5, LONGEST_PAUSE_S)
 
     def _call_store(self, what: str, *arguments: object) -> Any:

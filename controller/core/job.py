@@ -47,7 +47,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import directories, framework, missed_saves, repeating, rescue, shard_replication, training
+from .saves import framework, missed_saves, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
     AllocationEnds,
@@ -87,7 +87,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     Orphaned: links.orphaned,
     SavesReported: training.on_saves,
     InventoryReceived: training.on_inventory,
-    DirectoriesUnwritable: directories.unwritable,
+    DirectoriesUnwritable: script_requests.on_unwritable,
     ProgressReported: output_timeout.on_heartbeat,
     Planned: chaos.on_plan,
     OperatorAsked: operator_requests.on_request,

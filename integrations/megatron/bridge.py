@@ -112,7 +112,7 @@ def _run_resiliently(
     config = state.cfg
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
-    checkpoints = BridgeCheckpoints(config)
+    checkpoints = BridgeCheckpoints(config, given.get("callback_manager"))
     configure(script_settings(blocks) | sizes | checkpoints.settings())
     refuse_own_group()
     snapshot = ConfigSnapshot(config)

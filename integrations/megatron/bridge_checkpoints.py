@@ -1,7 +1,8 @@
 """Connects the checkpoints of Megatron Bridge to the job. See docs/megatron-checkpoints.md.
 
-Each round has a `BridgeLoad` that decides what Bridge loads, a `BridgeSaves` that commits what Bridge writes, and, if
-the configuration names perdure's `CheckpointManager`, a `PerdureWriter` that saves in Bridge's place.
+Each round has a `BridgeLoad` that decides what Bridge loads, a `BridgeSaves` that commits what Bridge writes, and
+usually a `PerdureWriter` that saves in Bridge's place. By default it gets Bridge's directory as an optional `save`, so
+that it ends no job which Bridge's writer could serve.
 """
 
 import os
@@ -14,11 +15,11 @@ from ... import Round
 from ...protocol.patching.internals import Internals, parts_of
 from ...protocol.patching.patches import Patches
 from .checkpoint_loads import BridgeLoad
-from .checkpoint_option import CHECKPOINTING, MANAGER, RoundManager
-from .checkpoint_origin import Origin, is_same_directory, origin_of
+from .checkpoint_option import AS_DEFAULT, CHECKPOINTING, MANAGER, RoundManager, objection_to_default
+from .checkpoint_origin import Origin, is_evaluation, is_same_directory, origin_of
 from .checkpoint_saves import BridgeSaves
 from .checkpoint_search import omitted_state
-from .checkpoint_writer import WRITER_INTERNALS, PerdureWriter, log_delegation
+from .checkpoint_writer import SETUP, WRITER_INTERNALS, PerdureWriter, log_delegation
 from .settings import is_url, warn_once
 
 TRAIN = "megatron.bridge.training.train"
@@ -47,16 +48,26 @@ class BridgeCheckpoints:
     _stages: ClassVar[list[object]] = []
     """The `save` of each stage so far."""
     _job_save: ClassVar[str | None] = None
-    """The directory that the first stage has given to perdure's writer. A running job cannot change it."""
+    """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
 
-    def __init__(self, config: Any) -> None:
+    def __init__(self, config: Any, callbacks: Any) -> None:
         checkpoint = self._checkpoint = config.checkpoint
         self._save, self._load, self._earlier = checkpoint.save, checkpoint.load, list(self._stages)
-        self._wants_writer = getattr(checkpoint, "custom_manager_class", None) == MANAGER
-        self._missing = WRITER_INTERNALS.missing() if self._wants_writer else []
+        manager = getattr(checkpoint, "custom_manager_class", None)
+        self._is_asked_for, self._is_default = manager == MANAGER, manager is None and not is_evaluation(config)
+        self._objection = self._find_objection(config, callbacks) if self._is_asked_for or self._is_default else ""
         self._stages.append(self._save)
-        if self._wants_writer and not self._earlier and self._save and not is_url(self._save) and not self._missing:
+        if self._is_asked_for and self._save and not is_url(self._save) and not self._objection:
             BridgeCheckpoints._job_save = os.path.abspath(self._save)
+
+    def _find_objection(self, config: Any, callbacks: Any) -> str:
+        """Return why perdure's writer is not used, as far as that is known before the first round."""
+        if self._earlier:
+            return "perdure's writer serves only the script's first call of pretrain()"
+        if self._is_default and (why := objection_to_default(config, callbacks)):
+            return why
+        missing = WRITER_INTERNALS.missing()
+        return WRITER_INTERNALS.describe(missing[:1]) if missing else ""
 
     def settings(self) -> dict[str, Any]:
         """Return this stage's additions to the argument of `perdure.configure`."""
@@ -66,8 +77,12 @@ class BridgeCheckpoints:
             settings["on_partial_checkpoint"] = "start_over"
         if self._job_save is not None:
             settings["save"] = self._job_save.replace("$", "$$")
-        if self._wants_writer and is_same_directory(self._save, self._job_save):
-            if checkpoint.async_save:
+        if is_offered := self._is_default and not self._objection:
+            settings |= AS_DEFAULT
+            if self._save and not is_url(self._save):
+                settings["save"] = os.path.abspath(self._save).replace("$", "$$")
+        if is_offered or (self._is_asked_for and is_same_directory(self._save, self._job_save)):
+            if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
                 settings["on_busy"] = "wait"  # Bridge never skips a checkpoint
             if (checkpoint.save_interval or 0) > (local_interval or 0):
                 settings["save_interval"] = checkpoint.save_interval
@@ -99,7 +114,7 @@ class BridgeCheckpoints:
             for name, _ in map(parts_of, seams):
                 importers = () if name.startswith("get_") else ("megatron", "__main__")
                 patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
-        writer = self._writer(round, state, origin, saves, patches) if self._wants_writer else None
+        writer = self._writer(round, state, origin, saves, patches) if self._is_asked_for or self._is_default else None
         for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
             text = "no exact resume is possible, so a fault after the first save ends the job"
             warn_once(round, f"checkpoint.save_{part} = False: {text}; set it to True, or use local checkpoints")
@@ -121,17 +136,22 @@ class BridgeCheckpoints:
         self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, patches: Patches
     ) -> PerdureWriter | None:
         save = self._checkpoint.save
-        if self._missing:
-            why = WRITER_INTERNALS.describe(self._missing[:1])
+        if self._objection:
+            why = self._objection
         elif not save or is_url(save):
             why = f"checkpoint.save = {save} is not a directory"
-        elif self._earlier:
-            why = "perdure's writer serves only the script's first call of pretrain()"
-        elif not is_same_directory(save, round.settings.save):
+        elif round.settings.save is None and self._is_default:
+            return None  # the controller has logged why
+        elif round.settings.save is None:
             why = "the launcher has turned save off"
+        elif not is_same_directory(save, round.settings.save):
+            why = f"the job began with save = {round.settings.save}"
         else:
-            writer = PerdureWriter(round, state, origin, saves)
-            patches.replace(RoundManager, "create", writer.around)
+            writer = PerdureWriter(round, state, origin, saves, is_default=self._is_default)
+            if self._is_default:
+                patches.wrap(import_module(SETUP), "create_checkpoint_manager", writer.create_checkpoint_manager)
+            else:
+                patches.replace(RoundManager, "create", writer.around)
             patches.before(import_module(TRAIN), "checkpoint_and_decide_exit", writer.at_step_boundary)
             patches.callback(writer.close)
             return writer

@@ -156,10 +156,14 @@ def _is_intact_archive(content: bytes) -> bool:
 # ---- making room ------------------------------------------------------------------------------------------------
 
 
-def beyond_most_recent(root: Path, step: int, keep: int) -> list[Path]:
-    """Return the checkpoints that are older than the newest `keep` complete ones up to `step`."""
+def beyond_most_recent(root: Path, step: int, keep: int, every: int = 1) -> list[Path]:
+    """Return the checkpoints that are older than the newest `keep` complete ones up to `step`.
+
+    every: `save_interval`. perdure's earlier checkpoints of other steps may be rescues, which do not count.
+    """
     paths = {each: root / committed_name(each) for each in steps_in(root)}
     complete = [each for each, path in paths.items() if each <= step and (path / RUN_CONFIG).exists()]
+    complete = [each for each in complete if each == step or each % every == 0 or not is_perdures(paths[each])]
     return [path for each, path in paths.items() if each < complete[keep - 1]] if 0 < keep <= len(complete) else []
 
 

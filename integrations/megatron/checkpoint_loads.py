@@ -18,7 +18,15 @@ from ...checkpoint_io.format.names import committed_name
 from ...protocol.patching.patches import Patches, argument
 from .checkpoint_directory import LOAD_FAILED
 from .checkpoint_option import has_foreign_manager
-from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_other_experiment, is_siblings
+from .checkpoint_origin import (
+    FULL_LOAD,
+    ORIGIN,
+    Origin,
+    ResumeCandidate,
+    is_evaluation,
+    is_other_experiment,
+    is_siblings,
+)
 from .checkpoint_ranks import from_rank_zero, gathered
 from .checkpoint_search import CannotResume, ResumeSearch, refuse_resume
 from .checkpoint_state import WrittenState
@@ -93,7 +101,7 @@ class BridgeLoad:
     def _judge(self, found: ResumeCandidate | None) -> tuple[ResumeCandidate | None, str]:
         """Return the checkpoint to resume from, or None for a first load, and the reason to end the job instead."""
         config, options = self._state.cfg, self._origin.options
-        if any(getattr(getattr(config, each, None), "skip_train", False) for each in ("train", "validation")):
+        if is_evaluation(config):
             return None if options else found, ""  # an evaluation always loads what its options name
         if found is None or found.origin is None:
             return found, ""

@@ -1,13 +1,20 @@
-"""The option that puts perdure's writer behind Megatron Bridge, and the configurations that it covers."""
+"""Chooses between perdure's writer and Megatron Bridge's, and lists the configurations that perdure's covers."""
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, ClassVar
 
+from ...protocol.control.script_requests import OPTIONAL_SAVE, SCRIPT_SAVE
 from ...protocol.patching.patches import PERMANENT
 
 MANAGER = "perdure.megatron.CheckpointManager"
 CHECKPOINTING = "megatron.bridge.training.checkpointing"
+BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"
+"""The value of `custom_manager_class` that opts out of perdure's writer."""
+AS_DEFAULT = {OPTIONAL_SAVE: True}
+"""The addition to `perdure.configure` that lets the job run without `save`."""
+TESTED_VERSION = "0.8"
 _ALLOWLIST = "megatron.bridge.utils.instantiate_utils"
 
 _OFF = (None, False)
@@ -43,13 +50,19 @@ COVERED: dict[str, tuple[object, ...]] = {
     "rng.te_rng_tracker": _OFF,
 }
 """The values with which perdure's writer is used, by field of Bridge's configuration."""
+TUNING = (
+    *("fully_parallel_save", "storage_writers_per_rank", "async_ckpt_cpu_priority", "async_ckpt_io_priority"),
+    *("ckpt_pg_tensors_cache_path", "ckpt_drop_redundant_extra_state"),
+)
+"""The fields of `CheckpointConfig` that only Bridge's writer obeys."""
 
 
 class CheckpointManager:
     """Makes perdure write Megatron Bridge's checkpoints, and save the last finished step at a fault.
 
-    Name this class in Bridge's configuration; see docs/megatron-checkpoints.md. Without `perdure run`, and in a
-    configuration that perdure's writer does not cover, Bridge's default manager takes its place.
+    That is the default wherever it overrides nothing. Name this class in Bridge's configuration to use it in the other
+    cases too; see docs/megatron-checkpoints.md. Without `perdure run`, and in a configuration that perdure's writer
+    does not cover, Bridge's default manager takes its place.
 
     Args:
         checkpoint_config: Bridge's `CheckpointConfig`. Bridge passes it.
@@ -83,14 +96,47 @@ def allow_manager() -> None:
     PERMANENT.when_imported(_ALLOWLIST, register)
 
 
+def is_scripts_save() -> bool:
+    """Whether the current round's `save` comes from the script, and not from the launcher."""
+    return SCRIPT_SAVE in os.environ
+
+
 def has_foreign_manager(checkpoint: Any) -> bool:
-    return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER)
+    return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
 
 
-def uncovered_field(config: Any) -> str:
-    """Return why perdure's writer does not cover Bridge's finalized configuration, or an empty string."""
+def objection_to_default(config: Any, callbacks: Any) -> str:
+    """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized."""
+    checkpoint, version = config.checkpoint, import_module("megatron.bridge.package_info").__version__
+    if not version.startswith(f"{TESTED_VERSION}."):
+        return f"perdure's writer is tested with Bridge {TESTED_VERSION}, and this is {version}"
+    if checkpoint.save_interval == 0:
+        return "checkpoint.save_interval is 0"
+    if why := uncovered_field(config, _derived_fields(config)):
+        return why
+    consent = f'to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"'
+    for name in TUNING:
+        if (value := getattr(checkpoint, name, None)) != getattr(type(checkpoint), name, value):
+            return f"perdure's writer would ignore checkpoint.{name} = {value}; {consent}"
+    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):  # it may save state of its own
+        return f"perdure's writer saves at a fault without the script's on_checkpoint_save; {consent}"
+    return ""
+
+
+def _derived_fields(config: Any) -> dict[str, object]:
+    """Predict the covered fields that Bridge sets when it finalizes the configuration."""
+    precision = config.mixed_precision or config.model
+    if isinstance(precision, str):
+        precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(precision)
+    fields: dict[str, object] = {f"model.{name}": getattr(precision, name, None) for name in ("bf16", "fp8", "fp4")}
+    is_distributed = config.optimizer.use_distributed_optimizer or config.ddp.use_distributed_optimizer
+    return fields | {"optimizer.use_distributed_optimizer": is_distributed}
+
+
+def uncovered_field(config: Any, derived: Mapping[str, object] = {}) -> str:
+    """Return why perdure's writer does not cover `config` with the `derived` fields, or an empty string."""
     for path, values in COVERED.items():
         block, name = path.split(".")
-        if (value := getattr(getattr(config, block, None), name, values[0])) not in values:
+        if (value := derived.get(path, getattr(getattr(config, block, None), name, values[0]))) not in values:
             return f"perdure's writer is not tested with {path} = {value}"
     return ""

@@ -122,6 +122,10 @@ def recipe_digest(config: Any) -> str:
     return hashlib.sha256(repr([fields, config.train.global_batch_size]).encode()).hexdigest()[:16]
 
 
+def is_evaluation(config: Any) -> bool:
+    return any(getattr(getattr(config, each, None), "skip_train", False) for each in ("train", "validation"))
+
+
 def is_other_experiment(candidate: ResumeCandidate, current: Origin) -> bool:
     """Whether `candidate` ends a training with another recipe, in a `save` that the job was not asked to resume."""
     saved = candidate.origin

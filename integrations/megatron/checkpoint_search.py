@@ -105,13 +105,15 @@ class ResumeSearch:
         if (step := tracked_step(Path(load))) <= 0:
             return False
         context, found = cast(Any, round.checkpointer).context, inspect_committed(Path(load, committed_name(step)))
-        if found is None:
-            return getattr(self._config.checkpoint, "custom_manager_class", None) == MANAGER
+        if found is None:  # a later rescue would have had a periodic checkpoint to fall back to
+            checkpoint = self._config.checkpoint
+            manager, every = getattr(checkpoint, "custom_manager_class", None), checkpoint.save_interval
+            return manager == MANAGER or (manager is None and step <= (every or step))
         return found.save is not None and (found.save.epoch, found.function) == (context.epoch, context.function)
 
     def _controllers_choice(self) -> list[ResumeCandidate]:
         round, resume = self._round, self._round.resume
-        if resume is None:
+        if resume is None or (resume.durable and from_rank_zero(partial(self._is_overtaken, resume.step))):
             return []
         entries = {ORIGIN: ""}
         read_resumed(cast(Any, round.checkpointer), entries, partial=True)
@@ -155,6 +157,13 @@ class ResumeSearch:
         return not damage
 
     # ---- on rank 0 ------------------------------------------------------------------------------------------------
+
+    def _is_overtaken(self, step: int) -> bool:
+        """Whether Bridge's writer has replaced or deleted perdure's checkpoint, unknown to the controller."""
+        if (root := self._round.settings.save) is None:
+            return True
+        own, tracked = (Path(root, committed_name(each)) for each in (step, max(tracked_step(Path(root)), 0)))
+        return not is_perdures(own) and tracked.exists() and not is_perdures(tracked)
 
     def _choose(
         self, controllers: list[ResumeCandidate], remote: list[ResumeCandidate]

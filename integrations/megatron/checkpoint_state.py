@@ -16,8 +16,10 @@ import torch
 
 from ... import Round
 from ...checkpoint_io.api.checkpointer import read_resumed
+from ...checkpoint_io.api.early_check import check_savable
 from ...checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_files
 from ...checkpoint_io.state.flatten import OneValue
+from ...checkpoint_io.state.sharded import ShardedState
 from ..common.updates import RecordedState, StateParts
 from .checkpoint_directory import RUN_CONFIG
 from .checkpoint_option import CHECKPOINTING
@@ -57,10 +59,14 @@ class BridgeState:
         self._weights = OwnWeights(context.model)
         self._watched = _WatchedTensors(self._model, self._optimizers, self._weights)
         self._files = pack_files(self._constant_files()) if rank == 0 else {}
+        entries = self._sharded(None, None, None, 0).get("model", {})
+        self._ranges = self._weights.ranges(entries)
+        if self._ranges is not None:
+            check_savable(ShardedState({"model": self._weights.cut(entries)}).flatten(rank))
 
     def objection(self) -> str:
         """Return why this model cannot be saved exactly, or an empty string. This is a collective call."""
-        bridge, ranges = self._bridge, self._weights.ranges(self._sharded(None, None, None, 0).get("model", {}))
+        bridge, ranges = self._bridge, self._ranges
         stages = [each or {} for each in gathered(ranges, self._groups.mp)]
         kinds = {"stub" if each.is_stub_optimizer else type(each).__name__ for each in self._optimizers}
         uncovered = {

@@ -4,8 +4,10 @@ The update block runs from the optimizer's step to the step boundary, where Brid
 go through Bridge's default manager (`checkpoint_loads.py`), and so do the saves that perdure's writer does not cover.
 """
 
+import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -22,18 +24,29 @@ from ...checkpoint_io.format.names import committed_name, saving_name
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.internals import Internals
 from ..common.updates import MarkedUpdates
-from .checkpoint_directory import bridges_steps_after, set_aside, tracked_step
+from .checkpoint_directory import (
+    beyond_most_recent,
+    bridges_steps_after,
+    delete_checkpoints,
+    is_perdures,
+    set_aside,
+    tracked_step,
+)
 from .checkpoint_option import CHECKPOINTING, uncovered_field
 from .checkpoint_origin import Origin
-from .checkpoint_ranks import distributed, fire_saved, from_rank_zero
+from .checkpoint_ranks import distributed, fire_saved, first_of_any_rank, from_rank_zero
 from .checkpoint_saves import BridgeSaves
 from .checkpoint_state import STATE_SEAMS, BridgeState
 from .settings import warn_once
 
+SETUP = "megatron.bridge.training.setup"
 WRITER_INTERNALS = Internals(
     "perdure's writer",
     "Megatron Bridge",
-    {CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils")},
+    {
+        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils"),
+        SETUP: ("create_checkpoint_manager",),
+    },
     "It is tested with 0.8.0",
 )
 POLL_S = 0.02
@@ -68,7 +81,8 @@ def log_delegation(round: Round, why: str) -> None:
 class PerdureWriter:
     """Implements Bridge's `CheckpointManager` protocol for one round."""
 
-    def __init__(self, round: Round, state: Any, origin: Origin, saves: BridgeSaves) -> None:
+    def __init__(self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, *, is_default: bool) -> None:
+        self._is_default = is_default
         self._round, self._state, self._origin, self._saves = round, state, origin, saves
         self._config = state.cfg.checkpoint
         self._is_async, self._config.async_save = self._config.async_save, False  # Bridge would start its workers
@@ -85,16 +99,26 @@ class PerdureWriter:
         self._default, self._config.async_save = default, self._is_async
         return self
 
+    def create_checkpoint_manager(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> "PerdureWriter":
+        return self.around(original(*args, **kwargs))
+
     def on_train_start(self, context: Any, callbacks: Any) -> None:
-        if not (why := uncovered_field(self._state.cfg)):
+        source = uncovered_field(self._state.cfg) or self._state_or_objection(context)
+        if isinstance(source, str):
+            log_delegation(self._round, source)
+            self._state.initialize_async_checkpoint_worker()
+            return
+        self._source, self._context, self._callbacks = source, context, callbacks
+        self._round.resumed_after(self._state.train_state.step)
+        self._mark_updates(context.optimizer, source)
+
+    def _state_or_objection(self, context: Any) -> BridgeState | str:
+        """Return the state to save, or why Bridge has to save it. This is a collective call."""
+        try:
             source = BridgeState(context, self._origin, self._round.rank)
-            if not (why := source.objection() or from_rank_zero(self._make_room)):
-                self._source, self._context, self._callbacks = source, context, callbacks
-                self._round.resumed_after(self._state.train_state.step)
-                self._mark_updates(context.optimizer, source)
-                return
-        log_delegation(self._round, why)
-        self._state.initialize_async_checkpoint_worker()
+        except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
+            return first_of_any_rank(f"perdure's writer cannot save this model: {error!r}")
+        return first_of_any_rank("") or source.objection() or from_rank_zero(self._make_room) or source
 
     def repeat_lost_save(self) -> None:
         """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""
@@ -189,8 +213,17 @@ class PerdureWriter:
                     outcome = self._agree(commit)
             self._awaited.popleft()
             if outcome is _CommitState.DONE:
+                self._delete_bridges(commit.step)
                 self._notify_loggers(commit.step)
                 fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
+
+    def _delete_bridges(self, step: int) -> None:
+        """Apply `most_recent_k` to the checkpoints that Bridge has written. The controller deletes only perdure's."""
+        config = self._config
+        if self._is_default and self._round.rank == 0 and (config.most_recent_k or 0) > 0:
+            old = beyond_most_recent(Path(config.save), step, config.most_recent_k, config.save_interval or step)
+            if bridges := [each for each in old if not is_perdures(each)]:
+                threading.Thread(target=delete_checkpoints, args=(bridges,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:
         lowest = torch.tensor(int(self._own_view(commit)), device=next(self._context.model[0].parameters()).device)

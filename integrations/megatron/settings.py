@@ -13,6 +13,7 @@ from typing import Any
 
 from ... import Round
 from ...protocol.patching.patches import fields_of
+from .checkpoint_option import is_scripts_save
 
 Blocks = Mapping[str, Any]
 """The blocks by their name in Bridge's `ConfigContainer`. A block that the script does not use is None."""
@@ -128,11 +129,14 @@ def warn_once(round: Round, text: str) -> None:
 def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
     """Adopt the settings that the script does not send, because the controller would act on them as well."""
     settings, checkpoint = round.settings, blocks["checkpoint"]
-    if isinstance(settings.save_interval, str):
-        raise ValueError(f"save_interval = {settings.save_interval}: Megatron needs a number of steps")
-    if settings.save is not None and checkpoint.load in (None, checkpoint.save):
-        checkpoint.load = settings.save
-    for name in ("save", "save_interval", "most_recent_k", "ckpt_step"):
+    for name in ("save_interval", "non_persistent_save_interval"):
+        if isinstance(interval := getattr(settings, name), str):
+            raise ValueError(f"{name} = {interval}: Megatron needs a number of steps")
+    if settings.save is not None and not is_scripts_save():
+        if checkpoint.load in (None, checkpoint.save):
+            checkpoint.load = settings.save
+        _overrule(round, checkpoint, "save")
+    for name in ("save_interval", "most_recent_k", "ckpt_step"):
         _overrule(round, checkpoint, name)
     for name in ("exit_interval", "exit_duration_in_mins"):
         if _overrule(round, blocks["train"], name):

@@ -4,6 +4,11 @@ import msgspec
 
 from ..config.knobs import Value
 
+OPTIONAL_SAVE = "_optional_save"
+"""An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
+SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"
+"""A variable that a rank has in a round whose `save` is not the launcher's."""
+
 
 class ScriptSettings(msgspec.Struct, frozen=True, tag="script_settings"):
     """The settings that the script has passed to `perdure.configure`, parsed and by name.

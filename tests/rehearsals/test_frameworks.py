@@ -5,8 +5,6 @@ from importlib.util import find_spec
 
 import pytest
 
-from perdure.integrations.megatron.checkpoint_option import MANAGER
-
 from ..faults.test_integrations import MODULES, PRELOADED, PRELOADED_FOR_TORCHTITAN, SCRIPTS
 from ..integrations.megatron.conftest import popen_for, program
 from ..integrations.megatron.jobs import options
@@ -42,7 +40,7 @@ def test_framework(rehearse, work, monkeypatch, framework):
 @pytest.mark.parametrize(
     ("name", "given"),
     [
-        pytest.param("tiny_bridge.py", options(checkpoint={"custom_manager_class": MANAGER}), id="bridge"),
+        pytest.param("tiny_bridge.py", options(), id="bridge"),
         pytest.param(
             "tiny_megatron_lm.py",
             {"arguments": "--save checkpoints --load checkpoints --save-interval 4"},

@@ -2,22 +2,28 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 
 import trio
 
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from ...protocol.config.knobs import limits_of
 from ...protocol.host.process_id import is_stopped
 from ...protocol.messages.controller_agent import Heartbeat, RankBeat, Stage, abridged
 from ...protocol.names import NO_ROUND, Slot
 from ...protocol.reports.step_times import StepTimes
-from ...protocol.settings import OFF
+from ...protocol.settings import OFF, Settings
 from ...protocol.transport.beat_times import until_next_beat_s
 from ..shared.step_times import step_times
 from .context import AgentContext
 from .machine.hang import RankProgress, progress_of
 from .machine.long_work import sample_interval_s
 from .machine.machine import LAG_LIMIT_S
+from .own_saves import SECTION, OwnSaves
 from .processes.rank_process import RankProcess
 
+DEFAULT_SAVE_S = limits_of(Settings().rank_section_timeouts)[SECTION]
+"""This timeout limits the time without progress. One that is set or learned limits the total."""
 WATCH_S = 0.01
 """The interval between polls for the step at which a fault is to be injected."""
 
@@ -28,6 +34,7 @@ class HeartbeatReader:
     def __init__(self, context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:
         self._context, self._machine, self._processes = context, context.machine, processes
         self.interval_changed = trio.Event()
+        self._own_saves = OwnSaves()
         self._watched = (NO_ROUND, -1)
         """The round and the step that a chaos plan waits for."""
 
@@ -38,12 +45,20 @@ class HeartbeatReader:
             if (process := self._processes.get(slot)) is not None and not process.finished:
                 beat = process.beats.read()
                 pages[slot] = progress_of(beat, stopped=not beat.ping_ns and is_stopped(process.pid))
+                advanced_at = self._own_saves.advanced_at.get(process.pid, 0.0)
+                if advanced_at and self._machine.job.limits.sections.get(SECTION) == DEFAULT_SAVE_S:
+                    pages[slot] = replace(pages[slot], pause_until=max(pages[slot].pause_until, advanced_at))
         return pages
 
     async def sample_pages(self) -> None:
         while True:
             await trio.sleep(sample_interval_s(self._machine.job.limits))
-            if actions := self._machine.sampled(self.progress(self._processes), time.monotonic()):
+            pages, now = self.progress(self._processes), time.monotonic()
+            step = self._own_saves.sample({self._processes[slot].pid: page for slot, page in pages.items()}, now)
+            if step is not None:
+                report = SaveReport(SaveId(step, 0, 0), SaveEvent.PROGRESS, Tier.DURABLE, drop_in=True)
+                self._context.link.deliver(SaveReports((report,)))
+            if actions := self._machine.sampled(pages, now):
                 self._context.do(actions)
 
     async def send_heartbeats(self) -> None:

@@ -9,7 +9,7 @@ from operator import index
 from ...protocol.config.bridge import map_bridge
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
-from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import OPTIONAL_SAVE, FrameworkCheckpoint, RestartRequest, ScriptSettings
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.codec import encode_rank
 from ..rank.supervision import NotSupervised, supervision
@@ -36,12 +36,14 @@ def configure(settings: Mapping[str, object]) -> None:
         train()
         ```
     """
+    settings = dict(settings)
+    marks = {OPTIONAL_SAVE: True} if settings.pop(OPTIONAL_SAVE, False) else {}
     mapped = map_bridge(settings, PathContext(os.getcwd(), dict(os.environ)))
     wrong = [Violation((), error.rule, error.fix, f"{field} = {field.given!r}") for field, error in mapped.wrong]
     if wrong:
         raise ConfigurationError(wrong)
     with suppress(NotSupervised):
-        _send(ScriptSettings(mapped.values, tuple(mapped.ignored)))
+        _send(ScriptSettings({**mapped.values, **marks}, tuple(mapped.ignored)))
 
 
 def exclude_node(reason: str) -> None:

@@ -14,15 +14,17 @@ from typing import Any, cast
 
 import msgspec
 
+from ....protocol.checkpoints import Tier
 from ....protocol.config.knobs import Value, show
 from ....protocol.config.rules import Violation, cite, order_violations, world_violations
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
-from ..state.events import RestartRestricted, ScriptConfigured
+from ..saves.directories import unwritable
+from ..state.events import DirectoriesUnwritable, RestartRestricted, ScriptConfigured
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
-from . import chaos
+from . import chaos, optional_save
 from .script_sections import resolve_step_timeout
 
 SCRIPT = "script"
@@ -50,10 +52,26 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
     if event.values == job.script.asked or job.phase in ENDING:
         return
     job.script.asked = event.values
+    _apply(job, event)
+
+
+def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
+    """Drop an optional `save` that is unwritable before the first round. Handle all other directories as usual."""
+    durable = [each for each in event.folders if each.tier is Tier.DURABLE and not each.in_use]
+    if durable and job.script.has_optional_save and not job.round.seats:
+        optional_save.decline(job, f"agent {event.agent} reports: {durable[0].why}")
+        _apply(job, ScriptConfigured(job.script.asked))
+    if job.script.is_save_declined and job.settings.save is None:
+        event = DirectoriesUnwritable(event.agent, tuple(each for each in event.folders if each not in durable))
+    unwritable(job, event)
+
+
+def _apply(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
     launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
-    taken = _yield_to_launcher(job, resolve_step_timeout(job, event.values, sources), launchers, sources)
+    asked = optional_save.resolve(job, resolve_step_timeout(job, event.values, sources), sources)
+    taken = _yield_to_launcher(job, asked, launchers, sources)
     settings, sources = _with(launchers, taken), sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:

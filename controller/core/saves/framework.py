@@ -3,12 +3,26 @@
 The controller neither chooses nor deletes them. It needs their steps to report which work is safe.
 """
 
-from ....protocol.checkpoints import SaveId
+from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport
 from ....protocol.control.script_requests import FrameworkCheckpoint
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
-from . import outcomes
+from . import lead_time, outcomes, progress
+
+
+def is_progress(report: SaveReport) -> bool:
+    """Whether `report` says that a save by the script, its framework or the drop-in functions has advanced."""
+    return report.drop_in and report.event is SaveEvent.PROGRESS
+
+
+def note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
+    """Let a stop wait for such saves, as it does for perdure's."""
+    stop = job.stop
+    for report in filter(is_progress, reports) if stop.holds else ():
+        if report.save.step in stop.advancing or len(stop.advancing) < progress.STOP_STEPS:
+            stop.advancing.add(report.save.step)
+            stop.advanced_at = job.now
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
@@ -16,6 +30,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     function = job.function_of(save)
     if event.seconds is not None:
         outcomes.note_stored(job, save)
+        lead_time.note_stored(job, event.seconds)
     if (script.framework_function, script.framework_step) == (function, event.step):
         return
     script.framework_function, script.framework_step = function, event.step

@@ -12,7 +12,8 @@ from ..state.job_state import JobState
 def note_directory(job: JobState) -> None:
     """Record where the resilient function that is about to run saves its own durable checkpoints."""
     record, home, directory = job.training.record, job.training.home, job.settings.trainer_save_dir
-    if record is None or not job.completed or job.settings.save is not None or directory is None:
+    has_save = job.settings.save is not None and not job.script.has_optional_save  # that serves only the first stage
+    if record is None or not job.completed or has_save or directory is None:
         return
     known, directory = _stage(job), _relative(directory, home) if home else directory
     if known is None or known.directory != directory:

@@ -17,6 +17,8 @@ if its run directory names the home, or if the job has no home. `ckpt_step` can 
 without a home.
 """
 
+from itertools import filterfalse
+
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
@@ -35,7 +37,7 @@ from ....protocol.training import (
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from . import ledger, rollback
+from . import framework, ledger, rollback
 
 EPOCHS_KEPT = 32
 """How many of the latest attempts stay in the record, for their checkpoints on nodes that this job does not have."""
@@ -62,7 +64,8 @@ def _evidence(scan: TrainingScan) -> tuple[tuple[int, int], bool]:
 
 
 def on_saves(job: JobState, event: SavesReported) -> None:
-    ledger.saved(job, event)
+    framework.note_progress(job, event.reports)
+    ledger.saved(job, replace(event, reports=tuple(filterfalse(framework.is_progress, event.reports))))
     _note_progress(job, event.reports)
 
 
@@ -164,6 +167,8 @@ def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
 
 def _sibling_refusal(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str:
     """Explain that the training belongs to another element of this job's array, or return an empty string."""
+    if job.script.has_optional_save and job.settings.non_persistent_local_ckpt_dir is None:
+        return ""  # the directory is the trainer's, which decides what it resumes from
     ours, theirs = scan.element, record.element
     if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
         return ""

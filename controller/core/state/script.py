@@ -16,6 +16,10 @@ class ScriptState:
     changed: dict[str, Value] = field(default_factory=dict[str, Value])
     """The current value of each setting that the script has ever changed. Every directive carries this dict, so it is
     replaced rather than modified."""
+    has_optional_save: bool = False
+    """Whether the job's `save` is the script's optional one; see `policies/optional_save.py`."""
+    is_save_declined: bool = False
+    """Whether the job runs without the script's optional `save`."""
     forbids_restart: str = ""
     """Why the job must end instead of restarting; empty if it may restart."""
     framework_step: int = -1

@@ -4,6 +4,7 @@ import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed import checkpoint as dcp
 
 from perdure import checkpoint_io
-from perdure.checkpoint_io.api import drop_in
+from perdure.checkpoint_io.api import drop_in, store_commit
 from perdure.checkpoint_io.api.store_commit import Committer, NotPublished
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 
@@ -277,3 +278,26 @@ def test_the_state_can_be_passed_by_either_name(tmp_path):
     for arguments in ({}, {"state": state_of(1), "state_dict": state_of(2)}):
         with pytest.raises(TypeError, match="exactly one of state_dict and state"):
             checkpoint_io.async_save(**arguments, checkpoint_id=tmp_path / "c")
+
+
+def test_a_commit_waits_for_another_rank_as_long_as_its_shard_advances(monkeypatch) -> None:
+    store, save, noticed, now, moved_at = dist.HashStore(), SaveId(0, 1, 0), SimpleQueue(), 1.0, 0.0
+    monkeypatch.setattr(store_commit, "monotonic", lambda: now)
+    monkeypatch.setattr(store_commit, "report_interval_s", lambda *arguments: 0.0)
+    first = Committer(0, 2, lambda: store, pytest.fail, 100.0, on_progress=noticed.put)
+    slow = Committer(1, 2, lambda: store, pytest.fail, 100.0, moved_at=lambda: moved_at)
+    future = first.expect(save)
+    slow.expect(save)
+    try:
+        first.on_report(SaveReport(save, SaveEvent.WRITTEN, Tier.DURABLE, 0, "", 2, digest=bytes(16)))
+        for _ in range(5):
+            now = moved_at = now + 40
+            assert noticed.get(timeout=DEADLINE_S) == save
+        assert not future.done()
+        now += 100
+        assert "rank 1 to write its shard" in str(future.exception(DEADLINE_S))
+    finally:
+        now += 100
+        store.set("perdure/save/0-1-0/heard/1", "")
+        first.close()
+        slow.close()

@@ -25,10 +25,6 @@ class Checkpoints(Callback):
         with open("reports.jsonl", "a") as file:
             file.write(json.dumps({"word": word, "rank": torch.distributed.get_rank(), **facts}) + "\n")
 
-    def on_checkpoint_save(self, context):
-        tracker = Path(context.state.cfg.checkpoint.save, "latest_checkpointed_iteration.txt")
-        self.report("saved", tracked=int(tracker.read_text()) if tracker.exists() else None)
-
     def on_eval_end(self, context):
         if self.is_due("export", context.state.train_state.step):
             config = context.state.cfg.checkpoint
@@ -53,7 +49,14 @@ class Checkpoints(Callback):
             fail()
 
 
+class Saves(Checkpoints):
+    def on_checkpoint_save(self, context):
+        tracker = Path(context.state.cfg.checkpoint.save, "latest_checkpointed_iteration.txt")
+        self.report("saved", tracked=int(tracker.read_text()) if tracker.exists() else None)
+
+
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
+    callback = Saves if given.pop("reports_saves", False) else Checkpoints
     for stage in given.pop("stages", [{}]):
-        tiny_bridge.main(given | stage, [Checkpoints((given | stage)["faults"])])
+        tiny_bridge.main(given | stage, [callback((given | stage)["faults"])])

@@ -3,6 +3,7 @@
 import json
 
 DEADLINE_S = 240
+BRIDGES = {"custom_manager_class": "megatron.bridge.training.checkpointing.DefaultCheckpointManager"}
 MOE = {
     "num_moe_experts": 4,
     "add_bias_linear": False,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from .conftest import SHIM
-from .jobs import DEADLINE_S, LAYOUTS, logged, options, reports, resumed_from, size_of, tracked_step, weights
+from .jobs import BRIDGES, DEADLINE_S, LAYOUTS, logged, options, reports, resumed_from, size_of, tracked_step, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -32,9 +32,9 @@ def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, u
     given = options(layout, faults, inprocess_restart=restart, train=train)
     job = pretrain(given, nproc=size + 1)
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
-    assert resumed_from(job) == [0, 4, 8, 12]
+    assert resumed_from(job) == [0, 5, 8, 13]
     assert tracked_step(job) == 18
-    second, third = ({each["pid"] for each in reports(job, "begin") if each["step"] == step} for step in (4, 8))
+    second, third = ({each["pid"] for each in reports(job, "begin") if each["step"] == step} for step in (5, 8))
     assert second == {each["pid"] for each in reports(job, "begin") if each["step"] == 0}
     assert len(third - second) == 1, "only the killed process is replaced"
     assert any("soft_timeout=8" in line["text"] for line in job.log())
@@ -54,12 +54,12 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
         layout,
         ("kill_in_save:0:8", "hang:1:11", "preempt:1:18"),
         ft={"enable_ft_package": True},
-        checkpoint={"async_save": True, "most_recent_k": 1},
+        checkpoint={**BRIDGES, "async_save": True, "most_recent_k": 1},
         train={"exit_signal_handler": True, "exit_signal": int(signal.SIGUSR1)},
     )
     job = pretrain(given, nproc=size_of(layout), rank_section_timeouts="step=8")
     assert job.wait_end(DEADLINE_S) == 75
-    assert resumed_from(job)[:2] == [0, 4]
+    assert resumed_from(job)[:2] == [0, 5]
     assert len({each["pid"] for each in reports(job, "begin")}) == size_of(layout) + 1, "the others restart in process"
     assert any("in section 'step'" in line["text"] for line in job.log())
     assert tracked_step(job) == 18
@@ -73,7 +73,7 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
 
 @layouts("dp")
 def test_synchronous_checkpoints_survive_a_kill_in_a_save(pretrain, undisturbed, layout):
-    given = options(layout, ("raise:1:6", "kill_in_save:0:12"), checkpoint={"most_recent_k": 1})
+    given = options(layout, ("raise:1:6", "kill_in_save:0:12"), checkpoint={**BRIDGES, "most_recent_k": 1})
     job = pretrain(given, nproc=size_of(layout))
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == [0, 4, 8]
@@ -90,7 +90,7 @@ def test_local_checkpoints_are_replicated_and_survive_a_kill_in_a_save(pretrain,
         "non_persistent_local_ckpt_algo": algorithm, "replication_jump": 1, "replication_factor": 2,
     }  # fmt: skip
     faults = ("lose_disk:1:8", "kill_in_local_save:0:12", "raise_after_local_save:0:18")
-    given = options("dp", faults, checkpoint=checkpoint)
+    given = options("dp", faults, checkpoint=checkpoint | BRIDGES)
     job = pretrain(given, nproc=1, nodes=("n0", "n1"))
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) in ([0, 6, 9, 15], [0, 6, 9, 16]), "the async checkpoint of step 16 may be complete"

@@ -5,7 +5,7 @@ import textwrap
 
 import pytest
 
-from .jobs import DEADLINE_S, logged, options, reports, resumed_from, weights
+from .jobs import BRIDGES, DEADLINE_S, logged, options, reports, resumed_from, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -32,7 +32,7 @@ def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pret
     given = options("dp", ("raise:1:6",), checkpoint=guide, env_vars={"NCCL_NVLS_ENABLE": 1})
     job = pretrain(given, env={"NCCL_NVLS_ENABLE": "0"})
     assert job.wait_end(DEADLINE_S) == 0
-    assert resumed_from(job) == [0, 4]
+    assert resumed_from(job) == [0, 5]
     assert weights(job) == undisturbed("dp")
     warnings = "\n".join(line["text"] for line in job.log() if line["level"] == "warning")
     assert warnings.count('needs non_persistent_ckpt_type = "local" and non_persistent_save_interval') == 1
@@ -42,7 +42,9 @@ def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pret
 
 def test_experts_resume_exactly_without_the_failed_steps_metrics(pretrain, undisturbed):
     short = {"train_iters": 8}
-    job = pretrain(options("ep", ("raise_in_forward:1:7",), train=short, logger={"log_interval": 1}))
+    job = pretrain(
+        options("ep", ("raise_in_forward:1:7",), train=short, checkpoint=BRIDGES, logger={"log_interval": 1})
+    )
     assert job.wait_end(DEADLINE_S) == 0
     before, after = re.findall(r"iteration +5/.*load_balancing_loss: (\S+)", job.output())
     assert before == after
@@ -76,6 +78,7 @@ def test_the_settings_of_an_unrecognized_script_take_effect(pretrain, undisturbe
     job = pretrain(given, script=script(source))
     assert job.wait_end(DEADLINE_S) == 0
     assert any("the script's settings" in text for text in logged(job, "planned"))
+    assert sum("the trainer writes its own checkpoints" in text for text in logged(job, "settings")) == 1
     assert {line["verdict"] for line in job.log("result")} == {"transient"}
     assert resumed_from(job)[-1] == 4
     assert weights(job) == undisturbed("dp")

@@ -9,6 +9,7 @@ import torch
 from perdure.checkpoint_io.format.extra_files import EXTRA_FILES, pack_files, read_extra_files, write_extra_files
 from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
 from perdure.checkpoint_io.state.values import dump
+from perdure.integrations.megatron import checkpoint_option
 from perdure.integrations.megatron.checkpoint_origin import (
     FULL_LOAD,
     Origin,
@@ -119,3 +120,31 @@ def test_an_optimizer_that_writes_its_own_file_gets_no_local_checkpoint():
         state.train_state = SimpleNamespace(step=step)
         saves.save_checkpoint(save_checkpoint, state, SimpleNamespace(save_state_dict_to_file=print), True)
     assert [text.partition(",")[0] for text in logged] == ["no local checkpoints are saved"]
+
+
+class CheckpointConfig(SimpleNamespace):
+    save_interval, storage_writers_per_rank = 4, 1
+
+
+@pytest.mark.parametrize(
+    ("version", "fields", "fp8", "events", "reason"),
+    [
+        ("0.8.1", {}, None, ["on_train_end"], ""),
+        ("0.9.0", {}, None, [], "this is 0.9.0"),
+        ("0.8.0", {}, "hybrid", [], "model.fp8 = hybrid"),
+        ("0.8.0", {"save_interval": 0}, None, [], "save_interval is 0"),
+        ("0.8.0", {"storage_writers_per_rank": 4}, None, [], "would ignore checkpoint.storage_writers_per_rank = 4"),
+        ("0.8.0", {}, None, ["on_checkpoint_save"], "without the script's on_checkpoint_save"),
+    ],
+)
+def test_the_default_writer_overrides_nothing(monkeypatch, version, fields, fp8, events, reason):
+    monkeypatch.setattr(checkpoint_option, "import_module", lambda name: SimpleNamespace(__version__=version))
+    config = SimpleNamespace(
+        checkpoint=CheckpointConfig(**fields),
+        model=SimpleNamespace(bf16=False),
+        mixed_precision=SimpleNamespace(bf16=True, fp8=fp8),
+        optimizer=SimpleNamespace(use_distributed_optimizer=False),
+        ddp=SimpleNamespace(use_distributed_optimizer=True),
+    )
+    why = checkpoint_option.objection_to_default(config, SimpleNamespace(has_callbacks=events.__contains__))
+    assert reason in why if reason else not why

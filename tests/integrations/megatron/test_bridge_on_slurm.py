@@ -90,7 +90,6 @@ def test_bridge_survives_an_exception_a_hang_a_lost_node_and_a_preemption(undist
         "dp",
         ("raise:1:7", "hang:0:11"),
         inprocess_restart={"enabled": True, "soft_timeout": 20.0},
-        checkpoint={"custom_manager_class": "perdure.megatron.CheckpointManager"},
     ) | {"hold_before": [15, 18]}
 
     lost = []

@@ -9,15 +9,15 @@ import sys
 import pytest
 import torch
 
-from .jobs import logged, options, resumed_from, tracked_step, weights
-from .test_checkpoint_writer import LOCAL, SCRIPT, WRITER, lines, release, run, steps
+from .jobs import BRIDGES, logged, options, resumed_from, tracked_step, weights
+from .test_checkpoint_writer import LOCAL, SCRIPT, lines, release, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 
 def variants(*usual):
-    """Run a test with the current Bridge, with Bridge 0.3.1, and with perdure's writer."""
-    kinds = {"current": (False, {}), "old": (True, {}), "writer": (False, WRITER)}
+    """Run a test with the current Bridge's own writer, with Bridge 0.3.1, and with perdure's writer."""
+    kinds = {"current": (False, BRIDGES), "old": (True, {}), "writer": (False, {})}
     cases = [pytest.param(*kind, id=name, marks=() if name in usual else release) for name, kind in kinds.items()]
     return pytest.mark.parametrize(("old", "writer"), cases)
 
@@ -26,7 +26,7 @@ def base_model(plain, old):
     return str(plain(options(train={"exit_interval": 8}), nproc=1, home="base", old=old).home / "checkpoints")
 
 
-@variants("current", "old")
+@variants("writer", "old")
 def test_options_for_the_first_load_apply_once(pretrain, plain, old, writer):
     first = {"pretrained_checkpoint": base_model(plain, old), "load": None, "load_optim": False, "load_rng": False}
     faults = ("raise:0:1", "raise_once_saved:0:4", "raise:0:9", "preempt:0:17")
@@ -47,7 +47,7 @@ def test_lora_resumes_from_local_and_durable_checkpoints(pretrain, plain, old, w
     first = {"pretrained_checkpoint": base_model(plain, old)}
     given = options("dp", ("raise_once_saved:0:4", "raise:0:9", "raise:0:15"), checkpoint=first | LOCAL | writer)
     job = run(pretrain, given | {"lora": True}, old=old)
-    assert resumed_from(job) == [0, 3, 8, 14 if writer else 12]
+    assert resumed_from(job) == [0, 3, 8, 12 if old or writer else 14]
     assert weights(job) == weights(plain(options(checkpoint=first) | {"lora": True}, old=old))
 
 
@@ -77,7 +77,7 @@ def test_damaged_checkpoints_of_bridge_fall_back(pretrain, plain, undisturbed, o
 
     for step in steps(job):
         os.truncate(largest_shard(job, step), 1000)
-    job = run(pretrain, options(), 1, old=old)
+    job = run(pretrain, options(checkpoint={} if old else BRIDGES), 1, old=old)
     assert "every checkpoint of this training is damaged" in job.reason()
 
 
@@ -91,6 +91,8 @@ def test_a_load_that_ends_at_another_step_is_refused(pretrain, plain):
 def test_without_the_optimizer_only_local_checkpoints_resume(pretrain, undisturbed):
     job = run(pretrain, options("dp", ("raise:0:6",), checkpoint={"save_optim": False}), 1, nproc=1, home="durable")
     assert "step 4 was saved with save_optim=False" in job.reason()
+    [line] = lines(job, "Bridge's own manager")
+    assert line.endswith("checkpoint.save_optim = False")
     job = run(pretrain, options("dp", ("raise:0:6",), checkpoint={**LOCAL, "save_optim": False}), nproc=1)
     assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed(nproc=1))
 
@@ -119,7 +121,7 @@ def test_two_stages_resume_from_their_own_checkpoints(pretrain, plain, old, writ
 
 
 def test_an_export_and_a_finished_experiment_do_not_replace_a_training(pretrain):
-    blocks = {"checkpoint": {**WRITER, "load": None, "async_save": True}, "train": {"train_iters": 9}}
+    blocks = {"checkpoint": {"load": None, "async_save": True}, "train": {"train_iters": 9}}
     job = run(pretrain, options("dp", ("export:0:9",), **blocks), nproc=1)
     assert (steps(job), steps(job, "best")) == ([4, 8, 9], [9])
     assert not lines(run(pretrain, options(**blocks, validation={"skip_train": True}), nproc=1), "Bridge resumes")

@@ -8,7 +8,7 @@ import pytest
 from perdure.bin.checkpoints.copying import CommittedSource, copy
 from perdure.checkpoint_io.directory.verify import verify_save
 
-from .jobs import DEADLINE_S, LAYOUTS, options, reports, resumed_from, size_of, tracked_step, weights
+from .jobs import BRIDGES, DEADLINE_S, LAYOUTS, options, reports, resumed_from, size_of, tracked_step, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
@@ -49,7 +49,7 @@ def problems(checkpoint):
 def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrain, plain, undisturbed, tmp_path):
     faults = ("raise_in_first_layer:1:3", "hang:0:8", "kill:1:14", "preempt:0:18")
     given = options("dp", faults, checkpoint={**WRITER, "load": None, "most_recent_k": 2})
-    job = run(pretrain, given, 128 + signal.SIGTERM, soft_timeout=10)
+    job = run(pretrain, given | {"reports_saves": True}, 128 + signal.SIGTERM, soft_timeout=10)
     assert resumed_from(job) == [0, 2, 7, 12]
     assert tracked_in_callbacks(job) == [4, 8, 12, 16, 18]
     assert steps(job, having="manifest.json") == [16, 18]
@@ -66,7 +66,7 @@ def test_an_exception_and_a_hang_lose_no_step_and_plain_bridge_continues(pretrai
 
 
 def test_plain_bridge_reads_a_rescue_also_in_other_layouts(pretrain, plain, undisturbed):
-    given = options("dp", ("raise:1:7",), checkpoint={**WRITER, "async_save": True})
+    given = options("dp", ("raise:1:7",), checkpoint={"async_save": True})
     job = run(pretrain, given, None, max_iterations=1)
     assert tracked_step(job) == 6
     control = plain(options(train={"exit_interval": 6}), home="control")
@@ -89,15 +89,26 @@ def test_switching_the_writer_between_jobs_loses_nothing(pretrain, plain, undist
     first = plain(options(train={"exit_interval": 4}), home="home")
     unfinished = first.home / "checkpoints/iter_0000008"
     shutil.copytree(first.home / "checkpoints/iter_0000004", unfinished, ignore=shutil.ignore_patterns(".metadata"))
-    for writer, fault in ((WRITER, "raise:1:11"), ({}, "raise_once_saved:0:16")):
-        run(pretrain, options("dp", (fault,), checkpoint=LOCAL | writer), None, max_iterations=1)
-    job = run(pretrain, options(checkpoint=LOCAL | WRITER))
+    for writer, fault in (({}, "raise:1:11"), (BRIDGES, "raise_once_saved:0:16")):
+        job = run(pretrain, options("dp", (fault,), checkpoint=LOCAL | writer), None, max_iterations=1)
+    assert set(steps(job)) - set(steps(job, having="manifest.json")) == {4, 12}
+    job = run(pretrain, options(checkpoint=LOCAL | {"most_recent_k": 3}))
     assert (resumed_from(job), weights(job)) == ([0, 4, 10, 15], undisturbed())
-    assert {8, 16, 20} <= set(steps(job, having="manifest.json"))
+    assert {16, 20} <= set(steps(job, having="manifest.json"))
+    assert set(steps(job)) - set(steps(job, having="manifest.json")) == {12}
 
     (job.home / "checkpoints/iter_0000020/__0_0.distcp").unlink()
-    job = run(pretrain, options(checkpoint=LOCAL | WRITER))
+    job = run(pretrain, options(checkpoint=LOCAL))
     assert (resumed_from(job)[-1], problems(job.home / "checkpoints/iter_0000020")) == (20, [])
+
+
+@release
+def test_a_rollback_over_the_checkpoints_of_both_writers(pretrain, plain, undisturbed):
+    plain(options(train={"exit_interval": 8}), nproc=1, home="home")
+    run(pretrain, options(train={"exit_interval": 12}), nproc=1)
+    job = run(pretrain, options("dp", ("raise:0:14", "raise:0:19"), checkpoint={"ckpt_step": 4}), nproc=1)
+    assert (resumed_from(job), weights(job)) == ([0, 8, 4, 12, 18], undisturbed(nproc=1))
+    assert steps(job) == [4, 8, 12, 16, 20]
 
 
 @pytest.mark.parametrize(
@@ -108,7 +119,7 @@ def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
     if layout == "ep":
         model |= {"moe_router_enable_expert_bias": True, "moe_router_score_function": "sigmoid"}
     blocks, size = {"model": model, "train": {"train_iters": 15}, "ddp": {"bucket_size": 5000}}, size_of(layout)
-    checkpoint = {**WRITER, **LOCAL, "async_save": True, "save_rng_state_per_dp_rank": True}
+    checkpoint = {**LOCAL, "async_save": True, "save_rng_state_per_dp_rank": True}
     faults = ("raise_after_backward:1:6", "raise_in_first_layer:0:11")
     job = run(pretrain, options(layout, faults, checkpoint=checkpoint, **blocks), nproc=size)
     assert (resumed_from(job), tracked_step(job)) == ([0, 5, 10], 15)
@@ -132,13 +143,13 @@ def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
     ids=["no-overlap", "cyclic", "batch", "skipped-step"],
 )
 def test_rescues_are_exact_in_other_configurations(pretrain, undisturbed, blocks):
-    job = run(pretrain, options("dp", ("raise_after_backward:1:7",), checkpoint=WRITER, **blocks))
+    job = run(pretrain, options("dp", ("raise_after_backward:1:7",), **blocks))
     assert (resumed_from(job), weights(job)) == ([0, 6], undisturbed(**blocks))
 
 
 def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
     checkpoint = {**WRITER, "save_retain_interval": 12, "async_save": True}
-    job = run(pretrain, options(checkpoint=checkpoint), nproc=1)
+    job = run(pretrain, options(checkpoint=checkpoint) | {"reports_saves": True}, nproc=1)
     [line] = lines(job, "Bridge's own manager")
     assert "checkpoint.save_retain_interval = 12" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])

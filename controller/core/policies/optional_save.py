@@ -1,0 +1,40 @@
+"""Accepts or declines a `save` that the script has marked with `OPTIONAL_SAVE`.
+
+Such a trainer can also write its checkpoints by itself. So where another `save` would end the job, this one is dropped
+with one log line.
+"""
+
+from collections.abc import Mapping
+
+from ....protocol.config.knobs import Value
+from ....protocol.control.script_requests import OPTIONAL_SAVE
+from ....protocol.log_events.job import SettingsEvent
+from ....protocol.settings import SAVE
+from ..state.job_state import JobState
+
+WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
+"""The settings that are accepted or declined together."""
+
+
+def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]) -> Mapping[str, Value]:
+    """Return the script's values without those that are declined. launchers: the sources of the launcher's settings"""
+    script, save, has_begun = job.script, job.settings.save, bool(job.round.seats)
+    if has_begun and script.has_optional_save and (OPTIONAL_SAVE in asked or SAVE not in asked):
+        asked = {**asked, SAVE: save, OPTIONAL_SAVE: True}  # a running job cannot change its directory
+    script.has_optional_save = False
+    if OPTIONAL_SAVE not in asked:
+        return asked
+    if save is None and SAVE in asked and (SAVE in launchers or has_begun):
+        late = "the first round began before the script set save (see --no-plain)"
+        decline(job, "the launcher has turned save off" if SAVE in launchers else late)
+    script.has_optional_save = SAVE in asked and SAVE not in launchers and not script.is_save_declined
+    has_save = script.has_optional_save or (SAVE in launchers and save is not None)
+    dropped = WITH_SAVE.intersection(launchers) if has_save else WITH_SAVE
+    return {name: value for name, value in asked.items() if name not in dropped}
+
+
+def decline(job: JobState, why: str) -> None:
+    if not job.script.is_save_declined:
+        text = "the trainer writes its own checkpoints, and a fault loses the steps since the last one"
+        job.log(SettingsEvent(f"{text}, because {why}", level="warning"))
+    job.script.is_save_declined = True
