@@ -47,7 +47,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import framework, missed_saves, repeating, rescue, shard_replication, training
+from .saves import carried, framework, missed_saves, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
     AllocationEnds,
@@ -187,6 +187,7 @@ class Job:
                 or (job.evictions and evictions.decide(job))
                 or (job.links and links.shorten_grace(job))
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and missed_saves.expire(job))
+                or (job.saves.carried and carried.review(job))
                 or (_GROW in job.timers and growing.decide(job))
                 or (job.settings.replication and shard_replication.order_missing_replicas(job))
                 or (job.round.checkpoints.repeating and repeating.decide(job))
