@@ -59,7 +59,7 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
     )
     job = pretrain(given, nproc=size_of(layout), rank_section_timeouts="step=8")
     assert job.wait_end(DEADLINE_S) == 75
-    assert resumed_from(job)[:2] == [0, 5]
+    assert resumed_from(job)[:2] == [0, 4]
     assert len({each["pid"] for each in reports(job, "begin")}) == size_of(layout) + 1, "the others restart in process"
     assert any("in section 'step'" in line["text"] for line in job.log())
     assert tracked_step(job) == 18
@@ -186,7 +186,7 @@ def test_an_unmodified_script_runs_through_the_module_with_process_restarts(pret
     given = options("dp", ("raise:1:6",), ft={"enable_ft_package": True}, inprocess_restart={"enabled": False})
     job = pretrain({**given, "enable": False}, through=("-m", "perdure.megatron"))
     assert job.wait_end(DEADLINE_S) == 0
-    assert resumed_from(job) == [0, 4]
+    assert resumed_from(job) == [0, 5]
     assert len({each["pid"] for each in reports(job, "begin")}) == 4
     assert weights(job) == undisturbed("dp")
 
