@@ -6,6 +6,7 @@ script, or a later controller has other settings. The rank then gets the rest wi
 enough because torch reads the NCCL variables when it creates a process group.
 """
 
+from ...protocol.control.script_requests import SCRIPT_SAVE
 from ...protocol.log_events.job import EnvironmentEvent, GpusEvent, ThreadsEvent
 from ...protocol.messages.log_line import LogLine
 from ...protocol.settings import KNOBS, Settings
@@ -27,6 +28,7 @@ class RankEnvironment:
         ours = {"PERDURE_TOKEN": token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
         self._common = {**threads, **options.environ, **ours}
         self._announced: dict[str, str] = {}
+        self.is_scripts_save = False
         self.base = self._common
         """The environment with which processes are started."""
 
@@ -46,14 +48,14 @@ class RankEnvironment:
         return lines
 
     def of_rank(self, local_rank: int, error_file: str) -> dict[str, str]:
-        """Return the variables that torchrun's options add to, or change in, those of a rank assignment."""
+        """Return the variables that torchrun's options and the script's `save` add to those of a rank assignment."""
         handled = ",".join(each.name for each in self._options.forwarded)
         variables = {"ROLE_NAME": self._options.role, ERROR_FILE: error_file, "TORCHELASTIC_SIGNALS_TO_HANDLE": handled}
         if self._options.virtual_local_rank:
             visible = self._options.environ.get("CUDA_VISIBLE_DEVICES")
             device = str(local_rank) if visible is None else "".join(visible.split(",")[local_rank:][:1]).strip()
             variables |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device}
-        return variables
+        return variables | ({SCRIPT_SAVE: "1"} if self.is_scripts_save else {})
 
     def missing(self, settings: Settings) -> dict[str, str]:
         """Return the environment variables that a resilient function needs and the ranks' common environment lacks."""

@@ -310,6 +310,7 @@ class Agent:
     def _directed(self, incarnation: int, directive: Directive) -> None:
         if directive.from_script and (welcome := self._welcome) is not None and incarnation == welcome.incarnation:
             settings = msgspec.structs.replace(welcome.settings, **directive.from_script)
+            self._ranks.environment.is_scripts_save = bool(directive.from_script.get("save"))
             if settings != welcome.settings:
                 self._adopt_settings(msgspec.structs.replace(welcome, settings=settings))
         self._controllers.job_ended |= directive.phase is Phase.END

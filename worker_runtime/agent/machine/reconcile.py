@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ....protocol.control.script_requests import SCRIPT_SAVE
 from ....protocol.messages.agent_rank import (
     CancelSaves,
     Enter,
@@ -21,7 +20,7 @@ from ....protocol.messages.agent_rank import (
 )
 from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
 from ....protocol.reports.rescue import RescueOrder
-from ....protocol.settings import SAVE, Settings
+from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
 
@@ -209,7 +208,6 @@ def enter_message(local: LocalSlot, seat: SlotAssignment, directive: Directive, 
         faults=directive.faults,
         group_rank=directive.group_rank,
         group_world_size=directive.group_world_size or 1,
-        overrides={SCRIPT_SAVE: "1"} if directive.from_script.get(SAVE) else {},
     )
 
 
