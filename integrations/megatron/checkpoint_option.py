@@ -116,7 +116,7 @@ def objection_to_default(config: Any, callbacks: Any) -> str:
         return why
     consent = f'to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"'
     for name in TUNING:
-        if (value := getattr(checkpoint, name, None)) != getattr(type(checkpoint), name, value):
+        if (value := getattr(checkpoint, name, None)) != getattr(checkpoint.__class__, name, value):
             return f"perdure's writer would ignore checkpoint.{name} = {value}; {consent}"
     if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):  # it may save state of its own
         return f"perdure's writer saves at a fault without the script's on_checkpoint_save; {consent}"
