@@ -115,6 +115,7 @@ class Checkpointer(Saver):
             self._initial.keep_options(options, same_job=True)
             if self._keeps:
                 self._prepare_checked(self._early.watch(state))
+            context.restored(state)
             return None
         with own_generators(state, context):
             flat = self._read_with_options(state, options, trust=trust)
@@ -122,6 +123,7 @@ class Checkpointer(Saver):
             self.prepare(state)
         elif self._keeps:
             self._buffers.prepare(flat, context)
+        context.restored(state)
         return resume.step
 
     def _read_with_options(

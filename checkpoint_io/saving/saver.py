@@ -184,7 +184,10 @@ class Saver:
         due = self._schedule.tiers(number)
         only_local = settings.local is not None and into is None and due == [Tier.LOCAL]
         is_last = last or context.is_last(number)
-        if not is_last and into is None:
+        if into is None and (stop_step := context.stands_for(number)) != number:
+            known = self._savings.get(SaveId(stop_step, context.epoch, context.round))
+            return known and known[0]
+        if not last and into is None:
             copy = partial(Saver.save, self, number)
             if (deferred := context.defer(SaveId(number, context.epoch, context.round), state, copy)) is not None:
                 return deferred

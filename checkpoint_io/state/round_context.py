@@ -63,5 +63,9 @@ class RoundContext:
     defer: Defer = lambda save, state, copy: None
     """Makes the copy of a save at the step boundary and returns its handle, or returns None if it cannot."""
     copy_deferred: Callable[[], None] = lambda: None
+    restored: Callable[[Mapping[str, Any]], None] = lambda state: None
+    """Receives the state of every call of `restore`."""
+    stands_for: Callable[[int], int] = lambda step: step
+    """Returns the stop step for a step that runs only to reach `should_stop`, and so must not be saved."""
     is_tentative: Callable[[], bool] = lambda: False
     must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False

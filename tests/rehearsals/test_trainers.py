@@ -1,4 +1,4 @@
-"""Trainers with the habits of public tutorials and repositories resume exactly, or the rehearsal names the fix.
+"""Trainers with the habits of public tutorials and repositories resume exactly.
 
 Those named `calls_*` use `restore`, `ping` and `save`, and the others `round.steps`. If one differs, fix perdure
 instead of the trainer.
@@ -10,13 +10,10 @@ import pytest
 
 TRAINERS = sorted(Path(__file__).with_name("trainers").glob("*.py"))
 RANKS = {"imagenet": 3, "calls_unwrapped_model": 3, "small_gpt": 2, "fsdp2": 2, "zero": 2, "calls_powersgd": 2}
-INEXACT = {"calls_evaluation_last": "move save and should_stop to the end"}
-"""The trainers that perdure cannot make exact, each with words of the fix that the rehearsal must name. This one
-returns at a stop before its evaluation has run."""
 
 
-def test_nine_in_ten_trainers_must_be_exact():
-    assert len(TRAINERS) >= max(30, 10 * len(INEXACT))
+def test_the_collection_is_large_enough():
+    assert len(TRAINERS) >= 30
 
 
 @pytest.mark.fault
@@ -24,6 +21,5 @@ def test_nine_in_ten_trainers_must_be_exact():
 @pytest.mark.parametrize("trainer", TRAINERS, ids=lambda path: path.stem)
 def test_trainer(rehearse, trainer, steps):
     name = trainer.stem
-    report = rehearse("differs" if name in INEXACT else "exact", trainer, steps=steps, nproc=RANKS.get(name, 1))
-    assert INEXACT.get(name, "") in report["fix"]
+    report = rehearse("exact", trainer, steps=steps, nproc=RANKS.get(name, 1))
     assert report["leaks"] == {}

@@ -24,6 +24,9 @@ a call beyond the number that every earlier step had, or in a repeated call duri
 A planned restart is *tentative*. At the stop step, a rank then waits in `should_stop` until the controller
 confirms the stop or calls it off (`controller/core/phases/calling_off.py`). The stop step changes back to None only
 while the rank waits there.
+
+A stop is *late* if `should_stop` has returned False for the stop step, so that the code after the call runs
+(`rescue/own_loop.py`). The next call then returns True, and nothing after the stop step is saved.
 """
 
 from collections.abc import Callable
@@ -53,6 +56,7 @@ class AgreedStop:
         "must_repeat",
         "tentative",
         "held",
+        "late_step",
         "left",
         "limit",
         "park",
@@ -71,6 +75,8 @@ class AgreedStop:
         """The step after which all ranks stop, once it is agreed on."""
         self.left = False
         """Whether `should_stop` has returned True for `step`."""
+        self.late_step: int | None = None
+        """The stop step, if the stop is late."""
         self.signalled = False
         """Whether the trainer's own handler was sent the stop signal, so that the trainer may stop at any step."""
         self.allowed = 0
@@ -119,6 +125,15 @@ class AgreedStop:
         self.passed = step
         return not self.held
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the latest `should_stop` call was not the first with its step."""
+        return self._calls > 1
+
+    def stands_for(self, step: int) -> int:
+        """Return the step whose checkpoint takes the place of that of `step`."""
+        return step if self.late_step is None else min(step, self.late_step)
+
     def uncount(self) -> None:
         """Discount the latest call, from `checkpointer.due`, so that the next `should_stop` gives the same answer."""
         self._calls -= 1
@@ -164,7 +179,7 @@ class AgreedStop:
 
     def call_off(self, count: int) -> None:
         """Forget the stop, which is the `count`-th of the round to be called off."""
-        self.step = self._answer = None
+        self.step = self._answer = self.late_step = None
         self.allowed, self.left, self.held = 0, False, False
         self.called_off = count  # last, because the trainer's thread continues when it sees this
         self.wake()

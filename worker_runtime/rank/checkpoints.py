@@ -94,8 +94,9 @@ class Checkpoints:
         self._stop = AgreedStop()
         self._compare: Compare = lambda step, state: None
         self.defer: Callable[[SaveId, Any, Any], Any] = lambda save, state, copy: None
+        self.restored: Callable[[Mapping[str, Any]], None] = lambda state: None
         self.copy_deferred: Callable[[], None] = lambda: None
-        """Both are set before `begin`; see `RoundContext`."""
+        """All three are set before `begin`; see `RoundContext`."""
         self._checkpointer: Checkpointer | None = None
         self._round: CheckpointRound | None = None
         self._bound_round: CheckpointRound | None = None
@@ -127,6 +128,12 @@ class Checkpoints:
         if self._bound_round is not round:
             self._bind_round(made, round)
         return made
+
+    @property
+    def current(self) -> "Checkpointer":
+        """The checkpointer, bound to the latest round."""
+        assert self._round is not None
+        return self.get(self._round)
 
     def drop(self, saves: tuple[SaveId, ...]) -> None:
         """Cancel saves that other ranks have skipped, whether or not they have started here.
@@ -221,8 +228,7 @@ class Checkpoints:
         writers: Sequence[int],
     ) -> None:
         """Write shards after the training function has exited; see `Saver.rescue`."""
-        assert self._round is not None
-        self.get(self._round).rescue(order, ranks, state_of, writers)
+        self.current.rescue(order, ranks, state_of, writers)
 
     def _note_save(self, step: int) -> None:
         self._saved_step = step
@@ -289,6 +295,8 @@ class Checkpoints:
                 compare=self._compare,
                 defer=self.defer,
                 copy_deferred=self.copy_deferred,
+                restored=self.restored,
+                stands_for=self._stop.stands_for,
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,

@@ -6,9 +6,10 @@ and those of the dead replicas that it stands in for. Any error only loses the r
 last checkpoint.
 """
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from inspect import currentframe
 from queue import Empty, SimpleQueue
 from threading import get_ident, main_thread
@@ -28,6 +29,7 @@ from .interrupt import FunctionCall, RoundInterrupted
 
 if TYPE_CHECKING:
     from ...checkpoint_io.saving.handle import Saving
+    from ..rescue.own_loop import OwnLoop
     from ..rescue.updates import State, Updates
 
 POLL_S = 0.05
@@ -35,7 +37,7 @@ POLL_S = 0.05
 DOUBTED_UPDATE_S = 60.0
 """How long an update that the controller has ordered after a fault may run."""
 FRUITLESS_ROUNDS = 3
-"""After this many rounds without a checkpoint, the next save is not deferred, because the code after it may fail."""
+"""After this many rounds that may have lost a deferred save, the next is not deferred: the code after it may fail."""
 WARNINGS_OF_A_ROUND = 16
 _EARLIER_RESCUES = (
     ". If the run has resumed from a RESCUE of a step at which the trainer did the same, the results differ from a run "
@@ -58,6 +60,8 @@ class RescueServices:
     warn_once: Callable[[str], None]
     checkpoints: Checkpoints
     refusal: str = ""
+    undeferred_rounds: deque[int] = field(default_factory=lambda: deque[int](maxlen=100))
+    """Rounds that have ended without a deferred save, so that deferring has cost them no checkpoint."""
 
 
 class Update:
@@ -108,6 +112,10 @@ class Rescuing:
         self._warned: set[str] = set()
         self._enter, self._services, self._deadlines, self._end_round = enter, services, deadlines, end_round
         self._updates: Updates | None = None
+        self._loop: OwnLoop | None = None
+        self._has_deferred = False
+        self._saves_for_trainer = False
+        """Whether the deferred save is the one that `delays_stop` has made."""
         self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
         self._order: RescueOrder | None = None
 
@@ -124,27 +132,94 @@ class Rescuing:
             self._updates = Updates(self)
             if self.rank == 0:
                 services.send(CanRescue(self._enter.round))
+        if self._loop is not None and self._updates is not None and not ends_step:
+            self._loop.note_update(self._updates, state)
         return Update(self._updates, step, state, ends_step=ends_step, before=services.checkpoints.before_update)
+
+    def note_restore(self, state: Mapping[str, Any]) -> None:
+        from ..rescue.own_loop import OwnLoop, is_in_integration  # the trainer has imported torch by now
+
+        checkpoints, edge = self._services.checkpoints, FunctionCall.run.__code__
+        if checkpoints.keeps and (context := checkpoints.current.context) and not is_in_integration(edge):
+            self._loop = self._loop or OwnLoop(self._enter, context, edge, self.warn)
+            self._loop.note_restore(state)
 
     def compare(self, step: int, saved: Mapping[str, Any] | None) -> None:
         if self._updates is not None:
             self._updates.compare(step, saved)
+        if self._loop is not None and saved is None:
+            self._loop.note_due(step)
+        elif self._loop is not None:
+            self._loop.note_save(step, is_copied=True)
 
     def defer(
         self, save: SaveId, state: Mapping[str, Any], copy: "Callable[[Mapping[str, Any]], Saving | None]"
     ) -> "Saving | None":
         """See `Updates.defer`. A save inside `Round.atomic` stays there."""
-        if self._updates is None or self.call.depth or get_ident() != main_thread().ident:
+        updates, loop, stop = self._updates, self._loop, self.call.stop
+        if updates is None or stop.signalled or get_ident() != main_thread().ident:
             return None
-        return None if self._needs_checkpoint() else self._updates.defer(save, state, copy)
+        if self._saves_for_trainer:
+            self._saves_for_trainer = False
+            updates.drop_deferred()
+        is_agreed = stop.step is not None and save.step >= stop.step
+        is_last = is_agreed or save.step >= stop.limit
+        if (is_last or self._is_last_round) and (loop is None or not loop.changes_follow()):
+            return None
+        if is_agreed and loop is not None:
+            loop.meet_before_copy(save.step)
+        if self.call.depth or (not is_agreed and self._needs_checkpoint()):
+            return None
+        saving = updates.defer(save, state, copy)
+        self._has_deferred |= saving is not None
+        if saving is not None and loop is not None:
+            loop.note_save(save.step, is_copied=False)
+        return saving
+
+    def delays_stop(self, step: int) -> bool:
+        """Return whether the stop at `step` is late; see `own_loop.py`. All ranks answer alike."""
+        updates, loop, stop, checkpoints = self._updates, self._loop, self.call.stop, self._services.checkpoints
+        if loop is None or get_ident() != main_thread().ident:
+            return False
+        if stop.late_step is None and not (stop.signalled or stop.is_repeated) and loop.changes_follow(at_stop=True):
+            is_saved = checkpoints.has_saved(step) or (updates is not None and updates.is_deferring)
+            if not is_saved and updates is not None and (state := updates.state_to_save(step)) is not None:
+                checkpoints.current.save(step, state)  # the trainer saves only once `should_stop` has returned True
+                is_saved = self._saves_for_trainer = True
+            if is_saved:
+                stop.late_step = step
+                return True
+        if stop.late_step == step and (
+            not self.prepare_to_park() if loop.is_in_further_loop else loop.changes_follow()
+        ):
+            return True
+        loop.leave()
+        self.copy_deferred()
+        return False
+
+    def prepare_to_park(self) -> bool:
+        """Complete a deferred save, because the trainer offers to stop in an evaluation. Return whether it can."""
+        if self._updates is not None and self._updates.has_swapped_weights:
+            return False
+        self.copy_deferred()
+        return True
+
+    def note_return(self) -> None:
+        self.copy_deferred()
+        if self._loop is not None:
+            self._loop.note_return()
+
+    @property
+    def _is_last_round(self) -> bool:
+        settings = self._enter.settings
+        return settings.num_in_job_restarts == 0 or self._enter.round + 1 == settings.max_iterations
 
     def _needs_checkpoint(self) -> bool:
-        """Whether a failure in the rest of this step might end the job without its work. All ranks answer alike."""
+        """Whether the rest of this step may fail each time, so that the job would end without its work."""
         enter, restarts = self._enter, self._enter.settings.num_in_job_restarts
-        if restarts == 0 or enter.round + 1 == enter.settings.max_iterations:
-            return True
         resumed = enter.resume.save if enter.resume is not None else None
-        fruitless = enter.round - (resumed.round + 1 if resumed is not None and resumed.epoch == enter.epoch else 0)
+        first = resumed.round + 1 if resumed is not None and resumed.epoch == enter.epoch else 0
+        fruitless = enter.round - first - sum(each >= first for each in self._services.undeferred_rounds)
         limit = FRUITLESS_ROUNDS if restarts is None else min(FRUITLESS_ROUNDS, max(restarts - 1, 1))
         return fruitless >= limit and self._services.checkpoints.saved_step < 0
 
@@ -194,11 +269,16 @@ class Rescuing:
 
         has_raised: the training function has failed with an error that no other rank has caused.
         """
-        updates = self._updates
+        if not self._has_deferred:
+            self._services.undeferred_rounds.append(self._enter.round)
+        updates, stop = self._updates, self.call.stop
+        is_ending = (stop.step is not None and not stop.tentative) or self._is_last_round
+        is_cut_short = is_ending and self._order is None and updates is not None and updates.accept_deferred()
+        if self._loop is not None:
+            with suppress(Exception), self._deadlines.step("the check of its state"):  # the device may be broken
+                self._loop.copies.cut_short(is_stored=is_cut_short)
         if updates is None:
             return
-        is_stopping = self.call.stop.step is not None
-        is_cut_short = is_stopping and self._order is None and updates.accept_deferred()
         order = self._order or self._ask(has_raised=has_raised)
         if order.step < 0 or self.rank in order.absent:
             return
@@ -207,7 +287,7 @@ class Rescuing:
             if is_cut_short and order.joins:
                 raise RuntimeError("other ranks have saved the end of that step, which it has not reached")
             if is_cut_short:
-                self.warn(f"the stop has interrupted step {order.step} after its save; a resume skips the rest of it")
+                self.warn(f"step {order.step} was interrupted after its save; a resume skips the rest of it")
             if not updates.can_save(order.step):
                 raise RuntimeError(f"it {updates.objection() or 'does not have that step'}")
             replicas = updates.replicas(on_this_node=self._services.checkpoints.stays_local(order))
@@ -223,7 +303,9 @@ class Rescuing:
         """Drop all references to the trainer's state."""
         if self._updates is not None:
             self._updates.close()
-        self._updates = None
+        if self._loop is not None:
+            self._loop.close()
+        self._updates = self._loop = None
 
     @property
     def _patience_s(self) -> float:

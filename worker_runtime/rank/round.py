@@ -17,34 +17,26 @@ from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar
 
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
-from ...protocol.errors import PerdureError
 from ...protocol.settings import Settings
 from ..shared.beat_page import (
     PAGE_BYTES,
-    SECTIONS_RECORDED,
     STEP_MAX,
-    W_DEPTH,
-    W_ENTRIES,
-    W_IN_SECTIONS,
-    W_LEFT,
     W_PAUSE_MAX,
     W_PAUSE_UNTIL,
     W_PING,
     W_RESUMED,
-    W_SECTIONS,
     W_STEP,
     W_STRIDE,
-    W_USED,
-    W_WAITED,
     note_early_ping,
 )
-from ..shared.section_times import SHORT_NS, note_outside, note_section
 from ..shared.stderr import print_line
-from ..shared.step_times import SPENT, SPENT_THEN, note_step_section
+from ..shared.step_times import SPENT, SPENT_THEN
 from .checkpoints import Checkpoints, round_over_error
 from .interrupt import FunctionCall
 from .rescuing import Rescuing, Update
 from .results import Results
+from .sections import Section, unknown_section
+from .sections import UnknownSection as UnknownSection
 from .steps import IMPLEMENTATION, FunctionScope, Steps
 
 if TYPE_CHECKING:
@@ -58,75 +50,6 @@ DEFAULT_SECTIONS = tuple(limits_of(Settings().rank_section_timeouts))
 
 WAIT_LIMIT_S = 86_400.0
 """An upper bound on the wait for all ranks to agree on the last step of an orderly stop."""
-
-
-class UnknownSection(PerdureError, ValueError):
-    """`Round.section` was called with a name that has no timeout.
-
-    A restart cannot fix this error. Correct the name, or add it to the setting `rank_section_timeouts`.
-
-    Example:
-        `round.section("evaluation")` requires this line in `perdure.toml`:
-
-        ```toml
-        rank_section_timeouts = { evaluation = 600 }
-        ```
-    """
-
-
-def unknown_section(name: object, known: Iterable[str]) -> UnknownSection:
-    fix = f"add it to rank_section_timeouts, as in rank_section_timeouts = {{ {name} = 90 }}"
-    text = f"section {name!r} has no timeout (known sections: {', '.join(known)})"
-    return UnknownSection(f"{text}: {fix if isinstance(name, str) else 'pass a string'}")
-
-
-class Section:
-    """The context manager of one named section. It is reentrant, because open sections are kept in the heartbeat
-    page."""
-
-    __slots__ = ("_is_step", "_number", "_spent", "_used", "_words")
-
-    def __init__(self, words: "memoryview[int]", number: int, name: str) -> None:
-        """`number` is the index of `name` in the heartbeat page."""
-        self._words = words
-        self._number = number
-        self._spent = W_IN_SECTIONS + number
-        # perdure itself opens "checkpointing" for each save, so it does not show that the trainer uses sections.
-        self._used = name != "checkpointing"
-        self._is_step = name == "step"
-
-    def __enter__(self) -> None:
-        now = monotonic_ns()
-        # No thread switch can occur until the last store, so all stores go to the same round's page.
-        words = self._words
-        depth = words[W_DEPTH]
-        if depth < SECTIONS_RECORDED:
-            at = W_SECTIONS + 2 * depth
-            words[at] = self._number
-            words[at + 1] = now
-        words[self._spent] -= now - words[W_WAITED]
-        # Store the depth last, so that the agent never sees a half-written entry.
-        words[W_DEPTH] = depth + 1
-        if not depth and now - words[W_LEFT] > SHORT_NS:
-            note_outside(words, now)
-
-    def __exit__(self, kind: object, error: object, at: object) -> None:
-        now = monotonic_ns()
-        words = self._words
-        top = words[W_DEPTH] - 1
-        words[W_ENTRIES + self._number] += 1
-        words[self._spent] += now - words[W_WAITED]
-        if self._used:
-            words[W_USED] = 1
-        words[W_LEFT] = now
-        words[W_DEPTH] = top
-        if self._is_step and not words[W_PING]:
-            note_step_section(words, now)
-        if now - words[W_SECTIONS + 1 + 2 * top] > SHORT_NS and kind is None and top < SECTIONS_RECORDED:
-            note_section(words, self._number, words[W_SECTIONS + 1 + 2 * top], now)
-
-    def leave_page(self, void: "memoryview[int]") -> None:
-        self._words = void
 
 
 class _Atomic:
@@ -617,6 +540,9 @@ class Round:
         is called off and the call returns False. In the body of `steps` it always returns False, because that loop
         stops by itself when the step has finished.
 
+        If code that may change the state follows this call in the loop, such as an evaluation, that code still runs
+        for the last step. The next call then returns True, and its step is not saved.
+
         Args:
             step: The number of the step that has just finished.
 
@@ -638,7 +564,13 @@ class Round:
         number = _number(step, "should_stop(step)")
         if self._scope.is_in_step():
             return False
-        return not self._stop.passes(number) and self._is_last(number) and self._is_confirmed(number)
+        if self._stop.passes(number) or not self._is_last(number):
+            return False
+        if (self._rescuing is not None and self._rescuing.delays_stop(number)) or not self._is_confirmed(number):
+            return False
+        if self._stop.late_step is not None:
+            self._words[W_STEP] = self._stop.late_step  # the controller expects a checkpoint of the reported step
+        return True
 
     def must_save(self, step: SupportsIndex) -> bool:
         """Return whether the job intends to stop after `step`, so that the step has to be saved.
@@ -667,7 +599,7 @@ class Round:
         number = _number(step, "must_save(step)")
         stops = not self._stop.passes(number) and self._is_last(number)
         self._stop.uncount()
-        return stops
+        return stops and self._stop.stands_for(number) == number
 
     def resumed_after(self, step: int) -> None:
         """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.

@@ -194,6 +194,7 @@ class RoundRun:
         )
         self.stop_orders = StopOrders(self.call, around.page, around.stop_signal, around.checkpoints, around.link.send)
         self.rescuing = Rescuing(enter, self.call, around.rescues, self._deadlines, self._end_in_function)
+        self.stop_orders.prepare_to_park = self.rescuing.prepare_to_park
         around.link.blocked_watch = BlockedWatch(self.call, self._deadlines, around.page, enter.settings)
         self._store: Any = None
         self._left_at = 0.0
@@ -215,6 +216,7 @@ class RoundRun:
             call.stop.must_repeat = self.stop_orders.must_repeat
             self._around.checkpoints.defer = self.rescuing.defer
             self._around.checkpoints.copy_deferred = self.rescuing.copy_deferred
+            self._around.checkpoints.restored = self.rescuing.note_restore
             self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
@@ -250,7 +252,7 @@ class RoundRun:
             if not is_orderly or self.call.wanted is not None or os.getpid() != self._around.pid:
                 raise
             self.exit = error
-        self.rescuing.copy_deferred()
+        self.rescuing.note_return()
         if stop.step is not None or stop.signalled:
             limit_s = self.enter.settings.save_timeout
             with round.pause(max=limit_s):

@@ -38,6 +38,7 @@ class StopOrders:
         self._signal = stop_signal
         self._checkpoints = checkpoints
         self._send = send
+        self.prepare_to_park: Callable[[], bool] = lambda: True
         self._job_ends = False
         self._verdicts: SimpleQueue[SaveVerdict] = SimpleQueue()
 
@@ -123,8 +124,7 @@ class StopOrders:
         finished = stop.step - 1
         if not (unusual or self._is_in_long_work()):
             return
-        self._checkpoints.copy_deferred()
-        if not self._checkpoints.can_be_last(finished):
+        if not self.prepare_to_park() or not self._checkpoints.can_be_last(finished):
             return
         self._send(Parked(call.index, repeat))
         with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller

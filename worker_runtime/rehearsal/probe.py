@@ -145,7 +145,7 @@ class RankProbe:
         if now.is_saving:
             return original(*args, **kwargs)
         now.is_saving = True
-        sys.settrace(None)
+        sys.settrace(tracer and (lambda *_: None))  # on Python 3.11, no save is deferred without a trace function
         try:
             result = original(*args, **kwargs)
         finally:

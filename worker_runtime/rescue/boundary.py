@@ -65,18 +65,21 @@ class BoundarySearch:
     """Follows the main thread from the end of one update to the step boundary."""
 
     def __init__(self, loops: list[tuple[FrameType, Loop]], step: StepEnd) -> None:
-        self._loops, self._step = loops, step
+        self.loops, self._step = loops, step
         self._phase = _Phase.AFTER_UPDATE
         self._after_loop: object = None
         """The state when the innermost loop ended, or None if the step's own code has left that loop."""
         self._stop_reports: Callable[[], None] | None = None
-        self.has_left_loop = False
+        self.has_left_loop = self.is_started = False
+        self.observer: Callable[[bool], None] = lambda has_left_loop: None
+        """Is called at the head of a loop, and when a loop is left other than by an error."""
         self._pid, self._handled = os.getpid(), sys.exception()
 
     def start(self) -> None:
         self.stop()
-        if self._loops:
-            self._stop_reports = report_lines(self._loops[0][0], self._on_line)
+        self.is_started = True
+        if self.loops:
+            self._stop_reports = report_lines(self.loops[0][0], self._on_line)
         else:
             self._step.abandon("is in no loop after round.update, so the end of the step is unknown")
 
@@ -88,13 +91,17 @@ class BoundarySearch:
     @property
     def is_nested(self) -> bool:
         """Whether the state was recorded in an inner loop."""
-        return len(self._loops) > 1 or self._phase is _Phase.AT_OUTER_HEAD
+        return len(self.loops) > 1 or self._phase is _Phase.AT_OUTER_HEAD
+
+    @property
+    def is_in_iteration(self) -> bool:
+        """Whether the head of a loop is still ahead."""
+        return bool(self.loops) and self._phase in (_Phase.AFTER_UPDATE, _Phase.AFTER_LOOP)
 
     @property
     def will_record(self) -> bool:
         """Whether the boundary is still ahead, and there is evidence that it will be noticed."""
-        is_ahead = self._phase in (_Phase.AFTER_UPDATE, _Phase.AFTER_LOOP)
-        return is_ahead and are_lines_reported() and sys.exception() is self._handled
+        return self.is_in_iteration and are_lines_reported() and sys.exception() is self._handled
 
     def note_checkpoint(self) -> None:
         """The trainer saves this step here, if it is due."""
@@ -102,7 +109,7 @@ class BoundarySearch:
             self._phase = _Phase.AFTER_UPDATE
 
     def _on_line(self, offset: int) -> None:
-        frame, loop = self._loops[0]
+        frame, loop = self.loops[0]
         if os.getpid() != self._pid:
             self.stop()
         elif offset not in loop.members:
@@ -113,20 +120,23 @@ class BoundarySearch:
             self._end(is_finished=False)
         elif self._phase is _Phase.AFTER_UPDATE and offset in loop.head:
             self._phase = _Phase.AT_HEAD
+            self.observer(False)
             self._step.record()
-            if len(self._loops) == 1:
+            if len(self.loops) == 1:
                 self._end(is_finished=True)
         elif self._phase is _Phase.AFTER_LOOP and offset in loop.head:
             self._phase = _Phase.AT_OUTER_HEAD
-            if len(self._loops) == 1:
+            self.observer(False)
+            if len(self.loops) == 1:
                 self._end(is_finished=self._after_loop is not None and self._after_loop == self._step.small_state())
 
     def _leave_loop(self, frame: FrameType, offset: int) -> None:
         if sys.exception() is self._handled or isinstance(sys.exception(), SystemExit):
             self._step.copy_deferred()
-        del self._loops[0]
+            self.observer(True)
+        del self.loops[0]
         self.has_left_loop = True
-        if not self._loops:
+        if not self.loops:
             self.stop()
             self._step.abandon("has left its loop before the end of the step")
             return
@@ -135,7 +145,7 @@ class BoundarySearch:
         elif self._phase in (_Phase.AFTER_UPDATE, _Phase.AT_HEAD):
             self._after_loop = None
         self._phase = _Phase.AFTER_LOOP
-        if self._loops[0][0] is frame:
+        if self.loops[0][0] is frame:
             self._on_line(offset)
         else:
             self.start()

@@ -1,4 +1,4 @@
-"""Compares the small state of two snapshots, entry by entry."""
+"""Compares states entry by entry: two snapshots, or through hashes the states of two processes."""
 
 import pickle
 from collections.abc import Iterator, Mapping
@@ -6,8 +6,68 @@ from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
+from xxhash import xxh3_64_intdigest
 
-from .snapshot import Live, Saved, read_bytes, small_tree
+from ...checkpoint_io.state.statefuls import map_statefuls
+from .skipped_changes import Hashes, Kind
+from .snapshot import Live, Saved, Snapshots, read_bytes, small_tree
+from .watching import TensorWatch, referenced
+
+_GENERATORS = ".random.generators"
+
+
+def is_loader(value: object) -> bool:
+    return "Loader" in value.__class__.__name__
+
+
+def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
+    """Hash each small value, and a sample of each top-level entry's large tensors.
+
+    Loaders check their own position. Of what `exact_state` adds, only the generators count, because a step may set
+    the rest, such as training modes, anew.
+    """
+    found: dict[str, tuple[Kind, int]] = {}
+    for key, entry in map_statefuls(state, lambda _, each: None if is_loader(each) else each).items():
+        snapshot = snapshots.take({key: entry})
+        if key != "perdure" and referenced(snapshot):
+            found[str(key)] = "tensor", TensorWatch(snapshot).fingerprint
+        for name, value in _leaves(small_tree(snapshot.data)[key], str(key)):
+            kind: Kind = "tensor" if isinstance(value, Tensor) else "value"
+            if _GENERATORS in name:
+                kind = "random"
+            elif name.removesuffix(".last_epoch") in snapshot.schedules or (snapshot.optimizers and name[-3:] == ".lr"):
+                kind = "schedule"
+            if key != "perdure" or kind == "random":
+                found.setdefault(name, (kind, xxh3_64_intdigest(_bytes_of(value))))
+    return found
+
+
+def _leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:
+    if _is_object(value):
+        yield from _leaves(value.value, name)
+    elif (entries := _entries(value)) and (isinstance(value, Mapping) or any(map(_is_object, entries.values()))):
+        for key, each in entries.items():
+            yield from _leaves(each, f"{name}.{key}")
+    else:
+        yield name, value
+
+
+def _bytes_of(value: Any) -> bytes:
+    """Unlike a pickle, the result does not depend on addresses or on which objects are shared."""
+    if isinstance(value, Tensor):
+        return read_bytes([value])[0]
+    if isinstance(value, np.ndarray) and not cast("Any", value).dtype.hasobject:
+        return value.tobytes()
+    entries = _entries(value)
+    return b",".join(map(_bytes_of, entries.values())) if entries else pickle.dumps(value)
+
+
+def have_same_tensors(one: Mapping[str, Any], other: Mapping[str, Any], snapshots: Snapshots) -> bool:
+    ours, theirs = (
+        {name: each for name, each in hashes_of(state, snapshots).items() if each[0] == "tensor"}
+        for state in (one, other)
+    )
+    return ours == theirs
 
 
 def differences(one: bytes, other: bytes) -> list[tuple[str, Any, Any]]:

@@ -45,6 +45,18 @@ def loops_around(code: CodeType, offset: int) -> tuple[Loop, ...]:
     return tuple(graph.loop(members, entries, offset) for members, entries in reversed(found))
 
 
+@lru_cache(maxsize=256)
+def instructions_after(code: CodeType, offset: int, loops: tuple[Loop, ...], *, returns: bool) -> frozenset[int]:
+    """Return the instructions on the way from `offset` to the heads of `loops`, and with `returns` also to the end."""
+    edges = _FlowGraph(code).normal
+    starts, found, inner = edges[max(each for each in edges if each <= offset)], set[int](), frozenset[int]()
+    for loop in loops:
+        staying = _reached(loop.head, _reversed(edges), loop.members)
+        found |= _reached(starts, edges, staying - loop.head - inner)
+        starts, inner = [target for each in staying for target in edges[each]], frozenset(staying)
+    return frozenset(found | _reached(starts, edges, edges.keys() - inner) if returns else found)
+
+
 class _FlowGraph:
     """The successors of each instruction. `normal` has those without an exception."""
 

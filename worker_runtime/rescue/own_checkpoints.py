@@ -9,11 +9,11 @@ from typing import Any
 
 from ...checkpoint_io.state.kinds import entries_of
 from .deferred_save import DeferredSaving
-from .differences import differences
+from .differences import differences, is_loader
 from .snapshot import Saved, Snapshot, small_tree
 from .watching import TensorWatch
 
-_SAVE_LAST = "move due and save to the end of the loop, or use round.steps"
+SAVE_LAST = "move due and save to the end of the loop, or use round.steps"
 
 
 class OwnCheckpoints:
@@ -23,8 +23,8 @@ class OwnCheckpoints:
     in_inner_loop, after_inner_loop: where the trainer has called `due` or `save`.
     """
 
-    def __init__(self, refuse: Callable[[str], None], warn: Callable[[str], None]) -> None:
-        self._refuse, self._warn = refuse, warn
+    def __init__(self, refuse: Callable[[str], None]) -> None:
+        self._refuse = refuse
         self.deferred: DeferredSaving | None = None
         self.in_inner_loop = self.after_inner_loop = False
         self._at_call = b""
@@ -50,7 +50,7 @@ class OwnCheckpoints:
         return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
 
     def compare(self, step: int, snapshot: Snapshot, watch: TensorWatch) -> str:
-        """Report changes between the call and the boundary. Return the obstacle to a rescue, if any."""
+        """Compare the call with the boundary. Return the obstacle to a rescue, if any."""
         if not self._at_call:
             return ""
         self._has_compared, found = True, differences(self._at_call, snapshot.data)
@@ -58,20 +58,19 @@ class OwnCheckpoints:
             is_own = not any(name.startswith(f"{each}.") for each in (*snapshot.schedules, *_loaders(snapshot)))
             if is_own and type(then) is type(now) is int and (then, now) == (step, step + 1):
                 # A resumed trainer probably adds one to the saved counter, which is wrong for a state of the boundary.
-                self._refuse(f"advances {name!r} after its call of due or save: {_SAVE_LAST}")
+                self._refuse(f"advances {name!r} after its call of due or save: {SAVE_LAST}")
         if self._copied is None or (not found and self._copied == watch.fingerprint):
             return ""
         what = repr(found[0][0]) if found else "a parameter or another large tensor"
-        change = f"changes {'its random number generators' if '.random.generators' in what else what} after its save"
-        self._warn(f"the trainer {change}, and a resume from that checkpoint skips the change: {_SAVE_LAST}")
-        return change  # the shards of a rescue would be mixed with the saved ones
+        # The shards of a rescue would be mixed with the saved ones.
+        return f"changes {'its random number generators' if '.random.generators' in what else what} after its save"
 
     def resumes_in_inner_loop(self, snapshot: Snapshot) -> bool:
         return self.in_inner_loop or (not self.after_inner_loop and bool(_loaders(snapshot)))
 
 
 def _loaders(snapshot: Snapshot) -> list[str]:
-    return [name for name, each in snapshot.wrappers.items() if "Loader" in each.__class__.__name__]
+    return [name for name, each in snapshot.wrappers.items() if is_loader(each)]
 
 
 def _holds(value: Any, number: int) -> bool:

@@ -31,6 +31,7 @@ from .assembled import AssembledStates, assembled, is_assembled
 from .backup_links import Capsule
 from .boundary import BoundarySearch
 from .deferred_save import DeferredSaving
+from .differences import have_same_tensors
 from .loops import Loop
 from .own_checkpoints import OwnCheckpoints
 from .snapshot import Snapshot, Snapshots, has_fsdp1, rewound
@@ -116,16 +117,16 @@ class Updates:
         self._snapshots = Snapshots()
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
         self._gradients, self._modes = PendingGradients(), Modes()
-        self._own = OwnCheckpoints(hooks.refuse, hooks.warn)
+        self._own = OwnCheckpoints(hooks.refuse)
         self._surveyed = Snapshot()
         """Has only the modules."""
         self._exchange: BackupExchange | None = None
         self._step: _Step | None = None
-        self._search: BoundarySearch | None = None
+        self.search: BoundarySearch | None = None
         self._doubted_step = -1
         self._gate_error: BaseException | None = None
         """The error of a failed gate, which is raised at the boundary."""
-        self._is_off = False
+        self.is_off = self._is_recording = False
         self._count = self._searches = self._misses = 0
         self._large_buffers: list[tuple[str, int]] = []
         self._first_shield_s, self._fastest_s = FIRST_SHIELD_S, inf
@@ -141,9 +142,9 @@ class Updates:
     # ---- the update -----------------------------------------------------------------------------------------------
 
     def enter(self, step: int, state: State) -> None:
-        if self._is_off:
+        if self.is_off:
             return
-        if self._search is not None:
+        if self.search is not None:
             self.abandon("was not seen to return to the top of its loop, as under a debugger or a coverage tool")
         self._own.forget_step()
         self._hooks.call.await_device()
@@ -153,7 +154,7 @@ class Updates:
         gate = self._pass_gate(step, state)
         if gate is not None and (gate.refused or gate.first != gate.last):
             self._hooks.call.unshield()
-            self._is_off, self._step = True, None
+            self.is_off, self._step = True, None
             self.close()
             if gate.first != gate.last:
                 raise StepsDiffer(
@@ -263,8 +264,8 @@ class Updates:
         self._await_device()
         step.is_inferred, step.weights = True, sample_trained(self._surveyed)
         step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
-        self._search = BoundarySearch(loops, self)
-        self._search.start()
+        self.search = BoundarySearch(loops, self)
+        self.search.start()
 
     # ---- the boundary; see `StepEnd` ------------------------------------------------------------------------------
 
@@ -273,11 +274,11 @@ class Updates:
         assert step is not None
         self._await_device()
         self._hooks.call.shield(self._shield_s, even_if_wanted=True)  # an evaluation may have used it up
-        search, self._search = self._search, None  # this copy needs no comparison with the boundary
+        self._is_recording = True  # this copy needs no comparison with the boundary
         try:
             self.copy_deferred()
         finally:
-            self._search = search
+            self._is_recording = False
         snapshot = self._take(step.state)
         step.recorded = snapshot, TensorWatch(snapshot)
 
@@ -300,7 +301,7 @@ class Updates:
         snapshot, watch = step.recorded
         self._modes.note_boundary(self._surveyed)
         obstacle = self._own.compare(step.number, snapshot, watch) or (_MODES if self._modes.have_changed else "")
-        is_nested = self._search is not None and self._search.is_nested
+        is_nested = self.search is not None and self.search.is_nested
         if is_nested and not step.is_asked and not self._own.resumes_in_inner_loop(snapshot):
             obstacle = "has called neither due nor save in its inner loop, so it may be unable to resume there"
         if self._gradients.exist(snapshot):
@@ -323,9 +324,9 @@ class Updates:
             raise error
 
     def _stop_search(self) -> None:
-        if self._search is not None:
-            self._search.stop()
-            self._search = None
+        if self.search is not None:
+            self.search.stop()
+            self.search = None
 
     # ---- the trainer's own checkpoints ----------------------------------------------------------------------------
 
@@ -337,7 +338,7 @@ class Updates:
         step = self._step
         if saved is not None:
             self._modes.note_checkpoint()
-        if step is None or not step.is_inferred or self._hooks.refusal:
+        if step is None or not step.is_inferred or self._hooks.refusal or self._is_recording:
             return
         if number != step.number:
             if not step.is_asked:
@@ -345,12 +346,12 @@ class Updates:
                 self._hooks.refuse(f"passes {numbers}: use the same number")
             return
         if not step.is_asked:
-            is_after_loop = self._search is not None and self._search.has_left_loop
+            is_after_loop = self.search is not None and self.search.has_left_loop
             self._own.after_inner_loop |= is_after_loop
-            self._own.in_inner_loop |= self._search is not None and not is_after_loop
+            self._own.in_inner_loop |= self.search is not None and not is_after_loop
         step.is_asked = True
-        if self._search is not None:
-            self._search.note_checkpoint()
+        if self.search is not None:
+            self.search.note_checkpoint()
             if saved is not None or self._count <= EARLY_STEPS:
                 self._own.note_call(self._take(step.state), copies=saved is not None)
 
@@ -358,7 +359,7 @@ class Updates:
         self, save: SaveId, state: Mapping[str, Any], copy: Callable[[Mapping[str, Any]], Saving | None]
     ) -> Saving | None:
         """Call `copy` at the boundary, and return a handle for its result. Return None if it must be called now."""
-        step, search = self._step, self._search
+        step, search = self._step, self.search
         if step is None or search is None or not search.will_record or step.number != save.step:
             return None
         if self._hooks.refusal or self._own.deferred or any(has_fsdp1(m.submodules) for m in self._surveyed.modules):
@@ -368,6 +369,7 @@ class Updates:
             is_same = all(name in given and given[name] is each for name, each in watched.items())
         else:
             is_same = {name: type(each) for name, each in watched.items()} == {k: type(v) for k, v in given.items()}
+            is_same = is_same and have_same_tensors(watched, given, Snapshots())
         self._await_device()
         if not is_same or step.weights != sample_trained(self._surveyed):
             return None
@@ -379,6 +381,26 @@ class Updates:
         self._own.deferred = DeferredSaving(save, lambda: copy({**given, **entries_of_state(step.state)}))
         return self._own.deferred
 
+    @property
+    def is_deferring(self) -> bool:
+        return self._own.deferred is not None and self._own.deferred.is_pending
+
+    @property
+    def has_swapped_weights(self) -> bool:
+        """Whether a deferred save would now copy other weights than those of the update."""
+        return self.is_deferring and self._step is not None and self._step.weights != sample_trained(self._surveyed)
+
+    def state_to_save(self, number: int) -> Mapping[str, Any] | None:
+        """Return the state of the running step, if it has that number and can be saved without the trainer's help."""
+        step = self._step
+        if step is None or step.number != number or any(has_fsdp1(m.submodules) for m in self._surveyed.modules):
+            return None
+        return entries_of_state(step.state)
+
+    def drop_deferred(self) -> None:
+        if self.is_deferring:
+            self._own.forget_step()
+
     def copy_deferred(self) -> None:
         if self._own.deferred is not None:
             self._own.deferred.copy()
@@ -387,9 +409,9 @@ class Updates:
 
     def accept_deferred(self) -> bool:
         """Let a rescue hold the state of a `save` whose step was cut short. Return whether there is such a save."""
-        if self._step is None or self._own.deferred is None or not self._own.deferred.is_pending:
+        if self._step is None or not self.is_deferring:
             return False
-        self._step.obstacle = ""
+        self._step.obstacle, self._step.is_inferred = "", False
         return True
 
     def offer(self, round: int, *, has_raised: bool) -> RescueOffer:

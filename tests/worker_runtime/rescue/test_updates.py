@@ -221,3 +221,15 @@ def test_replicas_that_were_given_up_are_searched_for_again_later():
         trainer.updates.enter(step, {})
         trainer.updates.leave(failed=False)
     assert (exchange.find_replicas.call_count, trainer.warn.call_count) == (SEARCHES + 1, 1)
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_a_save_of_another_model_is_not_replaced_by_the_result_of_the_state_function(is_same):
+    def save(t):
+        model = t.layer if is_same else t.model[0]
+        t.saving = t.updates.defer(SaveId(1, 0, 0), {"model": model.state_dict()}, Mock())
+
+    trainer = Trainer()
+    trainer.state = lambda: {"model": trainer.layer.state_dict()}
+    trainer.offer(after1=save)
+    assert (trainer.saving is not None) == is_same

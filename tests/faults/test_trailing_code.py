@@ -1,0 +1,98 @@
+"""Code that follows `save` or `should_stop` in a trainer's own loop: real jobs resume exactly or are refused."""
+
+import signal
+
+import pytest
+
+from .test_stored_work import perdure
+
+pytestmark = pytest.mark.fault
+
+SOURCE = """
+import torch
+
+@perdure.resilient
+def train(round):
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    state = perdure.exact_state(model=model, optimizer=optimizer)
+    done = round.checkpointer.restore(state) or 0
+    for step in range(done + 1, 6):
+        emit("drew", round, step=step, number=torch.rand(1).item())
+        with round.update(step, state):
+            optimizer.step()
+        round.ping(step)
+        if step == {hold}:
+            emit("holds", round)
+            wait_flag("go", round)
+        if round.checkpointer.due(step):
+            round.checkpointer.save(step, state){wait}
+        if round.should_stop(step):
+            return emit("stopped", round, step=step)
+        if step == 3 and round.rank == 0:
+            {trailing}
+
+train()
+"""
+
+
+@pytest.fixture
+def start(launch, tmp_path):
+    def start(trailing, *, wait="", hold=0, **knobs):
+        source = SOURCE.format(trailing=trailing, wait=wait, hold=hold)
+        return launch(source, **{"nproc": 1, "save": tmp_path / "save", "save_interval": 4, **knobs})
+
+    return start
+
+
+def drawn(job, step):
+    return [each.more["number"] for each in job.events("drew", rank=0) if each.more["step"] == step]
+
+
+def steps(job):
+    """Return the steps at which `should_stop` has returned True, and those of the checkpoints."""
+    return {each.more["step"] for each in job.events("stopped")}, [each["step"] for each in job.log("checkpoint")]
+
+
+def test_a_stop_includes_an_evaluation_that_one_rank_runs_for_the_first_time(start):
+    job = start("torch.rand(1)", nproc=2, exit_interval=3)
+    assert (job.wait_end(), steps(job)) == (0, ({4}, [3]))
+    again = start("torch.rand(1)", nproc=2)
+    assert (again.wait_end(), drawn(again, 4)) == (0, drawn(job, 4))
+
+
+def test_a_stop_does_not_wait_for_logging(start):
+    job = start("print(step)", exit_interval=3)
+    assert (job.wait_end(), steps(job)) == (0, ({3}, [3]))
+
+
+def test_a_reload_includes_the_evaluation(start):
+    job = start("torch.rand(1)", hold=3)
+    job.wait_event("holds")
+    assert perdure(job, "reload", "--no-wait", "--run-dir", job.run_dir)[0] == 0
+    job.wait_log("stop_step")
+    job.set_flag("go")
+    assert (job.wait_end(), steps(job)) == (0, ({4}, [3, 4]))
+    first, second = drawn(job, 4)
+    assert first == second
+
+
+def test_a_save_that_is_waited_for_ends_only_the_job_that_resumes_from_it(start):
+    assert start("torch.rand(1)", wait=".wait()", save_interval=3).wait_end() == 0
+    again = start("torch.rand(1)")
+    assert again.wait_end() != 0
+    assert "changes its random number generators after saving it" in again.output()
+
+
+def test_an_evaluation_that_outlasts_the_stop_leaves_a_checkpoint_that_needs_permission(start):
+    job = start('torch.rand(1), wait_flag("never", round)', nproc=2, hold=3, preempt_time=20)
+    job.wait_round(0, "holds")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.wait_log("stop_step")
+    job.set_flag("go")
+    assert (job.wait_end(), steps(job)) == (143, (set(), [3]))
+    again = start("pass", nproc=2, inexact_data="allow")
+    assert again.wait_end() == 0
+    assert "the resume from step 3 is not exact" in again.output()

@@ -1,0 +1,138 @@
+"""A resume from a checkpoint that was copied before the end of its step is refused only if it skips a change."""
+
+import copy
+import time
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+import perdure
+from perdure.protocol.checkpoints import Resume, SaveId
+from perdure.protocol.settings import Settings
+from perdure.worker_runtime.rescue.own_loop import OwnLoop
+
+
+class Fault(Exception):
+    pass
+
+
+class Trainer:
+    """One round without `round.update`. It saves every second step, and a later round resumes after step 4."""
+
+    def __init__(self, folder, saved=None, **settings):
+        torch.manual_seed(0)
+        self.model, self.saved, self.done = torch.nn.Linear(2, 2), saved, 4 if saved else 0
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+        self.objects = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
+        self.state = perdure.exact_state(**self.objects, clock=0.0)
+        self.objects["random"] = self.state["perdure"]["random"]
+        for name, each in (saved or {}).items():
+            self.objects[name].load_state_dict(each)
+        enter = Mock(rank=0, world_size=1, epoch=7, round=int(bool(saved)), function=0)
+        enter.resume, enter.settings = saved and Resume(SaveId(4, 7, 0), 1), Settings(save=str(folder), **settings)
+        self.warn = Mock()
+        self.loop = OwnLoop(enter, Mock(world_size=1), Trainer.run.__code__, self.warn)
+        self.loop.note_restore(self.state)
+
+    def step(self):
+        self.optimizer.zero_grad()
+        self.model(torch.randn(2)).sum().backward()
+        self.optimizer.step()
+
+    def save(self, step):
+        self.loop.note_due(step)
+        if step in (2, 4):
+            self.saved = copy.deepcopy({name: each.state_dict() for name, each in self.objects.items()})
+            self.loop.note_save(step, is_copied=True)
+
+    def fail(self, step):
+        if step == 4 and not self.done:
+            raise Fault
+
+    def run(self, script):
+        with closing(self.loop):
+            try:
+                script(self)
+            except Fault:
+                self.loop.copies.cut_short(is_stored=False)
+        return self
+
+
+def followed_by(code):
+    def script(t):
+        for step in range(t.done + 1, 7):
+            t.step()
+            t.save(step)
+            code(t, step)
+
+    return script
+
+
+def epochs(first):
+    def script(t):
+        for epoch in range(first(t.done), 3):
+            for step in range(max(2 * epoch, t.done) + 1, 2 * epoch + 3):
+                t.step()
+                t.save(step)
+            torch.rand(1)
+            t.scheduler.step()
+
+    return script
+
+
+def saves_first(t):
+    for step in range(t.done, 7):
+        t.save(step)
+        t.step()
+
+
+def negate(t, step=0):
+    t.model.weight.data.neg_()
+
+
+def swaps_for_the_save(t):
+    for step in range(t.done + 1, 7):
+        t.step()
+        negate(t)
+        t.save(step)
+        negate(t)
+
+
+def stamps(t, step):
+    t.state["clock"] = time.time_ns()
+
+
+SKIPPING = {
+    "scheduler": (followed_by(lambda t, step: t.scheduler.step()), "'optimizer.0.lr' after saving it"),
+    "evaluation": (followed_by(lambda t, step: step == 4 and torch.rand(1)), "random number generators"),
+    "weights": (swaps_for_the_save, "'model'"),
+    "cut_after_change": (followed_by(lambda t, step: step == 4 and (torch.rand(1), t.fail(step))), "random"),
+    "cut_before_change": (followed_by(lambda t, step: (t.fail(step), t.scheduler.step())), "'optimizer.0.lr'"),
+    "next_epoch": (epochs(lambda done: done // 2), "after the inner loop"),
+}
+EXACT = {
+    "nothing": followed_by(lambda t, step: t.model.eval()),
+    "other_step": followed_by(lambda t, step: step == 2 and torch.rand(1)),
+    "timer": followed_by(stamps),
+    "cut_in_swap": followed_by(lambda t, step: (negate(t), t.fail(step), negate(t))),
+    "same_epoch": epochs(lambda done: max(done - 1, 0) // 2),
+    "swaps_back": lambda t: (t.done and negate(t), swaps_for_the_save(t)),
+    "saves_first": saves_first,
+}
+
+
+@pytest.mark.parametrize(("script", "what"), SKIPPING.values(), ids=SKIPPING)
+def test_a_resume_that_skips_a_change_needs_permission(tmp_path, script, what):
+    saved = Trainer(tmp_path).run(script).saved
+    with pytest.raises(perdure.StateMismatch, match=f"{what}.*round.steps.*inexact_data=allow"):
+        Trainer(tmp_path, saved).run(script)
+    assert "not exact" in Trainer(tmp_path, saved, inexact_data="allow").run(script).warn.call_args[0][0]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("script", EXACT.values(), ids=EXACT)
+def test_a_resume_that_skips_nothing_continues(tmp_path, script):
+    Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script).warn.assert_not_called()

@@ -1,0 +1,163 @@
+"""Follows a checkpoint that was copied before its step's code had ended, and refuses a resume that skips a change.
+
+See `skipped_changes.py` for what is stored. If the rest of the step is cut short, its changes are unknown. The evidence
+is then what has changed so far, and what the same code has changed each time before.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from ...checkpoint_io.restore.plan import StateMismatch
+from ...protocol.checkpoints import SaveId
+from ...protocol.messages.agent_rank import Enter
+from .own_checkpoints import SAVE_LAST
+from .skipped_changes import Change, ChangesFile, Hashes
+
+CHANGES_OF_A_KIND = 8
+"""How many entries of each kind are listed for one checkpoint."""
+_NEVER_UNDONE = ("random", "schedule")
+"""Other entries may change only for a while, as weights do that are swapped in for an evaluation."""
+
+
+@dataclass(slots=True)
+class _Copy:
+    """The state at a call of `due` or `save`.
+
+    is_stored: a checkpoint holds it.
+    is_running: the rest of the iteration is running or, with `is_after_loop`, the code after the loop.
+    """
+
+    step: int
+    hashes: Hashes
+    is_stored: bool
+    is_running: bool
+    is_after_loop: bool = False
+    changes: dict[str, Change] = field(default_factory=dict[str, Change])
+    is_listed: bool = False
+
+
+class EarlyCopies:
+    """The early copies of one round. `hashes` reads the present state, and `warn` logs a warning."""
+
+    def __init__(self, enter: Enter, hashes: Callable[[], Hashes], warn: Callable[[str], None]) -> None:
+        self._enter, self._hashes, self._warn = enter, hashes, warn
+        self._copy: _Copy | None = None
+        self._usual: dict[bool, set[str]] = {}
+        """The entries that have changed each time, by `is_after_loop`."""
+        self._resumed: list[Change] = []
+        if (resume := enter.resume) is not None:
+            file = self._file(enter.rank % resume.world_size)
+            try:
+                self._resumed = file.read().get(resume.save, [])
+            except (OSError, ValueError) as error:
+                self._refuse(f"{file.path} may list changes that it lacks, and is unreadable: {error}", "Repair that")
+
+    def _file(self, rank: int) -> ChangesFile:
+        settings = self._enter.settings
+        return ChangesFile(str(settings.save or settings.non_persistent_local_ckpt_dir), self._enter.function, rank)
+
+    # ---- in the run that saves ------------------------------------------------------------------------------------
+
+    def begin(self, step: int, *, is_stored: bool, is_running: bool) -> None:
+        if self._copy is None or not self._copy.is_stored or step != self._copy.step:
+            self._copy = _Copy(step, self._hashes(), is_stored, is_running)
+            self._list(self._copy)
+
+    def note_place(self, has_left_loop: bool) -> None:
+        """The trainer has reached the head of the loop, or has left the loop."""
+        copy = self._copy
+        if copy is None:
+            return
+        was_running = copy.is_running
+        if was_running and not (has_left_loop and copy.is_after_loop):
+            changed = self._changed(copy)
+            usual = {name for name in changed if copy.hashes[name][0] in _NEVER_UNDONE}
+            self._usual[copy.is_after_loop] = self._usual.get(copy.is_after_loop, usual) & usual
+            copy.changes = _with_changes(copy, changed)
+        copy.is_running, copy.is_after_loop = has_left_loop, has_left_loop or copy.is_after_loop
+        if was_running or has_left_loop:
+            self._list(copy)
+
+    def end(self) -> None:
+        """The trainer stops or has finished, so later changes are not part of a step."""
+        copy, self._copy = self._copy, None
+        if copy is not None and copy.is_running and copy.is_stored and not copy.is_after_loop:
+            copy.changes = _with_changes(copy, self._changed(copy))
+            self._list(copy)
+
+    def cut_short(self, *, is_stored: bool) -> None:
+        """The round has failed. is_stored: a rescue holds the state of a deferred `save`."""
+        copy = self._copy
+        if copy is not None and copy.is_running and (copy.is_stored or is_stored):
+            changed = [name for name in self._changed(copy) if copy.hashes[name][0] in _NEVER_UNDONE]
+            copy.is_stored, copy.changes, self._copy = True, _with_changes(copy, changed), None
+            self._list(copy)
+
+    def note_update(self) -> None:
+        copy, self._copy = self._copy, None
+        if copy is None or not copy.is_listed:
+            return
+        now, copy.is_running = self._hashes(), False
+        for name in copy.changes.keys() & now.keys():
+            copy.changes[name].expected = now[name][1]
+        copy.changes = {name: each for name, each in copy.changes.items() if each.expected != each.saved}
+        self._list(copy)
+        if change := next((each for each in copy.changes.values() if not each.is_after_loop), None):
+            outcome = "is inexact" if self._enter.settings.inexact_data == "allow" else "will be refused"
+            self._warn(f"the trainer changes {change} after its save; a resume that skips this {outcome}: {SAVE_LAST}")
+
+    def _changed(self, copy: _Copy) -> list[str]:
+        now = self._hashes()
+        return [name for name, then in copy.hashes.items() if now.get(name) != then]
+
+    def _list(self, copy: _Copy) -> None:
+        changes = _with_changes(copy, sorted(self._usual.get(copy.is_after_loop, ())) if copy.is_running else ())
+        if not copy.is_stored or not (changes or copy.is_listed):
+            return
+        enter, copy.is_listed = self._enter, bool(changes)
+        file = self._file(enter.rank)
+        try:
+            file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
+        except (OSError, ValueError) as error:
+            self._warn(f"a resume may skip changes that follow a save, and {file.path} is unwritable: {error}")
+
+    # ---- in the run that resumes ----------------------------------------------------------------------------------
+
+    def check_resume(self, *, has_loader: bool, has_returned: bool = False) -> None:
+        """Raise StateMismatch if the trainer has skipped a change. Call this before an update, or after the return."""
+        enter, resume = self._enter, self._enter.resume
+        if resume is None or not self._resumed:
+            return
+        is_same_job = resume.save.epoch == enter.epoch
+        if has_returned:  # another job may only evaluate the checkpoint, and no step draws random numbers any more
+            self._resumed = [each for each in self._resumed if is_same_job and each.kind == "tensor"]
+        # Another launch may have other options. With a loader, it is known to run the code after its inner loop.
+        is_comparable = resume.world_size == enter.world_size and (is_same_job or not has_loader)
+        now = self._hashes() if self._resumed else {}
+        for change in self._resumed:
+            if change.name in now and change.is_skipped(now[change.name][1], is_comparable=is_comparable):
+                place = "the inner loop that saved it" if change.is_after_loop else "saving it"
+                fix = "save after that code, or use round.steps" if change.is_after_loop else SAVE_LAST
+                problem = f"the trainer changes {change} after {place}, and the resume skips that"
+                self._refuse(problem, f"For later checkpoints, {fix}. Choose another checkpoint with ckpt_step")
+                break
+        self._resumed = []
+
+    def _refuse(self, problem: str, fix: str) -> None:
+        resume, allowed = self._enter.resume, self._enter.settings.inexact_data
+        assert resume is not None
+        if allowed != "allow" and (allowed != "resize" or resume.world_size == self._enter.world_size):
+            raise StateMismatch(resume.save, [f"{problem}. {fix}, or continue with inexact_data=allow"])
+        self._warn(f"the resume from step {resume.step} is not exact, which inexact_data={allowed} allows: {problem}")
+
+
+def _with_changes(copy: _Copy, names: Collection[str]) -> dict[str, Change]:
+    changes, counts = dict(copy.changes), Counter[str]()
+    for name in names:
+        if name in copy.hashes and name not in changes:
+            kind, saved = copy.hashes[name]
+            counts[kind] += 1
+            if counts[kind] <= CHANGES_OF_A_KIND:
+                changes[name] = Change(name, kind, saved, is_after_loop=copy.is_after_loop)
+    return changes

@@ -1,0 +1,246 @@
+"""Keeps a resume from skipping the code that follows `save` or `should_stop` in a trainer's own loop.
+
+1. A save is copied at the step boundary if possible (`Updates.defer`).
+2. A stop lets the step reach that boundary: if the trailing code may change the state, `should_stop` returns True one
+   call later. That further step is not saved.
+3. Any other checkpoint is an early copy, and a resume that skips a change is refused (`early_copies.py`).
+
+Without `Round.update`, the state is the one that was restored, and an optimizer's hook marks the update. Nothing is
+deferred then, because nothing could save the state if the rest of the step were interrupted.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from inspect import currentframe
+from time import monotonic, sleep
+from traceback import walk_stack
+from types import CodeType, FrameType
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from ...checkpoint_io.state.kinds import UnsavableState, is_ordinary
+from ...checkpoint_io.state.round_context import RoundContext
+from ...checkpoint_io.state.statefuls import map_statefuls
+from ...protocol.messages.agent_rank import Enter
+from .boundary import BoundarySearch, enclosing_loops
+from .differences import hashes_of, is_loader
+from .early_copies import EarlyCopies
+from .skipped_changes import Hashes
+from .snapshot import Snapshots
+from .trailing_code import may_change_state
+from .updates import EARLY_STEPS, State, Updates, entries_of_state
+
+POLL_S = 0.005
+INTERRUPT_S = 5.0
+"""How long a rank expects its interrupt after the store has failed, which another rank's abort may cause."""
+_RUNTIME = ("perdure.worker_runtime.", "perdure.checkpoint_io.", "perdure.protocol.")
+
+
+def is_in_integration(edge: CodeType) -> bool:
+    """Whether one of perdure's integrations is among the callers. They save at the boundary by construction."""
+    for frame, _ in walk_stack(currentframe()):
+        if frame.f_code is edge:
+            break
+        if _module_of(frame).startswith("perdure.integrations."):
+            return True
+    return False
+
+
+class OwnLoop:
+    """One round of a trainer that calls `restore` itself. All methods are for the main thread."""
+
+    def __init__(self, enter: Enter, context: RoundContext, edge: CodeType, warn: Callable[[str], None]) -> None:
+        """edge: the code that calls the training function."""
+        self._context, self._edge, self._lead_s = context, edge, enter.settings.lead_s
+        self.copies = EarlyCopies(enter, self._hashes, warn)
+        self._restored: list[Mapping[str, Any]] = []
+        self._updates: Updates | None = None
+        self._state: State | None = None
+        """That of the latest `Round.update`."""
+        self._own_search: BoundarySearch | None = None
+        self._hooks, self._snapshots = ExitStack(), Snapshots()
+        self._count = 0
+        self._has_loader = self._is_leaving = False
+        self._calls_first = False
+        """The calls precede the optimizer's step, so a resume repeats the code after them."""
+        self._met_step = -1
+        self._meeting = ""
+        """The store's key at which the ranks have yet to meet; see `meet_before_copy`."""
+
+    def close(self) -> None:
+        self._hooks.close()
+        self._stop_search()
+        self._snapshots.forget_modules()
+        self._restored, self._state, self._updates = [], None, None
+
+    # ---- the state ------------------------------------------------------------------------------------------------
+
+    def note_restore(self, state: Mapping[str, Any]) -> None:
+        def watch(name: str, each: Any) -> Any:
+            self._has_loader |= is_loader(each)
+            if isinstance(each, Optimizer) and "param_groups" in vars(each):  # a wrapper has no hooks
+                self._hooks.enter_context(each.register_step_pre_hook(self._before_optimizer))
+            return each
+
+        if not self._count:
+            self._restored.append(state)
+            with suppress(UnsavableState):
+                map_statefuls(state, watch)
+
+    def _hashes(self) -> Hashes:
+        if self._state is not None:
+            return hashes_of(entries_of_state(self._state), self._snapshots)
+        with suppress(UnsavableState):  # it need not be the state that the trainer saves
+            entries = {name: entry for state in self._restored for name, entry in state.items()}
+            return hashes_of(map_statefuls(entries, _if_known), self._snapshots)
+        return {}
+
+    # ---- the update -----------------------------------------------------------------------------------------------
+
+    def note_update(self, updates: Updates, state: State) -> None:
+        if self._updates is None:
+            self._hooks.close()
+            self._restored = []
+        self._updates, self._state = updates, state
+        self._before_update()
+
+    def _before_optimizer(self, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._before_update()
+
+    def _before_update(self) -> None:
+        self._calls_first |= self._own_search is not None and self._own_search.is_in_iteration
+        self._count, self._is_leaving = self._count + 1, False
+        self._stop_search()
+        self.copies.note_update()
+        self.copies.check_resume(has_loader=self._has_loader)
+
+    def note_return(self) -> None:
+        self.copies.check_resume(has_loader=self._has_loader, has_returned=True)
+
+    # ---- the calls ------------------------------------------------------------------------------------------------
+
+    def note_due(self, step: int) -> None:
+        self._calls_first |= not self._count
+        if self._count <= EARLY_STEPS and self._updates is not None:
+            self.note_save(step, is_copied=False)
+
+    def note_save(self, step: int, *, is_copied: bool) -> None:
+        if is_copied:
+            self._meet(waits=False)
+        if (search := self._search()) is not None and self._changes_follow(search, after_loop=is_copied):
+            self._follow(search)
+            self._snapshots.forget_modules()  # only here, because FSDP leaves other parameters after an evaluation
+            self.copies.begin(step, is_stored=is_copied, is_running=search.is_in_iteration)
+
+    def changes_follow(self, *, at_stop: bool = False) -> bool:
+        """Whether the state may change between the running call and the place at which a resumed trainer begins."""
+        search = self._search()
+        if search is None or not search.is_in_iteration:
+            return False
+        return self._changes_follow(search, after_loop=at_stop and not self._has_loader)
+
+    @property
+    def is_in_further_loop(self) -> bool:
+        """Whether the running call is in a loop inside the step, such as that of an evaluation."""
+        search = self._search()
+        return search is not None and len(enclosing_loops(_caller(), self._edge)) > len(search.loops)
+
+    def leave(self) -> None:
+        """`should_stop` returns True, or waits to do so."""
+        self._meet(waits=True)
+        self._is_leaving = True
+        self.copies.end()
+        self._stop_search()
+
+    def meet_before_copy(self, step: int) -> None:
+        """Let no rank copy the stop's checkpoint until all have finished the step.
+
+        The controller interrupts a slow step, to save it in time, only while no rank has begun that checkpoint.
+        """
+        if self._context.world_size > 1 and step != self._met_step:
+            self._meeting, self._met_step = f"perdure/finished/{step}", step
+
+    def _meet(self, *, waits: bool) -> None:
+        key, context, self._meeting = self._meeting, self._context, ""
+        if not key or context.store is None:
+            return
+        until, pause_s = monotonic() + self._lead_s, POLL_S * context.world_size**0.5
+        store, has_arrived = None, False
+        with context.pause(self._lead_s):
+            while monotonic() < until:  # the copy is valid without the meeting
+                try:
+                    store = store or context.store()
+                    if store.add(key, int(not has_arrived)) >= context.world_size or not waits:
+                        return
+                    has_arrived = True
+                except RuntimeError:
+                    until = min(until, monotonic() + INTERRUPT_S)
+                sleep(pause_s)
+
+    def _search(self) -> BoundarySearch | None:
+        """Return the search for the running step's boundary, which may not have been started."""
+        if self._is_leaving or not self._count:
+            return None
+        if self._updates is not None and not self._updates.is_off:
+            return self._updates.search
+        if self._calls_first:
+            return None
+        if self._own_search is not None and self._own_search.is_in_iteration:
+            return self._own_search
+        return BoundarySearch(enclosing_loops(_caller(), self._edge), _NoRescue())
+
+    def _changes_follow(self, search: BoundarySearch, *, after_loop: bool) -> bool:
+        if not search.is_in_iteration:
+            return after_loop and len(search.loops) > 1
+        return may_change_state(_caller(), search.loops if after_loop else search.loops[:1])
+
+    def _follow(self, search: BoundarySearch) -> None:
+        search.observer = partial(self._note_place, search.loops)
+        if not search.is_started:
+            self._stop_search()
+            self._own_search = search
+            search.start()
+
+    def _note_place(self, loops: list[Any], has_left_loop: bool) -> None:
+        self._meet(waits=True)
+        has_ended = has_left_loop and len(loops) == 1
+        self.copies.note_place(has_left_loop and not has_ended)
+        if has_ended:
+            self._is_leaving = True
+
+    def _stop_search(self) -> None:
+        if self._own_search is not None:
+            self._own_search.stop()
+            self._own_search = None
+
+
+class _NoRescue:
+    """The `StepEnd` of a step without `Round.update`."""
+
+    def record(self) -> None: ...
+    def copy_deferred(self) -> None: ...
+    def small_state(self) -> object: ...
+    def finish(self) -> None: ...
+    def abandon(self, why: str) -> None: ...
+
+
+def _if_known(name: str, stateful: Any) -> Any:
+    """Leave out an object whose `state_dict` may need other ranks or a preparation."""
+    is_ours = type(stateful).__module__.startswith("perdure.") and type(stateful).__name__ == "RandomState"
+    return stateful if is_ours or isinstance(stateful, LRScheduler) or is_ordinary(stateful) else None
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _caller() -> FrameType | None:
+    frame = currentframe()
+    while frame is not None and _module_of(frame).startswith(_RUNTIME):
+        frame = frame.f_back
+    return frame

@@ -1,0 +1,87 @@
+"""The changes that a trainer has made to its state after a checkpoint was copied, and whether a resume skips them.
+
+A resumed trainer may make such a change again, as an epoch loop does that enters its exhausted loader once more. So
+the two runs are compared at a place that both pass: the beginning of the next update.
+
+The checkpoint may be committed before the changes are known. So each rank lists them in a file of its own in the
+checkpoint directory. The file has only names and hashes.
+"""
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from ...protocol.checkpoints import SaveId
+
+DIRECTORY = ".perdure-changes"
+FORMAT = 1
+CHECKPOINTS_LISTED = 256
+
+Kind = Literal["random", "schedule", "tensor", "value"]
+Hashes = Mapping[str, tuple[Kind, int]]
+"""The kind and the hash of each entry of a state."""
+
+
+class Change(msgspec.Struct, omit_defaults=True):
+    """An entry that has changed after the copy.
+
+    saved, expected: its hash in the checkpoint, and at the next update if the saving run got there.
+    is_after_loop: it has changed after the inner loop that saved, and not in the same iteration.
+    """
+
+    name: str
+    kind: Kind
+    saved: int
+    expected: int | None = None
+    is_after_loop: bool = False
+
+    def is_skipped(self, now: int, *, is_comparable: bool) -> bool:
+        """Judge the hash of a resumed run. is_comparable: its next step is known to be that of the saving run."""
+        if now == self.expected:
+            return False
+        if now == self.saved:
+            return True
+        if self.expected is None:
+            return self.kind == "random" and not self.is_after_loop
+        if self.is_after_loop:
+            return is_comparable and self.kind in ("random", "schedule")
+        return self.kind != "value"  # a value may be a timer
+
+    def __str__(self) -> str:
+        return "its random number generators" if self.kind == "random" else repr(self.name)
+
+
+class _Contents(msgspec.Struct):
+    format: int
+    checkpoints: list[tuple[SaveId, list[Change]]]
+
+
+class ChangesFile:
+    """The file of one rank. Its methods raise OSError, or ValueError if it is damaged."""
+
+    def __init__(self, directory: str, function: int, rank: int) -> None:
+        self.path = Path(directory, DIRECTORY, f"function{function}-rank{rank}.json")
+
+    def read(self) -> dict[SaveId, list[Change]]:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            try:
+                contents = msgspec.json.decode(self.path.read_bytes(), type=_Contents)
+            except msgspec.DecodeError as error:
+                raise ValueError(str(error)) from None
+            if contents.format != FORMAT:
+                raise ValueError(f"it has format {contents.format}, not {FORMAT}")
+            return dict(contents.checkpoints)
+        return {}
+
+    def write(self, save: SaveId, changes: list[Change]) -> None:
+        listed = [each for each in {**self.read(), save: changes}.items() if each[1]]
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        with open(self.path.with_suffix(".new"), "wb") as file:
+            file.write(msgspec.json.encode(_Contents(FORMAT, listed[-CHECKPOINTS_LISTED:])))
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(file.name, self.path)
