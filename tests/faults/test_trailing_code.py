@@ -96,3 +96,35 @@ def test_an_evaluation_that_outlasts_the_stop_leaves_a_checkpoint_that_needs_per
     again = start("pass", nproc=2, inexact_data="allow")
     assert again.wait_end() == 0
     assert "the resume from step 3 is not exact" in again.output()
+
+
+def test_a_failure_after_a_save_in_the_last_round_keeps_the_checkpoint(start):
+    job = start("torch.rand(-1)", save_interval=3, num_in_job_restarts=0)
+    assert job.wait_end() != 0
+    assert steps(job) == (set(), [3])
+
+
+def test_a_resume_that_skips_the_end_of_an_epoch_is_refused(launch, tmp_path):
+    source = """
+        import torch
+
+        @perdure.resilient
+        def train(round):
+            state = {"rate": torch.ones(1)}
+            done = round.checkpointer.restore(state) or 0
+            for epoch in range(done // 2, 3):
+                for step in (2 * epoch + 1, 2 * epoch + 2):
+                    with round.update(step, state):
+                        round.ping(step)
+                    if round.checkpointer.due(step):
+                        round.checkpointer.save(step, state)
+                    if round.should_stop(step):
+                        return
+                state["rate"].mul_(0.5)
+
+        train()
+        """
+    assert launch(source, nproc=1, save=tmp_path / "save", exit_interval=2).wait_end() == 0
+    again = launch(source, nproc=1, save=tmp_path / "save")
+    assert again.wait_end() != 0
+    assert "changes 'rate' after the inner loop that saved it" in again.output()

@@ -45,6 +45,7 @@ class AgreedStop:
     __slots__ = (
         "_answer",
         "_asked",
+        "_further_step",
         "_wakeups",
         "_calls",
         "_reached",
@@ -93,6 +94,7 @@ class AgreedStop:
         """See `RoundContext.must_repeat`."""
         self._asked: int | None = None
         """The step of the latest call."""
+        self._further_step: int | None = None
         self._calls = 0
         """The number of `should_stop` calls with step `_asked`."""
         self._reached = self._reached_before = 0
@@ -133,6 +135,12 @@ class AgreedStop:
     def stands_for(self, step: int) -> int:
         """Return the step whose checkpoint takes the place of that of `step`."""
         return step if self.late_step is None else min(step, self.late_step)
+
+    def is_further_step(self, step: int) -> bool:
+        """Whether `step` is the first after a late stop. A trainer that has not left by the next is ended by `due`."""
+        if self._further_step is None and self.stands_for(step) != step:
+            self._further_step = step
+        return step == self._further_step
 
     def uncount(self) -> None:
         """Discount the latest call, from `checkpointer.due`, so that the next `should_stop` gives the same answer."""
@@ -179,7 +187,7 @@ class AgreedStop:
 
     def call_off(self, count: int) -> None:
         """Forget the stop, which is the `count`-th of the round to be called off."""
-        self.step = self._answer = self.late_step = None
+        self.step = self._answer = self.late_step = self._further_step = None
         self.allowed, self.left, self.held = 0, False, False
         self.called_off = count  # last, because the trainer's thread continues when it sees this
         self.wake()

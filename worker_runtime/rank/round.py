@@ -599,7 +599,7 @@ class Round:
         number = _number(step, "must_save(step)")
         stops = not self._stop.passes(number) and self._is_last(number)
         self._stop.uncount()
-        return stops and self._stop.stands_for(number) == number
+        return stops and not self._stop.is_further_step(number)
 
     def resumed_after(self, step: int) -> None:
         """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.

@@ -145,7 +145,7 @@ class RankProbe:
         if now.is_saving:
             return original(*args, **kwargs)
         now.is_saving = True
-        sys.settrace(tracer and (lambda *_: None))  # on Python 3.11, no save is deferred without a trace function
+        sys.settrace(tracer and (lambda frame, event, argument: None))  # on Python 3.11, a deferred save needs one
         try:
             result = original(*args, **kwargs)
         finally:

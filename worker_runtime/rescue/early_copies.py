@@ -134,7 +134,7 @@ class EarlyCopies:
             self._resumed = [each for each in self._resumed if is_same_job and each.kind == "tensor"]
         # Another launch may have other options. With a loader, it is known to run the code after its inner loop.
         is_comparable = resume.world_size == enter.world_size and (is_same_job or not has_loader)
-        now = self._hashes() if self._resumed else {}
+        now: Hashes = self._hashes() if self._resumed else {}
         for change in self._resumed:
             if change.name in now and change.is_skipped(now[change.name][1], is_comparable=is_comparable):
                 place = "the inner loop that saved it" if change.is_after_loop else "saving it"

@@ -49,7 +49,7 @@ def may_change_state(frame: FrameType | None, loops: Sequence[tuple[FrameType, L
 def _is_harmless(code: CodeType, offsets: frozenset[int] | None, names: Mapping[str, Any], depth: int) -> bool:
     called = _called_globals(code, offsets)
     for name in called or ():
-        function = names.get(name)
+        function: Any = names.get(name)
         is_defined_so = isfunction(function) and function.__name__ == name  # an alias may depend on the rank
         if not (depth and is_defined_so and _is_harmless(function.__code__, None, function.__globals__, depth - 1)):
             return False

@@ -250,3 +250,12 @@ def test_exit_interval_stops_at_its_next_multiple() -> None:
     settings = Settings(exit_interval=700)
     seat = Enter(0, 0, 1, 0, 1, "", 0, "job", resume=Resume(SaveId(700, 1, 0), 1, b""), settings=settings)
     assert last_step_of(seat) == 1400
+
+
+def test_a_late_stop_allows_one_further_step_until_it_is_called_off() -> None:
+    stop = AgreedStop()
+    stop.late_step = 10
+    assert [stop.is_further_step(step) for step in (10, 20, 20, 30)] == [False, True, True, False]
+    assert stop.stands_for(30) == 10
+    stop.call_off(1)
+    assert (stop.is_further_step(20), stop.stands_for(30)) == (False, 30)
