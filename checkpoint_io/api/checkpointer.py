@@ -110,6 +110,7 @@ class Checkpointer(Saver):
             raise RuntimeError("no round has begun: restore inside the function that perdure.resilient runs")
         resume = context.resume
         self.restored_entries = tuple(state) if isinstance(cast("object", state), Mapping) else ()
+        self._writer.serves_readers = True
         options = self._known.options_of(state)
         if resume is None:
             self._initial.keep_options(options, same_job=True)

@@ -27,7 +27,7 @@ from typing import Any, SupportsIndex, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import BUSY, GIVEN_UP, NOT_COPIED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
-from ...protocol.reports.rescue import RescueOrder
+from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
 from ..memory_budget import NodeDemand
@@ -46,7 +46,7 @@ from .handle import Saving
 from .image import StagingBuffer, StagingError
 from .overlap import Overlap
 from .replicas import ReplicaFinder
-from .rescue import RescueWriter
+from .rescue import Handover, RescueWriter
 from .schedule import Schedule
 from .sharing import NodeSharing, PeerSkipped
 from .streaming import StreamedShard
@@ -113,7 +113,7 @@ class Saver:
         self._send_report = on_report
         self._log = note
         self._keeps = keeps
-        self._writer = Writer(self._on_outcome, note, agent)
+        self._writer = Writer(self._on_outcome, note, agent, on_report)
         atomic = settings.non_persistent_local_ckpt_algo == "atomic" and settings.local is not None
         self._buffers = Buffers(self._writer, atomic=atomic, note=note)
         self._replicas: ReplicaFinder | None = None
@@ -468,11 +468,12 @@ class Saver:
     # ---- for the runtime --------------------------------------------------------------------------------------
 
     def begin(self, context: RoundContext) -> None:
-        """Start a round. Unfinished checkpoints of earlier rounds are dropped and never committed."""
+        """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self._overlap.end_round()
         self.context = context
         self._steps.clear()
-        self._writer.abandon(context.epoch, context.round)
+        carried = context.resume.carried if context.resume is not None else ()
+        self._writer.abandon(context.epoch, context.round, carried)
         self._buffers.begin(NodeDemand(context.node_ranks, self._settings.local))
         self._end_store_threads()
         if not self._buffers.is_atomic:  # with that algorithm, each rank's local shard must have all its tensors
@@ -481,8 +482,16 @@ class Saver:
             self._replicas = ReplicaFinder(context, context.store, self._writer.assign)
         self._schedule.begin(context)
         for saving, _ in self._savings.values():
-            for tier in Tier:
+            for tier in Tier if saving.save not in carried else ():
                 saving.settle(tier, "its round is over")
+
+    def with_staging(self, offer: RescueOffer) -> RescueOffer:
+        """Add to `offer` whether its step can be staged. For perdure's own use."""
+        staging = self._buffers.staging
+        if staging is None or not self._writer.serves_readers or (staging.is_busy and not self._steps.get(offer.step)):
+            return offer
+        has_chunks = not all(item.is_per_rank for item in staging.layout.items)
+        return msgspec.structs.replace(offer, staging_bytes=max(staging.layout.image_bytes, 1), has_chunks=has_chunks)
 
     def before_update(self) -> None:
         """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
@@ -494,19 +503,28 @@ class Saver:
         ranks: Sequence[int],
         state_of: Callable[[int], Mapping[str, Any]],
         writers: Sequence[int],
+        nodes: Mapping[int, int] | None = None,
     ) -> None:
-        """Write the shards of `ranks` after a fault, and wait for them. For perdure's own use; see `RescueWriter`."""
+        """Write or stage the shards of `ranks` after a fault. For perdure's own use; see `RescueWriter`."""
         began, failed = monotonic(), self._current_context()
         self._overlap.finish()
         self._end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
         save = SaveId(order.step, failed.epoch, failed.round)
         transfer = Transfer(began, failed.world_size, order.limit_s, order.total_s)
-        writer = RescueWriter(save, failed, self._settings, writers, transfer, self._send_report)
+        writer = RescueWriter(save, failed, self._settings, writers, transfer, self._send_report, nodes or {})
         begun = self._savings[save][0] if save in self._savings else None
-        for rank in ranks:
+
+        def track(tiers: Sequence[Tier]) -> None:
+            self._savings = {**self._unfinished(), save: (Saving(save, tiers), failed)}
+
+        if order.stages and begun is None and self._buffers.staging is not None:
+            writer.handover = Handover(self._buffers.staging, self._writer, track)
+        for rank in reversed(ranks) if order.stages else ranks:  # so that no small shard waits behind the staged one
             covered = begun.tiers if begun is not None and rank == failed.rank else ()
             if tiers := [tier for tier in order.tiers if tier not in covered]:
                 writer.write(rank, self._flatten(state_of(rank), rank), tiers)
+        if order.stages:
+            return
         left_s = began + order.total_s - monotonic()
         if begun is not None and not self._await_writer(partial(begun.wait_for, order.tiers[0]), order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
@@ -514,10 +532,7 @@ class Saver:
     def report_pending(self) -> None:
         """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
         self._overlap.finish()
-        for saving, context in self._savings.values():
-            for tier in Tier:
-                if context is self.context and not saving.wait_for(tier, 0.0):
-                    self._send_report(self._report(saving, SaveEvent.PROGRESS, tier, context))
+        self._writer.offer()
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
@@ -531,7 +546,7 @@ class Saver:
         self._overlap.finish()
         began, is_total = monotonic(), timeout_s is not None
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
-        ours = [saving for saving, context in self._savings.values() if context is self.context]
+        ours = [saving for saving, _ in self._savings.values()]
         if timeout_s > LOG_WAIT_AFTER_S and not all(saving.wait(LOG_WAIT_AFTER_S) for saving in ours):
             steps = ", ".join(str(saving.step) for saving in ours if not saving.done)
             text = (

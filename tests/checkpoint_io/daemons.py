@@ -60,7 +60,7 @@ class DaemonProcess:
         self._address = ""
         self._waiting: list[FromDaemon] = []
         folders = (None if save is None else str(save), None if local is None else str(local))
-        self.tell(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable, job, this_process()))
+        self.send(Begin(node, "127.0.0.1", *folders, limit_s, keys, durable, job, this_process()))
 
     def __enter__(self) -> "DaemonProcess":
         return self
@@ -73,16 +73,16 @@ class DaemonProcess:
             self.process.kill()
             self.process.wait()
 
-    def tell(self, message: ToDaemon) -> None:
+    def send(self, message: ToDaemon) -> None:
         data = encode(message)
         self.sock.sendall(LENGTH.pack(len(data)) + data)
 
     def order(self, orders: DaemonOrders = NO_ORDERS, session: int = 1, term: ControllerTerm | None = None) -> None:
-        self.tell(Order(session, orders, term))
+        self.send(Order(session, orders, term))
 
     def finish(self, within_s: float) -> int:
         """Ask the daemon to finish, and return its exit code."""
-        self.tell(FinishDaemon(within_s))
+        self.send(FinishDaemon(within_s))
         return self.process.wait(END_S + within_s)
 
     def wait_for_message(self, kind: type[M], within_s: float = 20.0) -> M:

@@ -16,7 +16,7 @@ from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter, SpillSaves
-from ...protocol.reports.rescue import RescueOrder
+from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
 from . import restart_checks
@@ -226,9 +226,14 @@ class Checkpoints:
         ranks: Sequence[int],
         state_of: Callable[[int], Mapping[str, Any]],
         writers: Sequence[int],
+        nodes: Mapping[int, int],
     ) -> None:
         """Write shards after the training function has exited; see `Saver.rescue`."""
-        self.current.rescue(order, ranks, state_of, writers)
+        self.current.rescue(order, ranks, state_of, writers, nodes)
+
+    def with_staging(self, offer: RescueOffer) -> RescueOffer:
+        has_step = max(offer.step, offer.next_step) >= 0
+        return self._checkpointer.with_staging(offer) if self._checkpointer is not None and has_step else offer
 
     def _note_save(self, step: int) -> None:
         self._saved_step = step

@@ -294,7 +294,7 @@ class Rescuing:
             # A rank that has reached the boundary has usually begun its shard of a periodic checkpoint. It is unknown
             # which tensors that shard has, so the few missing shards cannot refer to it.
             writers = [] if order.joins else sorted(set(replicas).difference(order.absent))
-            self._services.checkpoints.rescue(order, ranks, updates.state_of, writers)
+            self._services.checkpoints.rescue(order, ranks, updates.state_of, writers, replicas)
         except Exception as error:
             why = shortened(clean(str(error) or type(error).__name__), USER_TEXT_LIMIT)
             self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
@@ -336,4 +336,5 @@ class Rescuing:
         except Exception as error:
             why = shortened(clean(f"{type(error).__name__}: {error}"), USER_TEXT_LIMIT)
             return RescueOffer(self._enter.round, refusal=f"cannot read its state: {why}")
-        return msgspec.structs.replace(offer, saving=self._services.checkpoints.has_saved(offer.step))
+        checkpoints = self._services.checkpoints
+        return checkpoints.with_staging(msgspec.structs.replace(offer, saving=checkpoints.has_saved(offer.step)))

@@ -465,13 +465,13 @@ class Updates:
             raise RuntimeError(f"its tensors differ from those of rank {rank}")
         return assembled(step.state, rewound(snapshot.tree(data), snapshot))
 
-    def replicas(self, *, on_this_node: bool) -> list[int]:
-        """Return this rank and its data-parallel replicas."""
+    def replicas(self, *, on_this_node: bool) -> dict[int, int]:
+        """Return this rank and its data-parallel replicas, each with a number that identifies its node."""
         assert self._exchange is not None
         if self._exchange.has_diverged:
-            return [self._hooks.rank]
+            return {self._hooks.rank: 0}
         node = next(each.node for each in self._exchange.replicas if each.rank == self._hooks.rank)
-        return [each.rank for each in self._exchange.replicas if each.node == node or not on_this_node]
+        return {each.rank: each.node for each in self._exchange.replicas if each.node == node or not on_this_node}
 
 
 def _changed_tensor(step: _Step) -> str:

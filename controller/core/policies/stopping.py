@@ -24,7 +24,7 @@ from ....protocol.host.signals import REPEAT_WINDOW_S
 from ....protocol.log_events.job import StopLateEvent, StoppingEvent, StopStepEvent, StopWaitsEvent
 from ....protocol.messages.controller_agent import Stage
 from ..agents import links
-from ..saves import missed_saves, orders, outcomes, progress, shard_replication, under_way
+from ..saves import carried, missed_saves, orders, outcomes, progress, shard_replication, under_way
 from ..state import wording
 from ..state.events import StopAsked
 from ..state.job_state import STOP_GRACE_S, JobState
@@ -53,6 +53,8 @@ def on_request(job: JobState, event: StopAsked) -> None:
         elif job.phase is JobPhase.RELEASED and _is_saving(job):
             start_deadline(job)
             _await_last_save(job)
+        elif job.phase is JobPhase.STOPPING and job.saves.carried:
+            job.arm(Timer.STOP, lead_s(job))
         else:
             end(job)
     elif stop.request.code == ExitCode.REQUEUE != event.code:
@@ -60,6 +62,7 @@ def on_request(job: JobState, event: StopAsked) -> None:
         if job.phase is JobPhase.STOPPING and job.code == ExitCode.REQUEUE:
             job.override_end(event.code, event.reason, level=ASKED)
     elif again:
+        carried.give_up_all(job, "the stop was requested again")
         end(job)
 
 
@@ -98,10 +101,13 @@ def end(job: JobState) -> bool:
     if job.late_code in POLICY_CODES:
         code, reason = job.late_code, f"{reason}; a process exited with code {job.late_code} afterwards"
     links.limit_wait(job, job.settings.termination_grace_time)
-    if code == ExitCode.COMPLETED and not orders.is_committing(job):  # otherwise `ending.py` checks after the commit
+    is_storing = orders.is_committing(job) or bool(job.saves.carried)
+    if code == ExitCode.COMPLETED and not is_storing:  # otherwise `ending.py` checks after the commit
         code, reason = outcomes.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
-    if ended and orders.is_committing(job):
+    if ended and job.saves.carried:
+        job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0) if job.stop.until else lead_s(job))
+    elif ended and is_storing:
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
     return ended
 
