@@ -162,7 +162,7 @@ class _TrainerAdapter:
         return StateParts(self._objects(), own, shared)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
-        objects, own, shared = parts
+        objects, own, shared, _ = parts
         state = copy.copy(self._trainer.state)
         state.__dict__.update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]

@@ -176,7 +176,7 @@ class _FitAdapter:
         return StateParts(objects, {"loaders": self._positions()}, {"checkpoint": checkpoint, "progress": progress})
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
-        objects, own, shared = parts
+        objects, own, shared, _ = parts
         checkpoint = dict(shared["checkpoint"])
         if not self._is_sharded:
             checkpoint["state_dict"] = objects["model"].state_dict()

@@ -23,11 +23,13 @@ class StateParts(NamedTuple):
     objects: modules, optimizers and other objects with a state dict. In a rescue, use only their `state_dict`.
     own: values that belong to this rank, such as the loader's position.
     shared: values that are usually equal on all ranks.
+    is_complete: `objects` is the whole state, with the random number generators, and needs no assembly.
     """
 
     objects: dict[str, Any]
     own: dict[str, Any]
     shared: dict[str, Any]
+    is_complete: bool = False
 
 
 class UpdateSource(Protocol):
@@ -91,10 +93,14 @@ class MarkedUpdates:
     def __call__(self) -> Mapping[str, Any]:
         assert self._source is not None
         parts = self._source.parts(is_updated=self._is_updated)
+        if parts.is_complete:
+            return {"objects": parts.objects}
         return {"objects": parts.objects, "values": RecordedState((parts.own, parts.shared, get_random()))}
 
     def assemble(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the state that a rescue saves, given a result of calling this object."""
         assert self._source is not None
+        if "values" not in entries:
+            return entries["objects"]
         own, shared, random = entries["values"].state_dict()
         return self._source.assemble(StateParts(entries["objects"], own, shared), random)

@@ -99,7 +99,7 @@ class LoopState:
         """Do nothing, because a plain loop has no checkpoints of its own."""
 
     def parts(self, *, is_updated: bool = True) -> StateParts:
-        return StateParts(self._state, {}, {})
+        return StateParts(self._state, {}, {}, is_complete=True)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         return parts.objects

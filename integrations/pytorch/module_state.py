@@ -68,6 +68,8 @@ class _Built:
         self._numbers = _numbers_of(layer)
 
     def small_buffers(self, layer: Any) -> list[Tensor]:
+        if not self._watches:  # true of most layers, and this runs in every step
+            return []
         watched = (each for name in self._watches if (each := layer._buffers.get(name)) is not None)
         return [each for each in watched if _is_plain(each) and 0 < each.nbytes <= SMALL_BYTES]
 

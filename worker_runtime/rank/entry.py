@@ -23,6 +23,7 @@ from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
 from ..shared import beat_page as beats
+from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT
 from .checkpoints import Checkpoints
@@ -277,7 +278,7 @@ class _SupervisedCall:
         self._port = Port(int(os.environ.pop(FIRST_PORT, 0)), os.environ.get(LISTEN_ADDRESS, ""))
         self._link.send(msgspec.structs.replace(ready, port=self._port.number))
         while True:
-            order = self._link.orders.get()
+            order = await_order(self._link.orders)
             if isinstance(order, RoundRun | Finish):
                 return order
             # Ignore a late interrupt for a finished round, and an assignment as hot spare.

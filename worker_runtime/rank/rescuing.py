@@ -23,6 +23,7 @@ from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..collectives.deadlines import StepDeadlines
+from ..rescue.assembled import is_assembled
 from ..rescue.boundary import enclosing_loops
 from .checkpoints import Checkpoints
 from .interrupt import FunctionCall, RoundInterrupted
@@ -91,7 +92,8 @@ class Update:
 
     def __exit__(self, kind: object, error: object, at: object) -> None:
         if self._updates is not None:
-            loops = None if self._ends_step else enclosing_loops(currentframe(), FunctionCall.run.__code__)
+            is_boundary = self._ends_step or is_assembled(self._state)
+            loops = None if is_boundary else enclosing_loops(currentframe(), FunctionCall.run.__code__)
             self._updates.leave(failed=kind is not None, loops=loops)
 
 
@@ -124,8 +126,7 @@ class Rescuing:
     def update(self, step: int, state: "State", *, ends_step: bool = False) -> Update:
         services = self._services
         if self._updates is None and services.checkpoints.keeps:
-            from ..rescue.assembled import is_assembled  # the trainer has imported torch by now
-            from ..rescue.updates import Updates, entries_of_state
+            from ..rescue.updates import Updates, entries_of_state  # the trainer has imported torch by now
 
             if not is_assembled(state):
                 services.checkpoints.require_restored_entries(entries_of_state(state, is_first=True))

@@ -10,9 +10,10 @@ of the training.
 from collections.abc import Callable, Mapping
 from math import inf
 from time import monotonic, thread_time
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
-from .snapshot import Snapshot, Snapshots
+if TYPE_CHECKING:  # a rank imports this module before it has torch
+    from .snapshot import Snapshot, Snapshots
 
 JUDGED_SNAPSHOTS = 20
 FREE_S, AFFORDED_SHARE = 0.01, 0.03
@@ -34,11 +35,11 @@ def is_too_slow(cost_s: float, step_s: float) -> bool:
 class AssembledStates:
     """Takes the snapshots of such functions in one round."""
 
-    def __init__(self, snapshots: Snapshots, refuse: Callable[[str], None]) -> None:
+    def __init__(self, snapshots: "Snapshots", refuse: Callable[[str], None]) -> None:
         self._snapshots, self._refuse = snapshots, refuse
         self._count, self._began, self._cheapest_s = 0, monotonic(), inf
 
-    def take(self, state: Any) -> Snapshot | None:
+    def take(self, state: Any) -> "Snapshot | None":
         """Return a snapshot, which is empty after a refusal, or None if `state` is of another kind."""
         if not is_assembled(state):
             return None
