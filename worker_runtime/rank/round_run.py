@@ -258,7 +258,7 @@ class RoundRun:
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
             with round.pause(max=limit_s):
-                await_drop_ins(limit_s)
+                await_drop_ins(limit_s, is_total=self.enter.settings.save_is_total)
         return value
 
     def _prepare(self, port: Port | None) -> None:

@@ -84,7 +84,7 @@ class StopOrders:
         call, stop, saved = self._call, self._call.stop, self._checkpoints.saved_step
         called_off, stop.passed = stop.called_off, step  # a further stop must agree on a later step
         with round.pause(max=WAIT_LIMIT_S):  # the controller limits this wait, and the agent if there is no controller
-            await_drop_ins(round.settings.save_timeout)
+            await_drop_ins(round.settings.save_timeout, is_total=round.settings.save_is_total)
             self._send(AwaitsSave(call.index, saved if saved >= (stop.step or step) else 0))
             while stop.tentative and stop.called_off == called_off and call.wanted is None:
                 stop.sleep()
