@@ -118,8 +118,8 @@ def _restart_timers(job: JobState) -> None:
         job.arm(Timer.LOCATE, hangs.LOCATE_S)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
-    is_rescuing = job.stop.request is not None and job.phase is JobPhase.ABORTING
-    if is_rescuing or (job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED)):
+    is_saving = job.stop.request is not None and (job.phase is JobPhase.ABORTING or bool(job.saves.carried))
+    if is_saving or (job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED)):
         stopping.start_deadline(job)
     if job.saves.deferred_shards:
         shard_replication.pause(job)

@@ -19,17 +19,24 @@ from ....protocol.settings import KNOBS, LEAVE_SHARE
 from ..saves import cancelled, lead_time, orders, outcomes, progress, speeds
 from ..state.events import AllocationEnds
 from ..state.job_state import JobState
-from ..state.phase import IN_THE_FUNCTION, Timer
+from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
 
 TIGHT_SHARE = 0.8
 """Writes that would use more than this fraction of the remaining time leave too little for the commit."""
 
 
+def timer_of(job: JobState) -> Timer:
+    """Return the timer of the stop's deadline. Carried writes keep that deadline in force while the job is ending."""
+    is_ending = job.phase is JobPhase.STOPPING and job.stop.request is not None
+    return Timer.STOP if is_ending and job.saves.carried else Timer.GRACE
+
+
 def on_allocation_end(job: JobState, event: AllocationEnds) -> None:
     job.ends_at = None if event.left_s is None else job.now + event.left_s
-    if Timer.GRACE in job.timers and _latest(job) < job.stop.until:  # a preemption has moved the end forward
+    timer = timer_of(job)
+    if timer in job.timers and _latest(job) < job.stop.until:  # a preemption has moved the end forward
         job.stop.until = _latest(job)
-        job.timers[Timer.GRACE] = min(job.timers[Timer.GRACE], job.stop.until)
+        job.timers[timer] = min(job.timers[timer], job.stop.until)
 
 
 def _uses_allocation(job: JobState) -> bool:
@@ -71,7 +78,7 @@ def adapt(job: JobState) -> bool:
     stop = job.stop
     if stop.advanced_at is None:
         return False
-    if job.now >= max(job.timers.get(Timer.GRACE, inf), stop.until):
+    if job.now >= max(job.timers.get(timer_of(job), inf), stop.until):
         _extend(job, stop.advanced_at)
     if stop.request is not None and stop.step > 0 and job.phase in IN_THE_FUNCTION:
         _make_room(job)
@@ -81,7 +88,7 @@ def adapt(job: JobState) -> bool:
 def _extend(job: JobState, advanced_at: float) -> None:
     settings, stop = job.settings, job.stop
     usual_s = settings.save_timeout if stop.request is None else max(settings.lead_s, 2 * progress.interval_s(job))
-    is_saving = job.round.transfers.writes or job.saves.copying or orders.is_committing(job)
+    is_saving = job.round.transfers.writes or job.saves.carried or job.saves.copying or orders.is_committing(job)
     stall_s = max(usual_s, settings.save_timeout) if is_saving and _uses_allocation(job) else usual_s
     until = min(advanced_at + stall_s, job.now + usual_s, _latest(job))
     if until <= job.now:
@@ -90,7 +97,7 @@ def _extend(job: JobState, advanced_at: float) -> None:
         end = "" if _latest(job) == inf else f", for at most {_latest(job) - job.now:.0f} s until the allocation ends"
         job.log(StopWaitsEvent(f"a checkpoint is still being saved: waiting while it advances{end}"))
     stop.until, stop.is_extended = until, True
-    job.arm(Timer.GRACE, until - job.now)
+    job.arm(timer_of(job), until - job.now)
 
 
 def _make_room(job: JobState) -> None:

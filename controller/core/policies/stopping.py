@@ -53,8 +53,9 @@ def on_request(job: JobState, event: StopAsked) -> None:
         elif job.phase is JobPhase.RELEASED and _is_saving(job):
             start_deadline(job)
             _await_last_save(job)
-        elif job.phase is JobPhase.STOPPING and job.saves.carried:
-            job.arm(Timer.STOP, lead_s(job))
+        elif job.saves.carried:
+            start_deadline(job)
+            end(job)
         else:
             end(job)
     elif stop.request.code == ExitCode.REQUEUE != event.code:
@@ -106,7 +107,7 @@ def end(job: JobState) -> bool:
         code, reason = outcomes.checked_end(job, reason)
     ended = job.end(code, reason, level="error" if code == ExitCode.NOT_STORED else ASKED)
     if ended and job.saves.carried:
-        job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0) if job.stop.until else lead_s(job))
+        job.arm(Timer.STOP, max(job.stop.until - job.now, 0.0))
     elif ended and is_storing:
         job.arm(Timer.STOP, max(lead_s(job), job.settings.termination_grace_time + STOP_GRACE_S))
     return ended
@@ -171,7 +172,7 @@ def start_deadline(job: JobState) -> None:
     stop.began, stop.advanced_at, stop.advancing = job.now, None, set()
     limit = stop_deadline.first_limit_s(job, lead_s(job))
     stop.until, stop.is_extended = job.now + limit, limit > lead_s(job)
-    job.arm(Timer.GRACE, limit)
+    job.arm(stop_deadline.timer_of(job), limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
         job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))
 

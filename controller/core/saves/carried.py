@@ -7,6 +7,7 @@ Rules:
    Otherwise it waits for the write, if that pays (`resume_wait.py`).
 3. After a failure that the restore may have caused, the next round reads the files. A failed restore is not charged.
 4. A write ends when it completes, fails on any rank or stalls, or when a round resumes from an earlier step.
+   That of a quarantined checkpoint continues, because the quarantine may be lifted.
 5. The end of the job and the next resilient function wait for the carried writes.
 """
 
@@ -74,6 +75,7 @@ def take(job: JobState, report: SaveReport) -> bool:
     if carried is None or report.rank not in carried.write.shards:
         return False
     job.timers.pop(Timer.CARRIED, None)
+    progress.restart_end_deadlines(job, report.save.step)
     if report.event is SaveEvent.WRITTEN:
         del carried.write.shards[report.rank]
     elif report.nbytes:
@@ -141,9 +143,10 @@ def plan_resume(job: JobState, record: CheckpointRecord, tier: Tier) -> ResumePl
 
 
 def keep_for(job: JobState, plan: ResumePlan | None) -> None:
-    """Keep the writes that a round with `plan` builds on, and list them for its ranks."""
-    for key in [key for key in job.saves.carried if plan is None or key[0].step > plan.resume.step]:
-        give_up(job, key)
+    """Keep the writes that a round with `plan` builds on or may return to, and list them for its ranks."""
+    for save, tier in list(job.saves.carried):
+        if plan is None or (save.step > plan.resume.step and not job.saves.records[save].on[tier].quarantined):
+            give_up(job, (save, tier))
     if plan is not None and job.saves.carried:
         plan.resume = replace(plan.resume, carried=job.saves.carried_saves)
 

@@ -99,11 +99,7 @@ def _best_first(
     job: JobState, records: Iterable[CheckpointRecord], allowed: list[CheckpointRecord]
 ) -> list[CheckpointRecord]:
     """Sort checkpoints by preference: those not abandoned by a rollback, then the greatest step, then the newest."""
-    were_good = (
-        record.save
-        for record in allowed
-        if record.spent or any(on.complete or on.is_carried for on in record.on.values())
-    )
+    were_good = (record.save for record in allowed if record.was_saved)
     left = abandoned_by_rollback(were_good, youngest=job.epoch)
     left.update(record.save for record in allowed if job.training.abandons(record))
     return sorted(records, key=lambda record: (record.save not in left, record.step, *record.age), reverse=True)
@@ -131,7 +127,7 @@ def better_if_written(job: JobState, seats: Mapping[int, SlotRecord]) -> list[Ch
     for record in _best_first(job, allowed, allowed):
         if record.durable_is_good or record.local_is_good(reachable) or carried.readable_tier(job, record, seats):
             break
-        if any(on.is_carried and not on.quarantined for on in record.on.values()):
+        if any(on.is_expected for on in record.on.values()):
             better.append(record)
     return better
 
@@ -170,7 +166,10 @@ def has_other(job: JobState, save: SaveId) -> bool:
     """Whether the next round could resume from a checkpoint other than `save`."""
     reachable = job.depots.reachable()
     others = (record for record in _allowed(job, first=False) if record.save != save)
-    return any(other.durable_is_good or other.local_is_good(reachable) for other in others)
+    return any(
+        other.durable_is_good or other.local_is_good(reachable) or any(on.is_expected for on in other.on.values())
+        for other in others
+    )
 
 
 def _allowed(job: JobState, *, first: bool) -> list[CheckpointRecord]:

@@ -109,6 +109,8 @@ def carry(job: JobState, save: SaveId, tier: Tier, worth_s: float) -> None:
     """Let a write of the failed round continue, and count it as that round's checkpoint."""
     record = _record_of(job, SaveReport(save, SaveEvent.PROGRESS, tier))
     carried.begin(job, record, tier, worth_s)
+    if tier is outcomes.storing_tier(job):
+        outcomes.note_begun(job, save)
     job.saves.tallies[tier].note(record.function, record.step, tried=True)
     _count_for_round(job, record, job.round)
 

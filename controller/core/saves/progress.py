@@ -23,7 +23,7 @@ def take(job: JobState, report: SaveReport) -> None:
     round, save = job.round, report.save
     if (save, report.rank) in job.saves.replicas.get(report.node, ()):
         if report.event is SaveEvent.PROGRESS:
-            _restart_end_deadlines(job, save.step)
+            restart_end_deadlines(job, save.step)
         return
     seat = round.seats.get(report.rank)
     if seat is None or (save.epoch, save.round) != (job.epoch, round.index) or report.node not in ("", seat.agent.node):
@@ -83,10 +83,10 @@ def _restart_deadlines(job: JobState, step: int) -> None:
     order = round.rescue.order
     if job.phase is JobPhase.ABORTING and order is not None and step <= order.step and round.to_settle:
         job.arm(Timer.BARRIER, order.limit_s + job.settings.barrier_timeout)
-    _restart_end_deadlines(job, step)
+    restart_end_deadlines(job, step)
 
 
-def _restart_end_deadlines(job: JobState, step: int) -> None:
+def restart_end_deadlines(job: JobState, step: int) -> None:
     stop = job.stop
     is_last = step in (stop.step, job.round.rescue.step)
     if stop.holds and (is_last or step in stop.advancing or len(stop.advancing) < STOP_STEPS):

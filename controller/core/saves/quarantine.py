@@ -117,7 +117,7 @@ def count_fallbacks(job: JobState) -> int:
 def _has_older_state(job: JobState) -> bool:
     """Whether another checkpoint is usable, or the job would have started from scratch but for its rescues."""
     records = (record for record in job.saves.records.values() if record.function == job.completed)
-    saved = [record for record in records if record.local.complete or record.durable.complete or record.spent]
+    saved = [record for record in records if record.was_saved]
     return has_other(job, _plan_of(job).resume.save) or all(record.is_rescue for record in saved)
 
 

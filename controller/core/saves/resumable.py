@@ -26,7 +26,7 @@ def usable_step(job: JobState, *, durable: bool = False) -> int:
         record.step
         for record in job.saves.records.values()
         if record.save == resumed or (record.ours and record.save.round == round.index)
-        if _is_durable(record) or (not durable and (record.local.is_carried or record.local_is_good(reachable)))
+        if _is_durable(record) or (not durable and (record.local.is_expected or record.local_is_good(reachable)))
     )
     return max(steps, default=-1)
 
@@ -38,4 +38,4 @@ def durable_step(job: JobState, up_to: int) -> int:
 
 
 def _is_durable(record: CheckpointRecord) -> bool:
-    return record.durable.sound or record.durable.is_carried
+    return record.durable.sound or record.durable.is_expected

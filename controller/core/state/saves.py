@@ -158,6 +158,11 @@ class OnTier:
         return self.complete and not (self.bad or self.quarantined or self.dropped)
 
     @property
+    def is_expected(self) -> bool:
+        """Whether a carried write is about to make the checkpoint sound."""
+        return self.is_carried and not self.quarantined
+
+    @property
     def in_use(self) -> bool:
         """Whether any files of the checkpoint may exist on this tier."""
         return bool(self.digests or self.holders or self.failures) or self.complete or self.is_carried
@@ -248,12 +253,19 @@ class CheckpointRecord:
             local.digests, local.holders, local.held = {}, {}, {}
 
     @property
+    def was_saved(self) -> bool:
+        """Whether all ranks have written the checkpoint or its write is carried, even if it is unusable now."""
+        return self.spent or any(on.complete or on.is_carried for on in self.on.values())
+
+    @property
     def spent(self) -> bool:
         """Whether the checkpoint was once complete, but has been found damaged or has been quarantined.
 
         A scan reports a damaged checkpoint of an earlier job only as bad, never as committed or complete.
         """
         local, durable = self.local, self.durable
+        if (local.is_carried and local.quarantined) or (durable.is_carried and durable.quarantined):
+            return True
         if (self.published or durable.bad) and not durable.dropped and not self.durable_is_good:
             return True
         was_complete = len(local.digests.keys() | {rank for rank, _ in local.bad_shards}) == self.world_size

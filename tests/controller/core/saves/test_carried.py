@@ -1,8 +1,11 @@
 """Writes that continue beyond their round, and rounds that restore from their staging buffers."""
 
 import pytest
+from msgspec.structs import replace
 
-from perdure.controller.core.state.events import Opened
+from perdure.controller.core.policies.escalation import OUTAGE_S
+from perdure.controller.core.saves import resumable
+from perdure.controller.core.state.events import AllocationEnds, Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, StagedShard
 from perdure.protocol.exit_codes import ExitCode
@@ -10,8 +13,8 @@ from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.rescue import RescueOffer
 
-from ..harness_with_saves import DURABLE
-from .test_speeds import measured
+from ..harness_with_saves import BOTH, DURABLE, SavingHarness
+from .test_speeds import TERM, WARNING, SlowJob, measured
 
 SERVED = StagedShard("writer")
 
@@ -122,3 +125,93 @@ def test_a_job_whose_resumed_step_is_never_written_does_not_succeed():
     assert job.phase is JobPhase.RELEASED
     report(job, SaveEvent.FAILED, [1], why=GIVEN_UP)
     assert job.ending[0] == ExitCode.NOT_STORED
+
+
+@pytest.mark.parametrize(
+    ("request_", "left_s", "fails_over", "lasts_s"),
+    [(WARNING, 200.0, False, 194), (WARNING, None, False, 54), (TERM, None, False, 354), (TERM, None, True, 354)],
+)
+def test_a_stop_between_rounds_waits_for_progress_within_its_hard_limit(request_, left_s, fails_over, lasts_s):
+    job = staged(StagedShard("writer", (0, 1)))
+    job.restart()
+    job.do(AllocationEnds(left_s))
+    job.do(request_)
+    if fails_over:
+        job.do(Opened("job", 1, 2, 2, job.settings))
+        job.attach()
+    until = job.now + lasts_s
+    for _ in range(min(lasts_s, 300) // 20):
+        job.sleep(20)
+        report(job, SaveEvent.PROGRESS)
+    job.sleep(until - 1 - job.now)
+    assert job.order("n0").carried
+    job.sleep(2)
+    assert job.order("n0").phase is Phase.END
+
+
+def test_a_stop_whose_only_checkpoint_is_never_written_does_not_succeed():
+    job = SlowJob()
+    job.shards(150, SaveEvent.PROGRESS, staged=StagedShard("writer", (0, 1)))
+    job.restart()
+    job.stop(0, "perdure stop")
+    job.sleep(200)
+    assert job.finished.code == ExitCode.NOT_STORED
+
+
+def fail_alike(job):
+    job.sleep(OUTAGE_S)
+    report(job, SaveEvent.PROGRESS)
+    job.again(error="NaN", step=152)
+
+
+def test_a_quarantined_checkpoint_is_still_written_for_the_next_job():
+    job = staged()
+    job.restart()
+    while source(job) == (150, "memory"):
+        fail_alike(job)
+    assert (source(job), job.pruned("n0", DURABLE)) == ((100, "files"), [])
+    fail_alike(job)
+    report(job, SaveEvent.WRITTEN)
+    job.sleep(60)
+    assert (job.ending[0], resumable.last_step(job.state)) == (ExitCode.NO_PROGRESS, 150)
+
+
+def test_repeated_failures_do_not_start_over_without_the_only_checkpoint():
+    job = SlowJob()
+    job.shards(150, SaveEvent.PROGRESS, staged=SERVED)
+    job.restart()
+    while job.phase is JobPhase.RUNNING:
+        assert job.resumed == (150, "durable")
+        fail_alike(job)
+    assert job.pruned("n0", DURABLE) == []
+
+
+def test_a_quarantine_falls_back_to_another_carried_write():
+    job = SlowJob()
+    for step in (140, 150):
+        job.shards(step, SaveEvent.PROGRESS, staged=SERVED)
+    job.restart()
+    while source(job) == (150, "memory"):
+        fail_alike(job)
+    assert source(job) == (140, "memory")
+
+
+def test_a_rollback_continues_from_memory_instead_of_the_abandoned_branch():
+    job = SavingHarness((1, 1), replace(BOTH, ckpt_step=100))
+    job.stock["n0"] = [job.found(100), job.found(200)]
+    report(job.open(), SaveEvent.PROGRESS, staged=SERVED)
+    job.restart()
+    assert source(job) == (150, "memory")
+    report(job, SaveEvent.FAILED, [1], why="EIO")
+    job.restart()
+    assert source(job) == (100, "files")
+
+
+def test_a_spare_on_another_node_waits_for_the_files():
+    job = SavingHarness((1, 1, 1), replace(BOTH, active_world_size=2)).open()
+    report(job, SaveEvent.PROGRESS, staged=SERVED)
+    job.gone("n1/0")
+    job.settle()
+    assert (job.phase, job.order("n1").carried) == (JobPhase.PLANNING, (job.save(150),))
+    report(job, SaveEvent.WRITTEN)
+    assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files"))
