@@ -329,3 +329,17 @@ def test_a_stored_progress_still_resumes(script, framework):
     assert [int(line.split()[1]) for line in (run.work / "steps").read_text().splitlines()] == list(range(10, 21))
     # The generators and so the data order are the same on all machines, but the weights are not.
     assert run.digests()[0].split()[-1] == (run.folder / "saved" / "noise").read_text()
+
+
+@pytest.mark.parametrize(
+    ("framework", "options"),
+    [("lightning", {"rescue": False}), *(pytest.param(each, {}, marks=pytest.mark.release) for each in MODULES)],
+)
+def test_automatic_local_checkpoints_overlap_training_and_resume_exactly(script, framework, options):
+    run = script(framework, overlap=True, **options)
+    local = {"non_persistent_local_ckpt_dir": run.folder / "local", "non_persistent_save_interval": "auto"}
+    job = run.run_job({"step 8": "kill 1", "step 16": "raise 0"}, async_save=True, save_interval=9, **local)
+    assert run.digests() == run.run_alone()
+    assert (run.work / "overlapped").exists()
+    assert {9, run.last_step()} <= {each["step"] for each in job.log("checkpoint")}
+    assert all(first >= least for first, least in zip(run.first_steps(), (1, 6, 14), strict=True))

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import math
 import multiprocessing.util
 import os
 import random
@@ -13,6 +14,7 @@ import numpy as np
 import torch
 
 import perdure
+from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
 from perdure.worker_runtime.rescue import updates
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
@@ -27,8 +29,26 @@ def enter_directory():
     """Call this after the imports, which the fork server could otherwise not repeat."""
     os.chdir(os.environ.get("SCRIPT_DIRECTORY", "."))
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+    if OPTIONS.get("overlap"):
+        overlap_small_copies()
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
+
+
+def overlap_small_copies():
+    """Save as a job with large tensors and long steps does. The file `overlapped` shows that a copy has overlapped."""
+    overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 64, math.inf, lambda ranks: True
+    cadence.Cost = lambda step_s, held_s, write_s: interval.Cost(step_s + 1000, held_s, write_s)
+    before_update = saver.Saver.before_update
+
+    def after_long_step(self):
+        if self._overlap._copy is not None:
+            Path("overlapped").touch()
+        before_update(self)
+        while self._steps and self._schedule._cadences[saver.Tier.LOCAL]._writing:
+            time.sleep(0.005)
+
+    saver.Saver.before_update = after_long_step
 
 
 def rank():
