@@ -34,7 +34,7 @@ from .checkpoint_directory import (
 )
 from .checkpoint_option import CHECKPOINTING, uncovered_field
 from .checkpoint_origin import Origin
-from .checkpoint_ranks import distributed, fire_saved, first_of_any_rank, from_rank_zero
+from .checkpoint_ranks import distributed, fire_saved, first_of_any_rank, from_rank_zero, gathered
 from .checkpoint_saves import BridgeSaves
 from .checkpoint_state import STATE_SEAMS, BridgeState
 from .settings import warn_once
@@ -93,7 +93,7 @@ class PerdureWriter:
         """None as long as Bridge's default manager saves."""
         self._updates = MarkedUpdates(round)
         self._awaited = deque[_AwaitedCommit]()
-        self._is_prepared = False
+        self._is_checked = False
 
     def around(self, default: Any) -> "PerdureWriter":
         self._default, self._config.async_save = default, self._is_async
@@ -105,18 +105,23 @@ class PerdureWriter:
     def on_train_start(self, context: Any, callbacks: Any) -> None:
         source = uncovered_field(self._state.cfg) or self._state_or_objection(context)
         if isinstance(source, str):
-            log_delegation(self._round, source)
-            self._state.initialize_async_checkpoint_worker()
+            self._delegate(source)
             return
         self._source, self._context, self._callbacks = source, context, callbacks
         self._round.resumed_after(self._state.train_state.step)
         self._mark_updates(context.optimizer, source)
 
+    def _delegate(self, why: str) -> None:
+        self._source = None
+        self._updates.abandon()
+        log_delegation(self._round, why)
+        self._state.initialize_async_checkpoint_worker()
+
     def _state_or_objection(self, context: Any) -> BridgeState | str:
         """Return the state to save, or why Bridge has to save it. This is a collective call."""
         try:
             source = BridgeState(context, self._origin, self._round.rank)
-        except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
+        except Exception as error:
             return first_of_any_rank(f"perdure's writer cannot save this model: {error!r}")
         return first_of_any_rank("") or source.objection() or from_rank_zero(self._make_room) or source
 
@@ -143,7 +148,8 @@ class PerdureWriter:
         update = optimizer.step_with_ready_grads
 
         def marked_update() -> bool:
-            self._updates.begin(self._state.train_state.step + 1, source)
+            if self._source is not None:
+                self._updates.begin(self._state.train_state.step + 1, source)
             return update()
 
         optimizer.step_with_ready_grads = marked_update
@@ -154,11 +160,21 @@ class PerdureWriter:
         if source is None:
             return
         self._updates.end(step)
-        if self._round.must_save(step):
+        if not self._is_checked and (why := self._check(source)):
+            self._updates.begin(step + 1, source)  # an abandoned update rules out a rescue
+            self._delegate(why)
+        elif self._round.must_save(step):
             self._save(source, is_persistent=True)
-        elif not self._is_prepared and source.has_optimizer_state():
-            self._is_prepared = True
-            self._round.checkpointer.prepare(source.assemble(source.parts()))
+
+    def _check(self, source: BridgeState) -> str:
+        """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
+        self._is_checked, why = any(gathered(source.has_optimizer_state())), ""
+        try:
+            if self._is_checked:
+                self._round.checkpointer.check(source.assemble(source.parts()))
+        except Exception as error:
+            why = f"perdure's writer cannot save this state: {error!r}"
+        return first_of_any_rank(why)
 
     def _save(self, source: BridgeState, *, is_persistent: bool) -> None:
         round, step = self._round, self._state.train_state.step

@@ -5,16 +5,41 @@ import sys
 from pathlib import Path
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
-from perdure.tests.integrations.megatron import tiny_bridge
+from perdure.tests.integrations.megatron import bridge_on_cpu, tiny_bridge
 
 # isort: split
 import torch
 from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.checkpointing import save_checkpoint
+from megatron.core.optimizer import distrib_optimizer
+from megatron.core.tensor_parallel import ColumnParallelLinear
 
 
 def fail(*arguments):
     raise RuntimeError("on purpose")
+
+
+def fused_step(self):
+    """Like FusedAdam, count the steps in each group with parameters, and leave the version counters alone."""
+    for group in (each for each in self.param_groups if each["params"]):
+        step = group["step"] = group.get("step", 0) + 1
+        for each in group["params"]:
+            first, second = (
+                self.state[each].setdefault(name, torch.zeros_like(each)).data for name in ("exp_avg", "exp_avg_sq")
+            )
+            scale = (second.lerp_(each.grad**2, 0.05) / (1 - 0.95**step)).sqrt() + 1e-8
+            each.data.sub_(group["lr"] * first.lerp_(each.grad, 0.1) / (1 - 0.9**step) / scale)
+
+
+def imitate_transformer_engine():
+    """Give the optimizer's state and the layers' extra state the structure that they have on a GPU."""
+    distrib_optimizer.HAVE_APEX_OR_TE = distrib_optimizer.USING_TE_OPTIMIZER = True
+    bridge_on_cpu.Distributed.state_dict = bridge_on_cpu.real_state_dict
+    bridge_on_cpu.Distributed.load_state_dict = bridge_on_cpu.real_load_state_dict
+    for kind in (torch.optim.Adam, torch.optim.AdamW):
+        kind.step, kind.__setstate__ = fused_step, torch.optim.Optimizer.__setstate__
+    ColumnParallelLinear.get_extra_state = lambda self: torch.empty(0, dtype=torch.uint8)
+    ColumnParallelLinear.get_extra_state.__module__ = "transformer_engine.pytorch.module.base"
 
 
 class Checkpoints(Callback):
@@ -44,6 +69,9 @@ class Checkpoints(Callback):
             layer.register_forward_hook(fail)
         if self.is_due("raise_after_backward", step):
             context.optimizer.step = fail
+        if self.is_due("unsavable", step):
+            state_dict = context.scheduler.state_dict
+            context.scheduler.state_dict = lambda: state_dict() | {"notes": {torch.zeros(1)}}
         if self.is_due("raise_once_saved", step):
             tiny_bridge.wait_for_local_save(step - 1)
             fail()
@@ -58,5 +86,7 @@ class Saves(Checkpoints):
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
     callback = Saves if given.pop("reports_saves", False) else Checkpoints
+    if given.pop("fused", False):
+        imitate_transformer_engine()
     for stage in given.pop("stages", [{}]):
         tiny_bridge.main(given | stage, [callback((given | stage)["faults"])])

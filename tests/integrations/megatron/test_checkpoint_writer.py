@@ -154,3 +154,21 @@ def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
     assert "checkpoint.save_retain_interval = 12" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])
     assert tracked_in_callbacks(job) == [4, 8, 12, 16, 20]
+
+
+def test_a_state_with_the_structure_of_transformer_engine_resumes_exactly(pretrain, plain):
+    def fused(*faults, **checkpoint):
+        return options("dp", faults, checkpoint=checkpoint) | {"fused": True}
+
+    expected = weights(plain(fused(save=None, load=None), script=SCRIPT))
+    job = run(pretrain, fused("raise_after_backward:1:7", "kill:0:14", async_save=False))
+    assert (resumed_from(job), weights(job)) == ([0, 6, 12], expected)
+    given = fused(save=None, load=str(job.home / "checkpoints/iter_0000016"))
+    assert weights(plain(given, home="continued", script=SCRIPT)) == expected
+
+
+def test_a_state_that_one_rank_cannot_save_is_left_to_bridge(pretrain, undisturbed):
+    job = run(pretrain, options("dp", ("unsavable:1:1", "raise:0:7"), checkpoint={"async_save": False}))
+    [line] = lines(job, "Bridge's own manager")
+    assert "notes" in line
+    assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed())
