@@ -70,10 +70,12 @@ def choose(job: JobState, seats: Mapping[int, SlotRecord], *, first: bool) -> Re
         which = _steps({record.step for record in spent})
         if len(spent) >= RESUME_CANDIDATES:
             which += " (older ones were not tried: select one with ckpt_step)"
+        own = "; to resume from an older checkpoint that the trainer has written itself, pass --save off"
         raise NoCheckpoint(
             ExitCode.CHECKPOINTS_SPENT,
             f"every reachable checkpoint is damaged, or quarantined because resuming from it failed: {which}; "
-            "none was deleted. Examine them with `perdure checkpoints`, or start over with another `save` directory",
+            "none was deleted. Examine them with `perdure checkpoints`, or start over with another `save` directory"
+            f"{own if job.script.has_optional_save else ''}",
         )
     if refusal := partial.refusal(job, allowed) or _lost_branch(job):
         raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal)
