@@ -262,6 +262,8 @@ class StopAt(msgspec.Struct, frozen=True, tag="stop_at"):
     repeats: int = 0
     tentative: bool = False
     """See `Directive.tentative`."""
+    own_handlers: bool = False
+    """See `Directive.own_handlers`."""
 
 
 class TrainOn(msgspec.Struct, frozen=True, tag="train_on"):

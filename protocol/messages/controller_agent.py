@@ -431,6 +431,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The step and the answer of the latest `SaveVerdict` of `round`."""
     rescue: RescueOrder | None = None
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
+    own_handlers: bool = False
+    """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -9,12 +9,13 @@ from .test_stored_work import perdure
 pytestmark = pytest.mark.fault
 
 SOURCE = """
-import torch
+import signal, torch
 
 @perdure.resilient
 def train(round):
     torch.distributed.init_process_group("gloo")
     torch.manual_seed(0)
+    {setup}
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     state = perdure.exact_state(model=model, optimizer=optimizer)
@@ -40,8 +41,8 @@ train()
 
 @pytest.fixture
 def start(launch, tmp_path):
-    def start(trailing, *, wait="", hold=0, **knobs):
-        source = SOURCE.format(trailing=trailing, wait=wait, hold=hold)
+    def start(trailing, *, wait="", hold=0, setup="", **knobs):
+        source = SOURCE.format(trailing=trailing, wait=wait, hold=hold, setup=setup)
         return launch(source, **{"nproc": 1, "save": tmp_path / "save", "save_interval": 4, **knobs})
 
     return start
@@ -128,3 +129,36 @@ def test_a_resume_that_skips_the_end_of_an_epoch_is_refused(launch, tmp_path):
     again = launch(source, nproc=1, save=tmp_path / "save")
     assert again.wait_end() != 0
     assert "changes 'rate' after the inner loop that saved it" in again.output()
+
+
+def test_all_ranks_stop_at_once_if_one_has_a_signal_handler(start):
+    job = start("torch.rand(1)", nproc=2, hold=2, setup="round.rank or signal.signal(signal.SIGTERM, lambda *_: None)")
+    job.wait_round(0, "holds")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.wait_log("stop_step")
+    job.set_flag("go")
+    assert (job.wait_end(), steps(job)) == (143, ({2}, [2]))
+
+
+@pytest.mark.parametrize(("preparation", "saved"), [("", 2), ('state["step"] = step', 3)], ids=["none", "counter"])
+def test_a_late_stop_keeps_what_the_trainer_sets_for_its_save(launch, tmp_path, preparation, saved):
+    source = f"""
+        import torch
+
+        @perdure.resilient
+        def train(round):
+            state, seen = dict(weight=torch.ones(1), step=0), []
+            round.checkpointer.restore(state)
+            for step in range(state["step"] + 1, 6):
+                with round.update(step, state):
+                    round.ping(step)
+                if round.should_stop(step):
+                    {preparation}
+                    round.checkpointer.save(step, state)
+                    return
+                seen.append(step)
+
+        train()
+        """
+    job = launch(source, nproc=1, save=tmp_path / "save", exit_interval=2)
+    assert (job.wait_end(), max(steps(job)[1])) == (0, saved)

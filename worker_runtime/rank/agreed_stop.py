@@ -60,6 +60,7 @@ class AgreedStop:
         "late_step",
         "left",
         "limit",
+        "own_handlers",
         "park",
         "passed",
         "signalled",
@@ -80,6 +81,8 @@ class AgreedStop:
         """The stop step, if the stop is late."""
         self.signalled = False
         """Whether the trainer's own handler was sent the stop signal, so that the trainer may stop at any step."""
+        self.own_handlers = False
+        """Whether that is so on any rank. It is known with `step`."""
         self.allowed = 0
         """Repeated calls up to this number do not park."""
         self.park: Callable[[int, bool], None] | None = None

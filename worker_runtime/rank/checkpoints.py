@@ -96,7 +96,8 @@ class Checkpoints:
         self.defer: Callable[[SaveId, Any, Any], Any] = lambda save, state, copy: None
         self.restored: Callable[[Mapping[str, Any]], None] = lambda state: None
         self.copy_deferred: Callable[[], None] = lambda: None
-        """All three are set before `begin`; see `RoundContext`."""
+        self.stands_for: Callable[[int], int] = lambda step: step
+        """All four are set before `begin`; see `RoundContext`."""
         self._checkpointer: Checkpointer | None = None
         self._round: CheckpointRound | None = None
         self._bound_round: CheckpointRound | None = None
@@ -301,7 +302,7 @@ class Checkpoints:
                 defer=self.defer,
                 copy_deferred=self.copy_deferred,
                 restored=self.restored,
-                stands_for=self._stop.stands_for,
+                stands_for=self.stands_for,
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,

@@ -116,8 +116,8 @@ class Rescuing:
         self._updates: Updates | None = None
         self._loop: OwnLoop | None = None
         self._has_deferred = False
-        self._saves_for_trainer = False
-        """Whether the deferred save is the one that `delays_stop` has made."""
+        self._saved_for_trainer = -1
+        """The step that `delays_stop` has saved, unless the trainer's own save has replaced that."""
         self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
         self._order: RescueOrder | None = None
 
@@ -158,10 +158,10 @@ class Rescuing:
     ) -> "Saving | None":
         """See `Updates.defer`. A save inside `Round.atomic` stays there."""
         updates, loop, stop = self._updates, self._loop, self.call.stop
-        if updates is None or stop.signalled or get_ident() != main_thread().ident:
+        if updates is None or stop.signalled or stop.own_handlers or get_ident() != main_thread().ident:
             return None
-        if self._saves_for_trainer:
-            self._saves_for_trainer = False
+        if self._saved_for_trainer == save.step and updates.is_deferring:
+            self._saved_for_trainer = -1
             updates.drop_deferred()
         is_agreed = stop.step is not None and save.step >= stop.step
         is_last = is_agreed or save.step >= stop.limit
@@ -182,11 +182,14 @@ class Rescuing:
         updates, loop, stop, checkpoints = self._updates, self._loop, self.call.stop, self._services.checkpoints
         if loop is None or get_ident() != main_thread().ident:
             return False
-        if stop.late_step is None and not (stop.signalled or stop.is_repeated) and loop.changes_follow(at_stop=True):
+        if stop.step is not None and updates is not None and updates.is_deferring:
+            loop.skip_unplanned_meeting(step)
+        is_prompt = stop.signalled or stop.own_handlers or stop.is_repeated
+        if stop.late_step is None and not is_prompt and loop.changes_follow(at_stop=True):
             is_saved = checkpoints.has_saved(step) or (updates is not None and updates.is_deferring)
             if not is_saved and updates is not None and (state := updates.state_to_save(step)) is not None:
                 checkpoints.current.save(step, state)  # the trainer saves only once `should_stop` has returned True
-                is_saved = self._saves_for_trainer = True
+                is_saved, self._saved_for_trainer = True, step
             if is_saved:
                 stop.late_step = step
                 return True
@@ -196,7 +199,15 @@ class Rescuing:
             return True
         loop.leave()
         self.copy_deferred()
+        if self._saved_for_trainer == stop.late_step != step:
+            loop.expect_save(step)
         return False
+
+    def stands_for(self, step: int) -> int:
+        """See `RoundContext.stands_for`."""
+        if self._loop is not None and self._loop.has_prepared_save(step):
+            self.call.stop.late_step = None  # the checkpoint that `delays_stop` has made lacks the preparation
+        return self.call.stop.stands_for(step)
 
     def prepare_to_park(self) -> bool:
         """Complete a deferred save, because the trainer offers to stop in an evaluation. Return whether it can."""

@@ -217,6 +217,7 @@ class RoundRun:
             self._around.checkpoints.defer = self.rescuing.defer
             self._around.checkpoints.copy_deferred = self.rescuing.copy_deferred
             self._around.checkpoints.restored = self.rescuing.note_restore
+            self._around.checkpoints.stands_for = self.rescuing.stands_for
             self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))

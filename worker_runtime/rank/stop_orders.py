@@ -51,6 +51,7 @@ class StopOrders:
             case HoldSteps():
                 self._hold(order)
             case StopAt():
+                stop.own_handlers = order.own_handlers
                 stop.settle(order.step, order.repeats, tentative=order.tentative)
             case TrainOn():
                 stop.call_off(order.called_off)

@@ -51,6 +51,9 @@ class EarlyCopies:
             try:
                 self._resumed = file.read().get(resume.save, [])
             except (OSError, ValueError) as error:
+                is_lasting = isinstance(error, PermissionError | ValueError)
+                if not is_lasting and enter.settings.inexact_data != "allow":
+                    raise  # the storage may recover for the next round
                 self._refuse(f"{file.path} may list changes that it lacks, and is unreadable: {error}", "Repair that")
 
     def _file(self, rank: int) -> ChangesFile:

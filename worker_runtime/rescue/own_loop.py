@@ -63,10 +63,11 @@ class OwnLoop:
         """That of the latest `Round.update`."""
         self._own_search: BoundarySearch | None = None
         self._hooks, self._snapshots = ExitStack(), Snapshots()
-        self._count = 0
+        self._count = self._due_calls = 0
         self._has_loader = self._is_leaving = False
         self._calls_first = False
         """The calls precede the optimizer's step, so a resume repeats the code after them."""
+        self._at_stop: dict[int, Hashes] = {}
         self._met_step = -1
         self._meeting = ""
         """The store's key at which the ranks have yet to meet; see `meet_before_copy`."""
@@ -81,15 +82,18 @@ class OwnLoop:
 
     def note_restore(self, state: Mapping[str, Any]) -> None:
         def watch(name: str, each: Any) -> Any:
+            objects.append(name)
             self._has_loader |= is_loader(each)
             if isinstance(each, Optimizer) and "param_groups" in vars(each):  # a wrapper has no hooks
                 self._hooks.enter_context(each.register_step_pre_hook(self._before_optimizer))
             return each
 
+        objects: list[str] = []
         if not self._count:
-            self._restored.append(state)
             with suppress(UnsavableState):
                 map_statefuls(state, watch)
+        if objects:  # mere state dicts may be copies that the trainer wants to free
+            self._restored.append(state)
 
     def _hashes(self) -> Hashes:
         if self._state is not None:
@@ -126,7 +130,8 @@ class OwnLoop:
 
     def note_due(self, step: int) -> None:
         self._calls_first |= not self._count
-        if self._count <= EARLY_STEPS and self._updates is not None:
+        self._due_calls += 1
+        if min(self._count, self._due_calls) <= EARLY_STEPS:
             self.note_save(step, is_copied=False)
 
     def note_save(self, step: int, *, is_copied: bool) -> None:
@@ -156,6 +161,25 @@ class OwnLoop:
         self._is_leaving = True
         self.copies.end()
         self._stop_search()
+
+    def expect_save(self, step: int) -> None:
+        """`should_stop` returns True to a trainer that saves only then."""
+        self._at_stop = {step: self._hashes()}
+
+    def has_prepared_save(self, step: int) -> bool:
+        """Whether the state has changed since, as by `state["step"] = step`. That save is then an early copy."""
+        then = self._at_stop.pop(step, {})
+        now: Hashes = self._hashes() if then else {}
+        if all(each == then.get(name) or each[0] == "random" for name, each in now.items()):
+            return False
+        self.copies.begin(step, is_stored=True, is_running=True)
+        return True
+
+    def skip_unplanned_meeting(self, step: int) -> None:
+        """Keep the other ranks from waiting for this one, if it called `save` before it learned of the stop."""
+        if step != self._met_step:
+            self.meet_before_copy(step)
+            self._meet(waits=False)
 
     def meet_before_copy(self, step: int) -> None:
         """Let no rank copy the stop's checkpoint until all have finished the step.

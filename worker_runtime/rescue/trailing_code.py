@@ -22,6 +22,7 @@ _HARMLESS = frozenset(
         *("sleep", "time", "monotonic", "perf_counter", "now", "strftime", "barrier", "synchronize", "wait", "exit"),
         *("int", "float", "str", "repr", "dict", "len", "min", "max", "sum", "abs", "format", "join", "items"),
         *("item", "tolist", "detach", "mean", "exp", "get_last_lr", "get_rank", "max_memory_allocated"),
+        *("zero_grad", "empty_cache", "reset_peak_memory_stats", "memory_allocated", "memory_reserved"),
         *("ping", "due", "save", "must_save", "should_stop", "section", "pause", "atomic", "state_dict"),
     }
 )

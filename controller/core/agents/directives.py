@@ -125,6 +125,7 @@ def _shared(job: JobState) -> Directive:
         plain=job.plain,
         stop_step=job.stop.step,
         stop_repeats=job.stop.repeats,
+        own_handlers=ends and job.stop.step >= 0 and job.stop.own_handlers,
         tentative=job.stop.tentative is not None,
         needed_bytes=job.stop.tentative.needed_bytes if job.stop.tentative is not None else 0,
         called_off=round.checkpoints.called_off,

@@ -2,8 +2,9 @@
 
 import copy
 import time
+import weakref
 from contextlib import closing
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ class Fault(Exception):
 
 
 class Trainer:
-    """One round without `round.update`. It saves every second step, and a later round resumes after step 4."""
+    """One round without `round.update`. It saves step 4, from which a later round resumes."""
 
     def __init__(self, folder, saved=None, **settings):
         torch.manual_seed(0)
@@ -27,7 +28,9 @@ class Trainer:
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.objects = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
-        self.state = perdure.exact_state(**self.objects, clock=0.0)
+        self.state = perdure.exact_state(
+            **self.objects, clock=0.0, train_time=float(self.done), epsilon=float(self.done)
+        )
         self.objects["random"] = self.state["perdure"]["random"]
         for name, each in (saved or {}).items():
             self.objects[name].load_state_dict(each)
@@ -44,7 +47,7 @@ class Trainer:
 
     def save(self, step):
         self.loop.note_due(step)
-        if step in (2, 4):
+        if step == 4:
             self.saved = copy.deepcopy({name: each.state_dict() for name, each in self.objects.items()})
             self.loop.note_save(step, is_copied=True)
 
@@ -106,6 +109,7 @@ def stamps(t, step):
 
 
 SKIPPING = {
+    "value": (followed_by(lambda t, step: t.state.update(epsilon=step + 1.0)), "'epsilon'"),
     "scheduler": (followed_by(lambda t, step: t.scheduler.step()), "'optimizer.0.lr' after saving it"),
     "evaluation": (followed_by(lambda t, step: step == 4 and torch.rand(1)), "random number generators"),
     "weights": (swaps_for_the_save, "'model'"),
@@ -117,6 +121,7 @@ EXACT = {
     "nothing": followed_by(lambda t, step: t.model.eval()),
     "other_step": followed_by(lambda t, step: step == 2 and torch.rand(1)),
     "timer": followed_by(stamps),
+    "restored_timer": followed_by(lambda t, step: t.state.update(train_time=step + 1.0)),
     "cut_in_swap": followed_by(lambda t, step: (negate(t), t.fail(step), negate(t))),
     "same_epoch": epochs(lambda done: max(done - 1, 0) // 2),
     "swaps_back": lambda t: (t.done and negate(t), swaps_for_the_save(t)),
@@ -136,3 +141,26 @@ def test_a_resume_that_skips_a_change_needs_permission(tmp_path, script, what):
 @pytest.mark.parametrize("script", EXACT.values(), ids=EXACT)
 def test_a_resume_that_skips_nothing_continues(tmp_path, script):
     Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script).warn.assert_not_called()
+
+
+def test_restored_state_dicts_are_not_kept_alive(tmp_path):
+    trainer, moment = Trainer(tmp_path), torch.ones(1)
+    trainer.loop.note_restore({"optimizer": {"moment": moment}})
+    moment = weakref.ref(moment)
+    assert moment() is None
+
+
+def test_a_storage_error_fails_only_the_round(tmp_path, monkeypatch):
+    saved = Trainer(tmp_path).run(EXACT["nothing"]).saved
+    monkeypatch.setattr("pathlib.Path.read_bytes", Mock(side_effect=OSError("stale file handle")))
+    with pytest.raises(OSError, match="stale"):
+        Trainer(tmp_path, saved)
+
+
+def test_no_rank_waits_for_one_that_saved_before_it_learned_of_the_stop():
+    store = torch.distributed.HashStore()
+    context = MagicMock(world_size=2, store=lambda: store)
+    loop = OwnLoop(Mock(resume=None, settings=Settings()), context, Trainer.run.__code__, Mock())
+    loop.skip_unplanned_meeting(3)
+    loop.skip_unplanned_meeting(3)
+    assert store.add("perdure/finished/3", 0) == 1

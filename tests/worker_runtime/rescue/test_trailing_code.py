@@ -47,6 +47,7 @@ def judge(trailing, after_loop="pass", depth=1):
         "",
         "time.sleep(1)",
         "step += 1",
+        "optimizer.zero_grad()",
         "if step % 10 == 0:\n    print(f'{loss.item():.3f}', flush=True)",
         "wandb.log({name: float(each) for name, each in metrics.items()})",
         "with open(path) as file:\n    file.write(str(step))",

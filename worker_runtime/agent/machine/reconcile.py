@@ -150,7 +150,9 @@ def _stop_round(local: LocalSlot, directive: Directive) -> list[Action]:
         local.held = hold
         actions.append(SendToRank(local.slot, local.generation, hold))
     if directive.stop_step >= 0 and local.stop_at != (
-        stop := StopAt(directive.round, directive.stop_step, directive.stop_repeats, directive.tentative)
+        stop := StopAt(
+            directive.round, directive.stop_step, directive.stop_repeats, directive.tentative, directive.own_handlers
+        )
     ):
         local.stop_at = stop
         actions.append(SendToRank(local.slot, local.generation, stop))
