@@ -21,7 +21,7 @@ _FIXED = {
     "granularity": "rank",
     "respawn": "true",
     "replication": "0",
-    "num_in_job_restarts": "3",
+    "num_in_job_restarts": "4",  # with fewer, saves stop waiting for the step boundary earlier than in a real job
     "num_job_retries_on_failure": "0",
     "exit_signal_handler": "true",
     "on_sigterm": "stop",
