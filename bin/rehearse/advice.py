@@ -54,6 +54,6 @@ def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Coll
     if not advice and (rates := [each.name for each in mismatch.entries if each.name.endswith(".lr")]):
         return f"The learning rate differs ({rates[0]}). Pass the scheduler {ADD}, and step it before the step's save."
     return advice.strip() or (
-        f"The step depends on something that is not restored, such as an iterator or a closure. Pass it {ADD}, check "
-        "that each state_dict() is complete, and change the state only before the step's save."
+        "Change the state only before the step's save, and check that each state_dict() is complete. If the step "
+        f"depends on something that is not restored, such as an iterator or a closure, pass it {ADD}."
     )

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from inspect import CO_GENERATOR
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, NoReturn, cast
@@ -190,7 +191,9 @@ class RankProbe:
     def _record_step(self, step: int) -> None:
         now, reported = self._now, time.monotonic()
         frames = [frame for frame in running_frames() if not frame.f_code.co_filename.startswith(OURS)]
-        installed = frames[:1] if self._frameworks.state is None else []  # the loop may be in an installed package
+        # The loop may be in an installed package. A generator, such as tqdm's, only passes the steps on to it.
+        callers = [frame for frame in frames if not frame.f_code.co_flags & CO_GENERATOR]
+        installed = callers[:1] if self._frameworks.state is None else []
         frames = [frame for frame in frames if frame in installed or self._is_user_code(frame.f_code)]
         for frame in installed:
             self._tracer.include(frame)
