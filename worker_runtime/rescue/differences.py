@@ -26,7 +26,7 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
     """Hash each small value, and a sample of each top-level entry's large tensors.
 
     Loaders check their own position. Of what `exact_state` adds, only the generators count, because a step may set
-    the rest, such as training modes, anew. A float that is named like a clock is left out: no two runs agree on it.
+    the rest, such as training modes, again. A float that is named like a clock is left out: no two runs agree on it.
     """
     found: dict[str, tuple[Kind, int]] = {}
     for key, entry in map_statefuls(state, lambda _, each: None if is_loader(each) else each).items():

@@ -75,7 +75,8 @@ class EarlyCopies:
         was_running = copy.is_running
         if was_running and not (has_left_loop and copy.is_after_loop):
             changed = self._changed(copy)
-            usual = {name for name in changed if copy.hashes[name][0] in _NEVER_UNDONE}
+            kinds = _NEVER_UNDONE if copy.is_after_loop else (*_NEVER_UNDONE, "tensor")
+            usual = {name for name in changed if copy.hashes[name][0] in kinds}
             self._usual[copy.is_after_loop] = self._usual.get(copy.is_after_loop, usual) & usual
             copy.changes = _with_changes(copy, changed)
         copy.is_running, copy.is_after_loop = has_left_loop, has_left_loop or copy.is_after_loop
@@ -99,9 +100,13 @@ class EarlyCopies:
 
     def note_update(self) -> None:
         copy, self._copy = self._copy, None
-        if copy is None or not copy.is_listed:
+        if copy is None or not (copy.is_listed or any(each.kind == "tensor" for each in copy.changes.values())):
             return
         now, copy.is_running = self._hashes(), False
+        if usual := self._usual.get(False):  # a change that is undone by now does no harm
+            usual -= {name for name in usual if now.get(name) == copy.hashes.get(name)}
+        if not copy.is_listed:
+            return
         for name in copy.changes.keys() & now.keys():
             copy.changes[name].expected = now[name][1]
         copy.changes = {name: each for name, each in copy.changes.items() if each.expected != each.saved}

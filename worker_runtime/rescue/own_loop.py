@@ -20,15 +20,15 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
-from ...checkpoint_io.state.kinds import UnsavableState, is_ordinary
+from ...checkpoint_io.state.kinds import UnsavableState
 from ...checkpoint_io.state.round_context import RoundContext
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ...protocol.messages.agent_rank import Enter
 from .boundary import BoundarySearch, enclosing_loops
 from .differences import hashes_of, is_loader
 from .early_copies import EarlyCopies
+from .local_state import has_local_state_dict
 from .skipped_changes import Hashes
 from .snapshot import Snapshots
 from .trailing_code import may_change_state
@@ -254,9 +254,7 @@ class _NoRescue:
 
 
 def _if_known(name: str, stateful: Any) -> Any:
-    """Leave out an object whose `state_dict` may need other ranks or a preparation."""
-    is_ours = type(stateful).__module__.startswith("perdure.") and type(stateful).__name__ == "RandomState"
-    return stateful if is_ours or isinstance(stateful, LRScheduler) or is_ordinary(stateful) else None
+    return stateful if has_local_state_dict(stateful) else None
 
 
 def _module_of(frame: FrameType) -> str:

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import perdure
+from perdure.checkpoint_io.restore.plan import StateMismatch
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rescue.own_loop import OwnLoop
@@ -17,6 +18,17 @@ from perdure.worker_runtime.rescue.own_loop import OwnLoop
 
 class Fault(Exception):
     pass
+
+
+class Average:
+    def __init__(self):
+        self.total = torch.ones(1)
+
+    def state_dict(self):
+        return {"total": self.total}
+
+    def load_state_dict(self, state):
+        self.total = state["total"].clone()
 
 
 class Trainer:
@@ -28,6 +40,7 @@ class Trainer:
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.objects = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
+        self.objects["average"] = self.average = Average()
         self.state = perdure.exact_state(
             **self.objects, clock=0.0, train_time=float(self.done), epsilon=float(self.done)
         )
@@ -164,3 +177,24 @@ def test_no_rank_waits_for_one_that_saved_before_it_learned_of_the_stop():
     loop.skip_unplanned_meeting(3)
     loop.skip_unplanned_meeting(3)
     assert store.add("perdure/finished/3", 0) == 1
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_resume_that_skips_the_update_of_an_average_is_refused(tmp_path, is_interrupted):
+    script = followed_by(lambda t, step: (is_interrupted and t.fail(step), t.average.total.add_(1)))
+    saved = Trainer(tmp_path).run(script).saved
+    with pytest.raises(StateMismatch, match=r"average\.total"):
+        Trainer(tmp_path, saved).run(script)
+
+
+def test_a_change_that_the_next_step_undoes_is_no_evidence_against_an_interrupted_step(tmp_path):
+    def script(t):
+        for step in range(t.done + 1, 7):
+            t.average.total.abs_()
+            t.step()
+            t.save(step)
+            t.fail(step)
+            t.average.total.neg_()
+
+    resumed = Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script)
+    assert resumed.average.total == -1
