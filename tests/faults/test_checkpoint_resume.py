@@ -214,7 +214,7 @@ def test_a_checkpoint_that_crashes_the_trainer_is_quarantined(launch: Callable[.
 STOP = {"program": "writer", "event": "os.rename", "parts": ["__1.shard"], "to": True, "victim": "itself"}
 
 
-def test_a_checkpoint_of_an_ended_round_is_never_committed(launch: Callable[..., Job], tmp_path: Path) -> None:
+def test_an_abandoned_checkpoint_is_never_committed(launch: Callable[..., Job], tmp_path: Path) -> None:
     """A writer is stopped just before it finishes its shard, and another rank raises. The next round saves the same
     step. When the writer continues, its old shard must not be committed.
     """
@@ -231,7 +231,9 @@ def test_a_checkpoint_of_an_ended_round_is_never_committed(launch: Callable[...,
             raise ValueError("once")
     train_and_save(fault, patience_s=10)
     """
-    job = train(launch, folder, "from trainer_kit import wait_flag\n" + dedent(source), env=env, save_timeout=60)
+    # Beside a framework's directory, the next round abandons the write instead of restoring it from memory.
+    knobs = {"save_timeout": 60, "trainer_save_dir": tmp_path / "framework"}
+    job = train(launch, folder, "from trainer_kit import wait_flag\n" + dedent(source), env=env, **knobs)
     job.wait_log("checkpoint", "step 10 ", LONG_S)
     job.set_flag("published")  # arms the injection, so the writer stops at step 20
     done = job.folder / "done-stop"
