@@ -15,6 +15,7 @@ OTHER = f"""Thread 0x00007f1 (most recent call first):
 """
 MAIN = f"""(most recent call first):
   File "{Path(threading.__file__)}", line 12 in acquire
+  File "/opt/base/lib/python3/dist-packages/torch/serialization.py", line 5 in save
   File "/home/me/my model/train.py", line 88 in step
   File "/home/me/my model/train.py", line 99 in <module>
 """
