@@ -2,17 +2,16 @@
 
 import os
 import random
-import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-import perdure
-from perdure.protocol.host.signals import REPEAT_WINDOW_S
+from perdure.protocol.host.signals import REPEAT_WINDOW_S, WARNINGS
 from perdure.worker_runtime.agent import controller_keeper
 
 from .cluster import STARTED, started, wait_phase
@@ -22,8 +21,6 @@ from .processes import is_zombie, lives, signal_all_with, state_of
 pytestmark = pytest.mark.cold
 
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
-OF_PYTHON = ("KeyboardInterrupt", "Failed to import the site module", "PyCapsule_Import could not import module")
-"""Possible last lines of an interpreter that SIGINT ended during imports. C modules produce the third one."""
 
 
 def end_of(job: Job, deadline_s: float = 60) -> set[int]:
@@ -46,16 +43,14 @@ def insist(job: Job, number: signal.Signals) -> None:
     job.agents["n0"].send_signal(number)
 
 
-def before_our_code(job: Job) -> bool:
-    """Whether SIGINT arrived before perdure could install its handler.
+def has_handlers(pid: int) -> bool:
+    """Whether perdure has installed its signal handlers.
 
     During the tens of milliseconds in which Python starts and finds the package, the interpreter handles SIGINT itself.
-    It prints a traceback and may exit with code 1.
+    It prints a traceback, and even discards the KeyboardInterrupt if one of importlib's callbacks is running.
     """
-    said = job.output()
-    ours = rf'{re.escape(perdure.__path__[0])}/bin/main\.py", line \d+, in main\b'
-    last = said.rstrip().rpartition("\n")[2]
-    return any(text in last for text in OF_PYTHON) and not re.search(ours, said)
+    caught = int(Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0], 16)
+    return all(caught >> (number - 1) & 1 for number in (signal.SIGTERM, *WARNINGS))
 
 
 def test_a_starting_controller_defers_ctrl_c_until_it_can_handle_it(capfd: pytest.CaptureFixture[str]) -> None:
@@ -76,14 +71,12 @@ def test_a_signal_at_any_time_ends_the_job_cleanly(
     launch: Callable[..., Job], number: signal.Signals, moment: float
 ) -> None:
     job = launch(nproc=2)
+    if number is signal.SIGINT:
+        job.wait_for(lambda: has_handlers(job.agents["n0"].pid), "perdure's signal handlers")
     time.sleep(moment)
     job.agents["n0"].send_signal(number)
-    codes = end_of(job)
-    if number is signal.SIGINT and before_our_code(job):
-        assert codes <= {1, CODES[number]}
-    else:
-        assert codes == {CODES[number]}
-        assert_quiet(job)
+    assert end_of(job) == {CODES[number]}
+    assert_quiet(job)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
