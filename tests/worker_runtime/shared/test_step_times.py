@@ -9,6 +9,7 @@ import pytest
 from perdure.protocol.reports.step_times import StepTimes
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank import round as rounds
+from perdure.worker_runtime.rank import sections
 from perdure.worker_runtime.rank.interrupt import FunctionCall
 from perdure.worker_runtime.shared.beat_page import W_COLLECTING, W_LOADING, W_WAITED, BeatPage
 from perdure.worker_runtime.shared.step_times import step_times
@@ -22,6 +23,7 @@ class Rank:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 7_000_000
         monkeypatch.setattr(rounds, "monotonic_ns", lambda: 1000 * self.now)
+        monkeypatch.setattr(sections, "monotonic_ns", lambda: 1000 * self.now)
         self.page = BeatPage.create()
         self.page.begin_round(3, Settings())
         abort: Any = SimpleNamespace(quick=True, has_ended_waits=False)
