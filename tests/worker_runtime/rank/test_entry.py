@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from perdure.protocol.checkpoints import SaveReports
+from perdure.protocol.checkpoints import SaveEvent, SaveReports
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.agent_rank import (
     Enter,
@@ -416,7 +416,8 @@ def test_a_save_in_another_thread_is_refused_and_costs_nothing(tmp_path: Path) -
         settings=Settings(save=str(tmp_path)),
     ) as rank:
         rank.start()
-        assert rank.expect(SaveReports).reports[0].save.step == 2
+        reports = [rank.expect(SaveReports).reports[0] for _ in range(2)]
+        assert [(each.save.step, each.event) for each in reports] == [(2, SaveEvent.PROGRESS), (2, SaveEvent.WRITTEN)]
         rank.expect(Returned)
         _, stdout, _ = rank.finish()
         assert stdout.startswith("True 3 round.checkpointer.save works in the main thread only")
