@@ -22,6 +22,9 @@ os.environ.setdefault("RES_OPTIONS", "use-vc")
 # Imports and collection create no garbage, and torch alone has a million objects. With the default threshold, garbage
 # collection took a third of the time before the first test.
 gc.set_threshold(100_000, 10, 10)
+# A forked DataLoader worker must not collect the garbage of earlier tests: native objects whose threads it lacks, such
+# as stores and process groups, can crash it.
+os.register_at_fork(after_in_child=gc.freeze)
 
 
 def pytest_collection_finish() -> None:
