@@ -48,7 +48,7 @@ def draw(summary: Sequence[Run]) -> str:
     systems.sort(key=lambda name: -cells.get((name, COLUMNS["ddp"]), {}).get("goodput", 0.0))
     panel = (WIDTH - 2 * MARGIN - LABELS + GAP) / max(len(columns), 1)
     height = TOP + ROW * len(systems) + 40
-    title = "Goodput with and without faults"
+    title = "Goodput"
     meaning = "Training speed as a share of the speed without faults and fault tolerance: median and range of the runs."
     method = "Two ranks on CPUs; DDP with 48 MB of state unless stated."
     parts = [
