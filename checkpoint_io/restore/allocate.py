@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parameter import is_lazy
 
 from ..format.structure import MappingNode, Sharding, TensorNode
 from ..state.describe import kind_of, mesh_digest, sharding_of
@@ -76,6 +77,8 @@ class TensorFactory:
     def empty(self, node: TensorNode, parameter: Tensor | None) -> Tensor:
         """parameter: for optimizer state, the parameter that it belongs to. Raises CannotCreate."""
         dtype = dtype_of(node.dtype)
+        if parameter is not None and is_lazy(parameter):  # it has no shape until its module is loaded
+            parameter = None
         like = parameter if parameter is not None and parameter.shape == node.shape and node.shape else None
         if like is not None and is_dtensor(like):
             made = plain_like(like, dtype=dtype)

@@ -397,3 +397,13 @@ def test_sharded_state_in_the_same_world_and_in_a_smaller_one(tmp_path):
     for world_size in (4, 2):
         for ended in run_ranks(world_size, SHARDED, str(tmp_path)):
             assert ended.code == 0, ended.stderr
+
+
+def test_the_optimizer_of_a_lazy_module_is_restored(saved):
+    models = nn.LazyLinear(2), nn.LazyLinear(2)
+    trained, fresh = ({"model": each, "optimizer": torch.optim.AdamW(each.parameters())} for each in models)
+    trained["model"](torch.ones(1, 3)).sum().backward()
+    trained["optimizer"].step()
+    checkpoint_io.load(saved(trained), fresh)
+    for name, each in trained.items():
+        equal(fresh[name].state_dict(), each.state_dict())
