@@ -107,6 +107,7 @@ def _run_resiliently(
 ) -> None:
     _hidden.close()
     refuse_nesting()
+    refuse_own_group()
     given = signature(original).bind(*args, **kwargs).arguments
     state = latest = given["state"]
     config = state.cfg
@@ -114,7 +115,6 @@ def _run_resiliently(
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     checkpoints = BridgeCheckpoints(config, given.get("callback_manager"))
     configure(script_settings(blocks) | sizes | checkpoints.settings())
-    refuse_own_group()
     snapshot = ConfigSnapshot(config)
 
     def forget_round() -> None:

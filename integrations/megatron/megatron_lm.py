@@ -73,6 +73,7 @@ def _remove_wrapper(module: object) -> None:
 
 def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     refuse_nesting()
+    refuse_own_group()
     MEGATRON_LM.require()
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments
@@ -85,7 +86,6 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     else:  # the script has derived its configuration from this world size
         sizes = dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), parsed.world_size)
         configure(script_settings(blocks) | sizes | {"restart_mode": "process"})
-    refuse_own_group()
 
     @resilient(finalize=[_forget_saves])
     def pretrain(round: Round) -> None:

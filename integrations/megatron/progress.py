@@ -139,7 +139,10 @@ class LoopProgress:
 
 @cache
 def refuse_own_group() -> None:
-    """End the job if the script has created a process group before its first call of `pretrain()`."""
+    """End the job if the script has created a process group before its first call of `pretrain()`.
+
+    Call this before `configure`. Whether the controller refuses such a script's settings depends on their arrival time.
+    """
     if import_module("torch.distributed").is_initialized():
         why = (
             "the script calls init_process_group before pretrain(), where a replaced process would wait forever: "

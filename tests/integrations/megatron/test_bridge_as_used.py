@@ -59,11 +59,11 @@ def test_the_job_shrinks_to_a_size_that_divides_the_batch(pretrain):
     assert len(job.log("recovered")) == 1
 
 
-@pytest.mark.parametrize(("is_plain", "code"), [(False, 78), (True, 1)])
-def test_a_process_group_of_the_script_is_refused_at_the_start(pretrain, script, is_plain, code):
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_process_group_of_the_script_is_refused_at_the_start(pretrain, script, is_plain):
     source = "torch.distributed.init_process_group('gloo'); tiny_bridge.main(options)"
     job = pretrain(options(), script=script(source), plain=is_plain)
-    assert job.wait_end(DEADLINE_S) == code
+    assert job.wait_end(DEADLINE_S) == 1
     assert "init_process_group before" in job.reason()
 
 
