@@ -43,7 +43,7 @@ class FailingWork:
         monkeypatch.setattr(orders, "carry_out", fail)
         monkeypatch.setattr(orders, "FIRST_PAUSE_S", orders.LONGEST_PAUSE_S)
         self.begin = Begin("n0", "127.0.0.1", save, None, 600.0, None, True)
-        self.told: list[SaveEvent] = []
+        self.reported: list[SaveEvent] = []
         self.lines: list[str] = []
         self._news = trio.Event()
 
@@ -51,7 +51,7 @@ class FailingWork:
         return Work(self.begin, nursery, self._tell, self._log)
 
     def _tell(self, reports: tuple[SaveReport, ...]) -> None:
-        self.told += [report.event for report in reports]
+        self.reported += [report.event for report in reports]
         self._changed()
 
     def _log(self, _: str, text: str) -> None:
@@ -68,9 +68,9 @@ class FailingWork:
                 await self._news.wait()
 
 
-@pytest.mark.parametrize(("error", "told"), [(errno.ESTALE, [SaveEvent.DELAYED]), (errno.ENOSPC, [])])
+@pytest.mark.parametrize(("error", "reported"), [(errno.ESTALE, [SaveEvent.DELAYED]), (errno.ENOSPC, [])])
 def test_a_node_local_error_is_reported_as_a_delay_during_retries(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: int, told: list[SaveEvent]
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: int, reported: list[SaveEvent]
 ) -> None:
     monkeypatch.setattr(orders, "DELAYED_S", 0.0)
 
@@ -79,7 +79,7 @@ def test_a_node_local_error_is_reported_as_a_delay_during_retries(
         async with trio.open_nursery() as nursery:
             failing.start(nursery).order(1, DaemonOrders(publish=(ORDER,)))
             await failing.until(lambda: bool(failing.lines))
-            assert failing.told == told
+            assert failing.reported == reported
             assert failing.lines[0].endswith("; retrying")
             nursery.cancel_scope.cancel()
 
@@ -98,7 +98,7 @@ def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp
             await failing.until(lambda: bool(failing.lines))
             with trio.fail_after(WITHIN_S):
                 await work.finish()
-            assert failing.told == [SaveEvent.UNPUBLISHED]
+            assert failing.reported == [SaveEvent.UNPUBLISHED]
             nursery.cancel_scope.cancel()
 
     trio.run(main)
@@ -134,7 +134,7 @@ def test_a_slow_durable_deletion_does_not_delay_local_ones(monkeypatch, tmp_path
         async with trio.open_nursery() as nursery:
             prunes = Prune(ORDER.save, Tier.DURABLE), Prune(ORDER.save, Tier.LOCAL)
             work.start(nursery).order(1, DaemonOrders(prune=prunes))
-            await work.until(lambda: work.told == [SaveEvent.PRUNED])
+            await work.until(lambda: work.reported == [SaveEvent.PRUNED])
             released.set()
 
     trio.run(main)
