@@ -138,7 +138,9 @@ def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
 
 def _require_stop(job: JobState, step: int) -> None:
     outcomes, round = current(job), job.round
-    resumed = round.resumes_from.resume.step if round.resumes_from is not None and job.settings.save is None else 0
+    resume = round.resumes_from.resume if round.resumes_from is not None and job.settings.save is None else None
+    is_written = resume is not None and (resume.writing is None or outcomes.stored >= (resume.save.round, resume.step))
+    resumed = resume.step if resume is not None and is_written else 0
     may_have_its_own = job.settings.save is None and not round.to_return
     if step > max(resumed, resumable.last_step(job)) and uses_checkpointer(job) and not may_have_its_own:
         outcomes.required = max(outcomes.required, (round.index, step))

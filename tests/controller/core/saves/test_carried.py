@@ -13,8 +13,8 @@ from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.rescue import RescueOffer
 
-from ..harness_with_saves import BOTH, DURABLE, SavingHarness
-from .test_speeds import TERM, WARNING, SlowJob, measured
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+from .test_speeds import TERM, TIERS, WARNING, SlowJob, measured
 
 SERVED = StagedShard("writer")
 
@@ -156,6 +156,22 @@ def test_a_stop_whose_only_checkpoint_is_never_written_does_not_succeed():
     job.stop(0, "perdure stop")
     job.sleep(200)
     assert job.finished.code == ExitCode.NOT_STORED
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_a_local_checkpoint_that_was_only_restored_from_memory_is_not_stored(is_written):
+    job = SlowJob(save=None, **TIERS)
+    job.shards(150, SaveEvent.PROGRESS, LOCAL, staged=SERVED)
+    job.restart()
+    assert source(job) == (150, "memory")
+    job.enter(*job.seats)
+    job.fault("n1/0")
+    event, why = (SaveEvent.WRITTEN, "") if is_written else (SaveEvent.FAILED, GIVEN_UP)
+    for rank in (0, 1):
+        job.report_saves(f"n{rank}", job.save_report(job.save(150, 0), event, LOCAL, rank, f"host{rank}", why=why))
+    job.stop(0, "perdure stop")
+    job.sleep(200)
+    assert job.finished.code == (0 if is_written else ExitCode.NOT_STORED)
 
 
 def fail_alike(job):
