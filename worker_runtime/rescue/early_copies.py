@@ -6,6 +6,7 @@ is then what has changed so far, and what the same code has changed each time be
 
 from collections import Counter
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ...checkpoint_io.restore.plan import StateMismatch
@@ -46,6 +47,7 @@ class EarlyCopies:
         self._usual: dict[bool, set[str]] = {}
         """The entries that have changed each time, by `is_after_loop`."""
         self._resumed: list[Change] = []
+        self._own_file = self._file(enter.rank)
         if (resume := enter.resume) is not None:
             file = self._file(enter.rank % resume.world_size)
             try:
@@ -54,7 +56,7 @@ class EarlyCopies:
                 is_lasting = isinstance(error, PermissionError | ValueError)
                 if not is_lasting and enter.settings.inexact_data != "allow":
                     raise  # the storage may recover for the next round
-                self._refuse(f"{file.path} may list changes that it lacks, and is unreadable: {error}", "Repair that")
+                self._refuse(f"{file.path} may list changes that it lacks, and is unusable: {error}", "Repair that")
 
     def _file(self, rank: int) -> ChangesFile:
         settings = self._enter.settings
@@ -85,6 +87,7 @@ class EarlyCopies:
 
     def end(self) -> None:
         """The trainer stops or has finished, so later changes are not part of a step."""
+        self._retry_listing()
         copy, self._copy = self._copy, None
         if copy is not None and copy.is_running and copy.is_stored and not copy.is_after_loop:
             copy.changes = _with_changes(copy, self._changed(copy))
@@ -92,6 +95,7 @@ class EarlyCopies:
 
     def cut_short(self, *, is_stored: bool) -> None:
         """The round has failed. is_stored: a rescue holds the state of a deferred `save`."""
+        self._retry_listing()
         copy = self._copy
         if copy is not None and copy.is_running and (copy.is_stored or is_stored):
             changed = [name for name in self._changed(copy) if copy.hashes[name][0] in _NEVER_UNDONE]
@@ -99,6 +103,7 @@ class EarlyCopies:
             self._list(copy)
 
     def note_update(self) -> None:
+        self._retry_listing()
         copy, self._copy = self._copy, None
         if copy is None or not (copy.is_listed or any(each.kind == "tensor" for each in copy.changes.values())):
             return
@@ -124,11 +129,14 @@ class EarlyCopies:
         if not copy.is_stored or not (changes or copy.is_listed):
             return
         enter, copy.is_listed = self._enter, bool(changes)
-        file = self._file(enter.rank)
         try:
-            file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
+            self._own_file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
         except (OSError, ValueError) as error:
-            self._warn(f"a resume may skip changes that follow a save, and {file.path} is unwritable: {error}")
+            self._warn(f"cannot list the changes that follow a save in {self._own_file.path}, retrying: {error}")
+
+    def _retry_listing(self) -> None:
+        with suppress(OSError, ValueError):  # `_list` has logged the failure
+            self._own_file.flush()
 
     # ---- in the run that resumes ----------------------------------------------------------------------------------
 

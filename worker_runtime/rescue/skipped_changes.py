@@ -15,11 +15,13 @@ from typing import Literal
 
 import msgspec
 
+from ...checkpoint_io.format.names import committed_name
 from ...protocol.checkpoints import SaveId
 
 DIRECTORY = ".perdure-changes"
 FORMAT = 1
 CHECKPOINTS_LISTED = 256
+"""This many of the latest checkpoints stay listed even if the directory lacks them, as it does the local ones."""
 
 Kind = Literal["random", "schedule", "tensor", "value"]
 Hashes = Mapping[str, tuple[Kind, int]]
@@ -60,6 +62,10 @@ class _Contents(msgspec.Struct):
     checkpoints: list[tuple[SaveId, list[Change]]]
 
 
+_unwritten: dict[Path, dict[SaveId, list[Change]]] = {}
+"""What this process has yet to add to each file, because a write has failed. Later rounds read it from here."""
+
+
 class ChangesFile:
     """The file of one rank. Its methods raise OSError, or ValueError if it is damaged."""
 
@@ -67,6 +73,12 @@ class ChangesFile:
         self.path = Path(directory, DIRECTORY, f"function{function}-rank{rank}.json")
 
     def read(self) -> dict[SaveId, list[Change]]:
+        directory = self.path.parent
+        if directory.exists() and not (directory.is_dir() and os.access(directory, os.W_OK)):
+            raise PermissionError(f"{directory} is not a writable directory")  # so a saving run may have failed too
+        return self._read_file() | _unwritten.get(self.path, {})
+
+    def _read_file(self) -> dict[SaveId, list[Change]]:
         with suppress(FileNotFoundError, NotADirectoryError):
             try:
                 contents = msgspec.json.decode(self.path.read_bytes(), type=_Contents)
@@ -78,10 +90,30 @@ class ChangesFile:
         return {}
 
     def write(self, save: SaveId, changes: list[Change]) -> None:
-        listed = [each for each in {**self.read(), save: changes}.items() if each[1]]
+        _unwritten[self.path] = self._still_needed(_unwritten.get(self.path, {}) | {save: changes})
+        self.flush()
+
+    def flush(self) -> None:
+        """Write what earlier calls of `write` could not."""
+        if self.path not in _unwritten:
+            return
+        listed = self._still_needed({save: changes for save, changes in self.read().items() if changes})
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with open(self.path.with_suffix(".new"), "wb") as file:
-            file.write(msgspec.json.encode(_Contents(FORMAT, listed[-CHECKPOINTS_LISTED:])))
+            file.write(msgspec.json.encode(_Contents(FORMAT, list(listed.items()))))
             file.flush()
             os.fsync(file.fileno())
         os.replace(file.name, self.path)
+        del _unwritten[self.path]
+
+    def _still_needed(self, listed: dict[SaveId, list[Change]]) -> dict[SaveId, list[Change]]:
+        """Return the latest entries, and the older ones of steps that the checkpoint directory still has."""
+        older = list(listed)[:-CHECKPOINTS_LISTED]
+        if not older:
+            return listed
+        try:
+            names = {name.partition(".")[0] for name in os.listdir(self.path.parents[1])}
+        except OSError:
+            return listed
+        deleted = {save for save in older if committed_name(save.step) not in names}
+        return {save: changes for save, changes in listed.items() if save not in deleted}
