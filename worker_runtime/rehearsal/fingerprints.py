@@ -97,7 +97,9 @@ class Fingerprinter:
         if _is(value, _PLAIN):
             (into if is_state else self.result.values)[name] = _value_digest(value)
             return
-        if id(value) in self._seen or depth > MAX_DEPTH:
+        # A restore may turn one list of the state into two equal ones.
+        is_repeated = id(value) in self._seen and not (is_state and kind is list and _has_only_plain(value))
+        if is_repeated or depth > MAX_DEPTH:
             return
         if kind is not tuple:  # equal tuples may be one object before a restore, and two after it
             self.skip(value)
@@ -179,6 +181,10 @@ def _kind(value: object) -> Any:
 def _is(value: object, kinds: Any) -> bool:
     """Like `isinstance`, but runs no code of a proxy or a lazy module."""
     return issubclass(type(value), kinds)
+
+
+def _has_only_plain(values: list[Any]) -> bool:
+    return all(_is(each, _PLAIN) for each in values)
 
 
 def _has_state_dict(kind: Any) -> bool:

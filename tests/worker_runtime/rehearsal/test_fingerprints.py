@@ -51,3 +51,10 @@ def test_a_dataset_is_read_only_in_part():
     rows = [list(range(300)) for _ in range(300)]
     rows.insert(0, rows)
     assert 0 < len(fingerprint(rows=rows).values) <= MAX_NODES
+
+
+def test_a_list_of_numbers_has_the_same_entries_whether_or_not_it_is_shared():
+    """SequentialLR shares `_last_lr` with its active scheduler, and a restore may give each its own list."""
+    rates = [0.1]
+    assert fingerprint({"a": rates, "b": rates}).state == fingerprint({"a": [0.1], "b": [0.1]}).state
+    assert not fingerprint({"a": rates}, alias=rates).values
