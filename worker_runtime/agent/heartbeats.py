@@ -19,11 +19,14 @@ from .context import AgentContext
 from .machine.hang import RankProgress, progress_of
 from .machine.long_work import sample_interval_s
 from .machine.machine import LAG_LIMIT_S
+from .own_loads import SETUP, OwnLoads
 from .own_saves import SECTION, OwnSaves
 from .processes.rank_process import RankProcess
 
 DEFAULT_SAVE_S = limits_of(Settings().rank_section_timeouts)[SECTION]
 """This timeout limits the time without progress. One that is set or learned limits the total."""
+DEFAULT_SETUP_S = limits_of(Settings().rank_section_timeouts)[SETUP]
+"""Like `DEFAULT_SAVE_S`, this timeout limits the time without progress only if it has its default value."""
 WATCH_S = 0.01
 """The interval between polls for the step at which a fault is to be injected."""
 
@@ -34,7 +37,7 @@ class HeartbeatReader:
     def __init__(self, context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:
         self._context, self._machine, self._processes = context, context.machine, processes
         self.interval_changed = trio.Event()
-        self._own_saves = OwnSaves()
+        self._own_saves, self._own_loads = OwnSaves(), OwnLoads()
         self._watched = (NO_ROUND, -1)
         """The round and the step that a chaos plan waits for."""
 
@@ -48,13 +51,17 @@ class HeartbeatReader:
                 advanced_at = self._own_saves.advanced_at.get(process.pid, 0.0)
                 if advanced_at and self._machine.job.limits.sections.get(SECTION) == DEFAULT_SAVE_S:
                     pages[slot] = replace(pages[slot], pause_until=max(pages[slot].pause_until, advanced_at))
+                if self._machine.job.limits.setup_s == DEFAULT_SETUP_S:
+                    pages[slot] = self._own_loads.with_reads(process.pid, pages[slot])
         return pages
 
     async def sample_pages(self) -> None:
         while True:
             await trio.sleep(sample_interval_s(self._machine.job.limits))
             pages, now = self.progress(self._processes), time.monotonic()
-            step = self._own_saves.sample({self._processes[slot].pid: page for slot, page in pages.items()}, now)
+            by_pid = {self._processes[slot].pid: page for slot, page in pages.items()}
+            self._own_loads.sample(by_pid, now)
+            step = self._own_saves.sample(by_pid, now)
             if step is not None:
                 report = SaveReport(SaveId(step, 0, 0), SaveEvent.PROGRESS, Tier.DURABLE, drop_in=True)
                 self._context.link.deliver(SaveReports((report,)))
