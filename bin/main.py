@@ -124,6 +124,7 @@ def _run(argv: Sequence[str] | None) -> int:
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
+    args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line
     from ..protocol.config.rules import ConfigurationError  # not before the signal handlers are installed
 
     try:

@@ -70,10 +70,11 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 def _attach(training: FrameworkRound) -> None:
     names = [name for name in PACKAGES if name in sys.modules]
     for name in names or [name for name in PACKAGES if find_spec(name.partition(".")[0])]:
-        _attach_package(training, import_module(name))
+        attach_package(training, import_module(name))
 
 
-def _attach_package(training: FrameworkRound, package: Any) -> None:
+def attach_package(training: FrameworkRound, package: Any) -> None:
+    """Patch `lightning.pytorch` or `pytorch_lightning` for one round."""
     patches, phases = training.patches, training.phases
 
     def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
