@@ -24,7 +24,7 @@ validation:
   anchors: warn
 nav:
   - Start: [Overview: index.md, tutorial.md, rehearse.md, support.md, selftest.md]
-  - Write a trainer: [trainer.md, checkpoints.md, data.md, rescue.md, results.md, gpus.md]
+  - Write a trainer: [trainer.md, checkpoints.md, object-stores.md, data.md, rescue.md, results.md, gpus.md]
   - Use a framework: [frameworks.md, huggingface.md, lightning.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
   - Launch: [scripts.md, nvrx.md, nodes.md, slurm.md, kubernetes.md, security.md]
   - Operate: [monitoring.md, runbook.md, faults.md, stopping.md, stragglers.md, long-jobs.md]

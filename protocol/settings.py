@@ -457,7 +457,8 @@ class Settings(msgspec.Struct, frozen=True):
     save: Annotated[
         str | None,
         Knob(
-            "Write durable checkpoints to this directory, which all nodes must share.",
+            "Write durable checkpoints to this directory, which all nodes must share, or to an object store such as "
+            "s3://bucket/run.",
             group="checkpoints",
             kind=KnobKind.FOLDER,
             off="no durable checkpoints",

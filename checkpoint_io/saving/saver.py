@@ -27,6 +27,7 @@ from typing import Any, SupportsIndex, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import BUSY, GIVEN_UP, NOT_COPIED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.host.urls import is_store_url
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
@@ -459,10 +460,13 @@ class Saver:
             return
         self._logged_foreign.update(foreign)
         names = ", ".join(sorted({name for each in foreign.values() for name in each})[:_NAMES_LOGGED])
+        key = "thanks to the key in the checkpoint directory"
+        if is_store_url(self._settings.save or ""):
+            key = "if all nodes have the same PERDURE_SIGNING_KEY or share the home directory"
         self._log(
             "info",
             f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
-            f"({names}); this user's later jobs do not, thanks to the key in the checkpoint directory",
+            f"({names}); this user's later jobs do not, {key}",
         )
 
     # ---- for the runtime --------------------------------------------------------------------------------------

@@ -36,7 +36,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from pathlib import Path
 from time import monotonic
 
 import msgspec
@@ -48,6 +47,7 @@ from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..format.directory_key import NoKey, make_key
 from ..format.sidecar import CHUNK
+from ..storage.location import location_of, storage
 from .messages import (
     LAYOUTS,
     WHY_LIMIT,
@@ -443,8 +443,8 @@ class ShardWriter:
         if not task.order.seal or home is None or task.key is not None:
             return
         try:
-            os.makedirs(home, exist_ok=True)
-            task.key = make_key(Path(home))
+            storage(location_of(home)).make()
+            task.key = make_key(location_of(home))
         except (NoKey, OSError) as error:
             if str(error) not in self._logged_key_errors:
                 self._logged_key_errors.add(str(error))
