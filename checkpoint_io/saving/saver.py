@@ -13,10 +13,12 @@ Rules:
    that the first attempt is not stored.
 6. A copy may continue during the next step (`overlap`), at a small risk of failure. That is only for checkpoints that
    the next one can replace (`Schedule.is_dispensable`). The writer receives a buffer only when it is verified.
+7. Between automatic local checkpoints, each step may be staged without being written (`standby`).
 """
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
@@ -50,6 +52,7 @@ from .replicas import ReplicaFinder
 from .rescue import Handover, RescueWriter
 from .schedule import Schedule
 from .sharing import NodeSharing, PeerSkipped
+from .standby import RELEASE_S, Standbys
 from .streaming import StreamedShard
 from .writer_client import Outcome, Writer
 
@@ -74,7 +77,7 @@ class _SaveRequest:
 
     began: monotonic time of the call.
     folders: the directory of each tier, in write order.
-    home, omitted, queued_s: see `WriteSave`.
+    home, omitted, queued_s, is_standby: see `WriteSave`.
     checksums: see `NodeSharing`.
     last: see `Saver.save`.
     periodic: see `SaveReport`.
@@ -90,6 +93,7 @@ class _SaveRequest:
     periodic: bool
     may_overlap: bool = False
     is_spill: bool = False
+    is_standby: bool = False
     omitted: tuple[Omitted, ...] = ()
     queued_s: float = 0.0
     checksums: Mapping[str, bytes] = field(default_factory=dict[str, bytes])
@@ -120,6 +124,9 @@ class Saver:
         self._replicas: ReplicaFinder | None = None
         """Replaced in each round."""
         self._schedule, self._overlap = Schedule(settings, note), Overlap()
+        self._standbys = Standbys(self._writer, on_report)
+        self._staged_step, self._is_divided = -1, False
+        """The step that was staged last, and whether the node's ranks divide the state."""
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
@@ -209,6 +216,47 @@ class Saver:
         self._schedule.held(monotonic() - began)
         return saving
 
+    def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
+        """Stage a standby checkpoint if that pays. For perdure's own loops, on all ranks after `due` and `save`."""
+        settings, context = self._settings, self._current_context()
+        # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
+        if not self._schedule.wants_standby(is_possible=settings.async_save and not self._is_divided):
+            return
+        if step in self._steps or settings.local is None:
+            return
+        began, save = monotonic(), SaveId(step, context.epoch, context.round)
+        asked = _SaveRequest(
+            save, context, began, {Tier.LOCAL: settings.local}, settings.save or settings.local, False, True, True
+        )
+        with context.section(), suppress(Unavailable):
+            flat = self._flatten(state_of(), context.rank)
+            self._overlap.finish()
+            self._note_division(flat)
+            if not self._is_divided:
+                layout = self._buffers.wait(flat, context, settings.save_timeout)
+                self._displace_standbys(asked)
+                self._stage(replace(asked, is_standby=True), flat, layout, waits=False)
+        self._schedule.held(monotonic() - began)
+
+    def _note_division(self, flat: Flat) -> None:
+        self._is_divided = self._buffers.sharing is not None and self._buffers.sharing.applies_to(flat)
+
+    def _displace_standbys(self, asked: _SaveRequest) -> None:
+        """Drop the standby checkpoints if `asked` needs a staging buffer or the step of one. Raises Unavailable."""
+        staging, standbys, context = self._buffers.staging, self._standbys, asked.context
+        if asked.save in standbys:
+            standbys.drop()
+            with context.pause(self._settings.save_timeout):
+                standbys.await_dropped(self._settings.save_timeout)
+            if asked.save in standbys:
+                raise Unavailable("the writer process does not respond")
+        elif standbys and staging is not None and staging.is_busy:
+            with context.pause(2 * RELEASE_S):
+                standbys.await_dropped()
+                if staging.is_busy:
+                    standbys.drop()
+                    standbys.await_dropped()
+
     def _check_step(self, step: int, context: RoundContext) -> None:
         if not 0 <= step < _STEPS:
             raise ValueError(f"save(step={step}): the step must be between 0 and {_STEPS - 1}")
@@ -229,8 +277,10 @@ class Saver:
             layout = self._buffers.wait(flat, context, self._settings.save_timeout)
             if asked.save in context.cancelled:
                 raise PeerSkipped
+            self._displace_standbys(asked)
+            self._note_division(flat)
             waits, staging, sharing = self._make_way(asked), self._buffers.staging, self._buffers.sharing
-            if sharing is not None and sharing.applies_to(flat):
+            if sharing is not None and self._is_divided:
                 if not waits and staging is not None and staging.is_busy:
                     raise Unavailable(BUSY[bool(staging.shortage)])
                 omitted = sharing.agree(self._topic(asked), flat, layout)
@@ -245,7 +295,7 @@ class Saver:
     def _topic(self, asked: _SaveRequest) -> str:
         return f"{asked.save.step}{'-again' if asked.save == self._repeated else ''}"
 
-    def _stage(self, asked: _SaveRequest, flat: Flat, layout: Layout, *, waits: bool) -> Saving:
+    def _stage(self, asked: _SaveRequest, flat: Flat, layout: Layout, *, waits: bool) -> Saving | None:
         """Copy the state into a staging buffer, and pass that to the writer. Raises Unavailable if all are busy."""
         context, limit_s, queued_at = asked.context, self._settings.save_timeout, monotonic()
         omitted = {name for name, _, _ in asked.omitted}
@@ -254,6 +304,8 @@ class Saver:
                 prepared = self._buffers.claim(omitted)
             image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
         except StagingError as error:
+            if asked.is_standby:
+                return None
             self._warn_once("streaming", f"training waits while checkpoints are written, because {error}")
             return self._stream(asked, flat, layout.without(omitted))
         if image is None:
@@ -275,12 +327,15 @@ class Saver:
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
-            saving = self._track(asked)
+            self._staged_step = asked.save.step
+            saving = self._standbys.add(order) if asked.is_standby else self._track(asked)
             if copy is None:
                 self._hand_over(order, context)
             else:
                 self._overlap.start(copy, partial(self._hand_over, order, context))
         self._warn_about_buffers(image, prepared.staging.shortage)
+        if saving is None:
+            return None
         if not layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
@@ -452,6 +507,8 @@ class Saver:
             has_durable=self._settings.save is not None,
             is_total=self._settings.save_is_total,
             max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
+            writers=() if asked.is_standby else None,  # the checksums cannot be compared after a fault
+            is_standby=asked.is_standby,
         )
 
     def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
@@ -474,6 +531,7 @@ class Saver:
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self._overlap.end_round()
+        self._standbys.drop()
         self.context = context
         self._steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
@@ -500,6 +558,7 @@ class Saver:
     def before_update(self) -> None:
         """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
         self._schedule.held(self._overlap.before_update(self._current_context()), is_new=False)
+        self._standbys.drop(below=self._staged_step)
 
     def rescue(
         self,
@@ -533,10 +592,24 @@ class Saver:
         if begun is not None and not self._await_writer(partial(begun.wait_for, order.tiers[0]), order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
 
+    def drop_standbys(self) -> None:
+        """Give up the standby checkpoints, so that no fault makes the writer process store them."""
+        self._overlap.finish()
+        self._standbys.drop()
+
     def report_pending(self) -> None:
         """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
         self._overlap.finish()
-        self._writer.offer()
+        self._standbys.await_dropped()  # a rescue may need the buffer, and have the same step
+        promoted = self._standbys.promote(self._track_standby)
+        for step in sorted({self._staged_step, *(save.step for save in promoted)}) if promoted else ():
+            self._current_context().called(step)
+        self._writer.offer(promoted)
+
+    def _track_standby(self, save: SaveId) -> Saving:
+        saving, self._steps[save.step] = Saving(save, [Tier.LOCAL]), Tier.LOCAL
+        self._savings = {**self._unfinished(), save: (saving, self._current_context())}
+        return saving
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
@@ -547,7 +620,7 @@ class Saver:
 
         timeout_s: the total timeout; None waits until nothing has been written for `save_timeout`.
         """
-        self._overlap.finish()
+        self.drop_standbys()
         began, is_total = monotonic(), timeout_s is not None
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
         ours = [saving for saving, _ in self._savings.values()]
@@ -579,6 +652,7 @@ class Saver:
     def end_round(self) -> None:
         """Stop this round's store threads. Checkpoints that are being written continue."""
         self._overlap.end_round()
+        self._standbys.drop()
         self._buffers.end_round()
         self._end_store_threads()
 
@@ -608,6 +682,8 @@ class Saver:
             self._settle(outcome)
         elif self._buffers.staging is not None:
             self._buffers.staging.release(outcome.image)
+        if isinstance(outcome, Failed | ImageReleased):
+            self._standbys.forget(outcome)
 
     def _settle(self, outcome: Written | Failed | Damaged) -> None:
         known = self._savings.get(outcome.save)

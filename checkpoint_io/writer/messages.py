@@ -100,6 +100,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     last, periodic: see `SaveReport`.
     max_tries: how often the durable write is tried; 0 means until the deadline.
     writers: as in `AssignWriters`, if they are known in advance.
+    is_standby: the write begins only when the shard is offered to readers, or the rank is gone.
     """
 
     save: SaveId
@@ -124,6 +125,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     omitted: tuple[Omitted, ...] = ()
     has_durable: bool = False
     writers: tuple[int, ...] | None = None
+    is_standby: bool = False
 
     def gather_s(self, hashing_s: float) -> float:
         """Return how long to wait for the checksums of the other ranks."""

@@ -165,6 +165,8 @@ class FrameworkRound:
         if self.saves:
             if stops or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
                 self._save(source)
+            if not stops and round.settings.non_persistent_save_interval == "auto":
+                cast("Any", round.checkpointer).stand_by(step, source.state)
         elif stops and not self.framework_saved:
             source.save_natively()
         if round.should_stop(step):  # a planned restart is called off if its checkpoint fails

@@ -395,8 +395,9 @@ class RoundRun:
         self._abort.run()
         timings["abort"] = self._abort.seconds
         if rescues:
-            around.checkpoints.report_pending()
-            self.rescuing.save(has_raised=self.fault is not None and not self.fault.peer_error)
+            has_raised = self.fault is not None and not self.fault.peer_error
+            around.checkpoints.report_pending(has_raised=has_raised)
+            self.rescuing.save(has_raised=has_raised)
         self.rescuing.release()
         around.checkpoints.end_round()
         self._connections.close()
