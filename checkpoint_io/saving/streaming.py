@@ -30,6 +30,7 @@ from ..writer.shard_contents import ShardContents, Span
 from ..writer.shard_file import ByteMemory, ByteSource, ShardUnwritable, WrittenShard, write_shard
 from ..writer.transfer import POLL_S, Transfer
 from .buffers import describe_layout
+from .image import StagingBuffer
 from .tensor_reader import TensorReader
 
 T = TypeVar("T")
@@ -126,13 +127,16 @@ class StreamedShard:
         files = self._run(partial(self._write, tier), tier)
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
 
-    def copy_into(self, file: int, layout: Layout) -> None:
-        """Fill the file of a staging buffer with the tensors of `layout`. Raises OSError."""
-        at = 0
+    def copy_into(self, image: StagingBuffer, layout: Layout) -> None:
+        """Fill a staging buffer with the tensors of `layout`, extending its file if necessary. Raises OSError."""
+        at, mapped = 0, image.memory
         for part in _TensorFile(layout, self._reader, [(0, layout.image_bytes)]).parts():
             rest = memoryview(part)
             while rest:
-                count = os.pwrite(file, rest[:CHUNK], at)
+                if (count := min(len(rest), CHUNK, len(mapped) - at)) > 0:  # twice as fast as a system call
+                    mapped[at : at + count] = rest[:count]
+                else:
+                    count = os.pwrite(image.fd, rest[:CHUNK], at)
                 rest, at = rest[count:], at + count
                 self._transfer.advance()
 

@@ -255,12 +255,12 @@ class Updates:
             self._gate_error = None
             self._hooks.call.unshield()
             return
-        self._gradients.note_update()
         if loops is None or is_assembled(step.state):
             self.record()
             self.finish()
             self._hooks.call.raise_if_wanted()
             return
+        self._gradients.note_update()  # at a boundary, `finish` does that
         self._await_device()
         step.is_inferred, step.weights = True, sample_trained(self._surveyed)
         step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"
