@@ -101,6 +101,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     ScriptConfigured: late_settings.on_settings,
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
+    framework.OwnCheckpointsDeclared: framework.on_declared,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""

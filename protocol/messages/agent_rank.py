@@ -8,7 +8,7 @@ import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
-from ..control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
@@ -343,6 +343,7 @@ FromRank = (
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
     | CanRescue
     | RescueOffer
 )

@@ -30,7 +30,7 @@ from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
-from ..control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
@@ -495,6 +495,7 @@ Delivered = (
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
 )
 """The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge

@@ -64,7 +64,7 @@ DDP_BUCKETS = Internals(
 )
 
 HUGGINGFACE = Internals(
-    "perdure.huggingface",
+    "the exact level of perdure.huggingface",
     "transformers",
     {
         "transformers.trainer": (
@@ -79,7 +79,7 @@ HUGGINGFACE = Internals(
             "skip_first_batches",
         ),
     },
-    _USE_TESTED,
+    "Jobs use the fallback level, with the trainer's own checkpoints",
 )
 
 _LIGHTNING_NAMES = {

@@ -10,7 +10,12 @@ import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
-from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import (
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -325,7 +330,13 @@ class RankSupervisor:
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
-            case StepFaultReport() | RestartRequest() | ScriptSettings() | FrameworkCheckpoint():
+            case (
+                StepFaultReport()
+                | RestartRequest()
+                | ScriptSettings()
+                | FrameworkCheckpoint()
+                | OwnCheckpointsDeclared()
+            ):
                 self._deliver(message)
             case Signalled():
                 if not machine.table.kill_reason(process.slot, process.generation):
@@ -351,7 +362,9 @@ class RankSupervisor:
             self.forks.on_step(process.slot, process.generation)
         return step
 
-    def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings | FrameworkCheckpoint) -> None:
+    def _deliver(
+        self, message: StepFaultReport | RestartRequest | ScriptSettings | FrameworkCheckpoint | OwnCheckpointsDeclared
+    ) -> None:
         """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
         if message != self._script_settings:
             self._context.link.deliver(message)

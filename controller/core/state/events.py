@@ -7,7 +7,12 @@ from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
-from ....protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ....protocol.control.script_requests import (
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
@@ -242,6 +247,7 @@ Event = (
     | ScriptConfigured
     | RestartRestricted
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
     | Tick
 )
 
@@ -292,7 +298,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

@@ -26,6 +26,8 @@ class ScriptState:
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+    own_saves_round: int = -1
+    """The latest round whose trainer has declared that it saves by itself at a stop."""
     required_size: int = 0
     """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
     required_function: int = -1
