@@ -79,6 +79,7 @@ class WarmPopen(Popen):
     """Forks `perdure ...` and `python` (script, -c or -m) from a template. Other commands start normally."""
 
     imports: tuple[str, ...] = WITH_TORCH
+    """The template's modules. An absolute path among them is put on `sys.path` instead."""
     python: str = sys.executable
 
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
@@ -301,7 +302,7 @@ def _keep_at_exit() -> None:
 if __name__ == "__main__":
     gc.disable()  # torch is a million objects, none of them garbage
     for name in sys.argv[2:-1]:
-        importlib.import_module(name)
+        sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
     _keep_at_exit()
     gc.freeze()
     gc.enable()

@@ -97,9 +97,9 @@ def noise():
     return (torch.rand(()).item() + random.random() + np.random.rand()) / 3
 
 
-def finish(model, *more):
+def finish(model, *more, draws=True):
     """Write the digest of this rank's parameters and random number generators."""
     digest = hashlib.sha256(repr(more).encode())
     for each in model.state_dict().values():
         digest.update((each.to_local() if hasattr(each, "to_local") else each).detach().float().numpy().tobytes())
-    Path(f"digest-{rank()}").write_text(f"{digest.hexdigest()[:16]} {more} {noise()}")
+    Path(f"digest-{rank()}").write_text(f"{digest.hexdigest()[:16]} {more} {draws and noise()}")
