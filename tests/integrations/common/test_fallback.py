@@ -76,7 +76,8 @@ def test_a_checkpoint_within_a_buffer_is_the_last_resort():
     assert opened().choose(None) == partial
     whole = save(native, 6)
     assert not native.is_due(7)
-    assert opened().choose(save(native, 10, is_whole=False), 10) == whole
+    partial = save(native, 10, is_whole=False)
+    assert opened().choose(partial, 10) == whole
 
 
 def test_most_recent_k_deletes_neither_the_scripts_checkpoints_nor_the_best():
