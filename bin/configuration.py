@@ -50,6 +50,7 @@ RESERVED = frozenset(
         "PERDURE_NODE_GROUP",
         "PERDURE_PYTHONPATH",
         "PERDURE_RANK_FD",
+        "PERDURE_OBSERVED",
         "PERDURE_ROUND",
         "PERDURE_RUN_DIR",
         "PERDURE_SIGNING_KEY",

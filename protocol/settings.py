@@ -172,6 +172,9 @@ class Settings(msgspec.Struct, frozen=True):
             off="output is not monitored",
         ),
     ] = OFF
+    observe_script: Annotated[
+        bool, Knob("Observe an unmodified script: count its steps, diagnose its hangs and guard its checkpoints.")
+    ] = True
     calc_ft_timeouts: Annotated[bool, Knob("Learn section and heartbeat timeouts from measured durations.")] = False
     safety_factor: Annotated[
         int | float,

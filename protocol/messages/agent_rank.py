@@ -13,6 +13,7 @@ from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
+from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
 from ..reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..settings import Settings
@@ -108,11 +109,21 @@ class Parked(msgspec.Struct, frozen=True, tag="parked"):
 
 
 class Located(msgspec.Struct, frozen=True, tag="located"):
-    """The reply to Locate: the rank's pending and last entered torch.distributed operations (see `Position`)."""
+    """The reply to Locate: the rank's pending and last entered torch.distributed operations (see `Position`).
+
+    stacks: The stacks of an unmodified script's threads. The runtime dumps its stacks to a file instead.
+    """
 
     question: int
     begun: tuple[Operation, ...]
     entered: tuple[tuple[str, int], ...]
+    stacks: str = ""
+
+
+class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):
+    """An unmodified script is cleaning up after `fault`, which it may still handle. None means that it has."""
+
+    fault: Fault | None
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
@@ -346,6 +357,8 @@ FromRank = (
     | OwnCheckpointsDeclared
     | CanRescue
     | RescueOffer
+    | Unwinding
+    | ResumeEvidence
 )
 ToRank = (
     Enter

@@ -30,6 +30,7 @@ from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .initial_random import InitialRandom
 from .interrupt import FunctionCall
+from .observer import process as observer
 from .process_hooks import set_current_round
 from .results import Results
 from .round import Round, end_round, scope_of
@@ -202,6 +203,7 @@ class _SupervisedCall:
     """One call of a decorated function under an agent."""
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
+        observer.stop()
         self._exit_watch = supervised.exit_watch
         self._around = RankRuntime(supervised, hooks)
         self._page = self._around.page

@@ -145,6 +145,11 @@ def _shared(job: JobState) -> Directive:
         work=round.activities.work if phase is Phase.RUN else Activity.NONE,
         outside_is_set=phase is Phase.RUN and "rank_out_of_section_timeout" in job.sources,
         warm_up_is_set=phase is Phase.RUN and "section_warmup_timeout" in job.sources,
+        soft_is_set=phase is Phase.RUN and "soft_timeout" in job.sources,
+        inquiry=round.stall.inquiry if phase is Phase.RUN else 0,
+        logs_stacks=round.stall.shown if phase is Phase.RUN else (),
+        spans=job.script.spans if phase is Phase.RUN else (),
+        may_overwrite=round.restart.may_overwrite,
     )
 
 

@@ -16,6 +16,7 @@ from ....protocol.control.script_requests import (
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
+from ....protocol.reports.observation import Observation
 from ....protocol.settings import Settings
 from ....protocol.training import TrainingScan
 from .replicas import ReplicaMismatch
@@ -248,6 +249,7 @@ Event = (
     | RestartRestricted
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | Observation
     | Tick
 )
 
@@ -298,7 +300,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass, field
 
 from ....protocol.config.knobs import Value
+from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 
 
@@ -32,6 +33,8 @@ class ScriptState:
     """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
     required_function: int = -1
     """The index of the resilient function that `required_size` belongs to."""
+    spans: tuple[TrainingSpan, ...] = ()
+    """When an unmodified script trained in each of its rounds; see `policies/starting_over.py`."""
 
     def size_rules(self, settings: Settings) -> tuple[int, int | None]:
         """Return the number that must divide the world size, and the number that the world size must divide.

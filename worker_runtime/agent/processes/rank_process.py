@@ -23,6 +23,7 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.host.syscalls import pidfd_open
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
+from ....protocol.reports.observation import OBSERVED
 from ....protocol.settings import Settings
 from ...shared.beat_page import W_HANDLES_SIGTERM, BeatPage
 from ...shared.death_watch import DeathWatch
@@ -55,6 +56,8 @@ NO_OUTLETS = Outlets()
 
 STARTUP = Path(__file__).resolve().parent.parent.parent / "startup"
 """The directory with the `sitecustomize` module that runs in every rank."""
+WRAPPED_STARTUP = STARTUP / "wrapped"
+"""The directory with the `sitecustomize` module for an unmodified script that another program starts."""
 
 
 class SpawnError(Exception):
@@ -105,6 +108,8 @@ class RankProcess:
     question: OperationsRequest = field(default_factory=OperationsRequest)
     """The most recent request to the runtime thread."""
     staged: StagedShards = field(default_factory=StagedShards)
+    started_at: float = 0.0
+    """The Unix time at which the process was started."""
 
     @property
     def pid(self) -> int:
@@ -176,6 +181,7 @@ async def spawn(
     if "PERDURE_TOKEN" not in env:
         raise ValueError(f"the environment of rank {slot} has no PERDURE_TOKEN, so its process tree could not be found")
     full = {**env, "PERDURE_SLOT": slot, "PERDURE_GENERATION": str(generation)}
+    started_at = time.time()
     with ExitStack() as always, ExitStack() as on_error:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         on_error.callback(ours.close)
@@ -207,6 +213,7 @@ async def spawn(
             dying=dying,
             death_watch=DeathWatch(beats.fd, _death_callback(pid, dying)),
             forked=forked,
+            started_at=started_at,
         )
         on_error.pop_all()
     return process
@@ -271,6 +278,8 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
     is_python = target_of(command, os.getcwd()) is not None
     if is_python:
         given = with_sitecustomize(given)
+    elif OBSERVED in given:  # a shell or another wrapper may start Python, with a PYTHONPATH of its own
+        given["PYTHONPATH"] = os.pathsep.join(filter(None, (str(WRAPPED_STARTUP), given.get("PYTHONPATH"))))
     try:
         return claim_child(
             start(
