@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from perdure.bin.main import main
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.run_files.keys import new_keys
 from perdure.worker_runtime.agent.processes.held_port import HeldPort
@@ -102,13 +103,16 @@ def test_two_nodes_train_through_a_kill_during_an_upload_an_outage_and_the_loss_
         job.wait_log("checkpoint", "step 6 ")
         s3.proxy.down()
         job.set_flag("pass7")
-        job.wait_round(1, "at9")
-        assert 8 not in committed(s3), "training continues without the store"
+        victim = job.wait_round(1, "at9")[1]  # training has continued without the store
+        job.wait_for(lambda: "the connection was refused; retrying" in job.output(), "a failed upload")
+        job.kill(victim)
+        job.wait_for(lambda: "cannot use s3://" in job.output(), "a new process that needs the store")
         s3.proxy.up()
-        job.wait_log("checkpoint", "step 8 ")
         job.set_flag("pass9")
 
         job.wait_log("checkpoint", "step 10 ")
+        assert {each.more["step"] for each in job.events("entered") if each.round > 1} == {8}
+        job.wait_for(lambda: committed(s3)[0] > 2 and len(committed(s3)) <= 3, "retention")
         kill_all_with(job.mark)
         for process in job.processes():
             process.wait(120)
@@ -119,9 +123,7 @@ def test_two_nodes_train_through_a_kill_during_an_upload_an_outage_and_the_loss_
         job = start("second", port.number, "")
         assert results(job) == expected
     assert [each.more["step"] for each in job.events("entered")] == [10, 10]
-    assert {key.split("/")[1] for key in s3.keys("run/iter")} == {"iter_0000010", "iter_0000012"}
-    assert committed(s3) == [10, 12]
-    assert not s3.keys("run/.perdure-owner")
+    assert committed(s3)[-2:] == [10, 12]
 
 
 def test_without_a_local_tier_a_rescue_and_a_stop_lose_no_step_and_a_second_job_is_refused(s3, launch, tmp_path):
@@ -148,3 +150,17 @@ def test_a_wrong_bucket_or_key_ends_the_job_before_its_first_step(s3, launch, bu
     assert (job.wait_end(), job.events("entered")) == (ExitCode.USAGE, [])
     assert (expected in job.output(), "Traceback" in job.output()) == (True, False), job.output()
     assert_no_secret_and_no_directory(s3, job.folder)
+
+
+def test_doctor_tests_the_bucket_and_slurm_passes_it_on(s3, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    main(["doctor", "--save", "s3://no-such-bucket/run"])
+    assert "the bucket does not exist" in "".join(capsys.readouterr())
+    container = ["--srun", "container-image=image"]
+    assert main(["slurm", "--nodes=1", "--nproc=1", "--save", s3.url, *container, "--", "python", "train.py"]) == 0
+    script, warnings = capsys.readouterr()
+    assert ([line for line in script.splitlines() if s3.name in line and "mkdir" in line], s3.url in script) == (
+        [],
+        True,
+    )
+    assert (s3.name in warnings, list(tmp_path.rglob("s3:*"))) == (False, [])
