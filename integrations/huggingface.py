@@ -64,12 +64,16 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
             Trainer(build_model(), TrainingArguments("out"), train_dataset=dataset).train()
         ```
     """
-    return resilient_main(function, hooks, "transformers", _attach, rescue=rescue)
+    return resilient_main(function, hooks, "transformers", partial(_attach, is_function=True), rescue=rescue)
 
 
-def _attach(training: FrameworkRound) -> None:
+def _attach(training: FrameworkRound, *, is_function: bool = False) -> None:
+    """is_function: only a part of the script runs in each round, so its arguments may come from outside."""
     patches, phases, kind, calls = training.patches, training.phases, _module.Trainer, _TrainCalls(training)
-    patches.after(_module.TrainingArguments, "__post_init__", calls.note_arguments)
+    if is_function:
+        patches.after(_module.TrainingArguments, "__post_init__", calls.note_arguments)
+    else:  # they may precede the import of the trainer's module
+        calls.note_arguments()
     patches.wrap(kind, "__init__", calls.create_trainer)
     patches.wrap(kind, "train", calls.train_base)
     for name in ("evaluate", "predict"):

@@ -19,6 +19,7 @@ import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 from ..protocol.patching.declared import HUGGINGFACE
+from ..protocol.patching.patches import Patches
 
 OPTIONAL_INTERNALS = ("_inner_training_loop", "_load_", "_save_", "_load_optimizer_and_scheduler", "_BaseTrainer")
 
@@ -82,9 +83,23 @@ def _subclass(trainer: Any, base: type) -> Iterator[str]:
     for kind in (each for each in inspect.getmro(trainer.__class__) if each not in base.__mro__):
         known = KNOWN.get(f"{kind.__module__.partition('.')[0]}.{kind.__name__}")
         unknown += [kind] if known is None else []
-        if overridden := sorted(hooks.intersection(vars(kind)).difference(known or ())):
+        if overridden := sorted(hooks.intersection(_members(kind)).difference(known or ())):
             yield f"{kind.__name__} overrides {' and '.join(overridden)}"
     yield from _mutable_state(trainer, unknown)
+
+
+def _members(kind: type) -> dict[str, Any]:
+    """Return the members of a class, without perdure's patches of the methods that it inherits."""
+    members = dict(vars(kind))
+    wrapped = {name: inspect.unwrap(each) for name, each in members.items() if _is_patch(each)}
+    for name, original in wrapped.items():
+        if any(inspect.unwrap(vars(base)[name]) is original for base in kind.__mro__[1:] if name in vars(base)):
+            del members[name]
+    return members
+
+
+def _is_patch(member: object) -> bool:
+    return inspect.isfunction(member) and member.__code__.co_filename == inspect.getfile(Patches)
 
 
 def _callbacks(trainer: Any) -> Iterator[str]:
@@ -103,7 +118,7 @@ def _mutable_state(holder: object, classes: list[type]) -> Iterator[str]:
     used: set[str] = set()
     for kind in classes:
         names.update(name for name, each in vars(kind).items() if name[:2] != "__" and not _code_of(each))
-        for method, each in vars(kind).items():
+        for method, each in _members(kind).items():
             for instruction in (found for code in _code_of(each) for found in _instructions(code)):
                 if method == "__init__":
                     names.update([instruction.argval] if instruction.opname == "STORE_ATTR" else ())

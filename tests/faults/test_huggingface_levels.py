@@ -11,6 +11,7 @@ import pytest
 
 from perdure.protocol.exit_codes import ExitCode
 
+from .. import warm
 from ..integrations.extra_packages import python_path
 from ..warm import WITH_TORCH, WarmPopen, end_templates, run_warm
 from .test_integrations import DEADLINE_S, OFFLINE, PRELOADED, SCRIPTS, Script
@@ -44,14 +45,20 @@ class Unedited(Script):
         return sorted(int(path.name.partition("-")[2]) for path in self.work.glob("out/checkpoint-*"))
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _free_templates():
-    yield
+@pytest.fixture(scope="module")
+def variables(tmp_path_factory):
+    """Yield the variables that the libraries read at import, so that the templates of warm starts need them too."""
+    cache = str(tmp_path_factory.mktemp("cache"))
+    values = {"DS_ACCELERATOR": "cpu", "HF_HOME": cache, "TRITON_CACHE_DIR": cache}
+    values |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(warm, "_first_environ", warm._first_environ | values)
+        yield values
     end_templates()
 
 
 @pytest.fixture
-def script(launch, tmp_path, monkeypatch):
+def script(launch, tmp_path, monkeypatch, variables):
     def make(packages=None, ranks=2, **options):
         paths = [python_path(packages)] if packages else []
         imports = (*paths, *WITH_TORCH, *IMPORTS.get(packages, PRELOADED[:1] if packages else PRELOADED))
@@ -59,8 +66,7 @@ def script(launch, tmp_path, monkeypatch):
         run = Unedited(launch, tmp_path, "huggingface", ranks, options)
         run.command = [sys.executable, str(SCRIPTS / "unedited_trainer.py")]
         run.env |= {"PYTHONPATH": os.pathsep.join([*paths, str(SCRIPTS), str(SCRIPTS / "trainer_site")])}
-        run.env |= {"DS_ACCELERATOR": "cpu", "HF_HOME": str(tmp_path / "cache"), "HF_HUB_DISABLE_TELEMETRY": "1"}
-        run.env |= {"TRITON_CACHE_DIR": str(tmp_path / "cache")}
+        run.env |= variables
         if packages == "trl":
             command = [sys.executable, SCRIPTS / "tiny_language_model.py", tmp_path]
             made = run_warm(command, env=os.environ | run.env)

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from perdure.integrations.huggingface_level import further_state, is_buffering
+from perdure.protocol.patching.patches import Patches
 
 HEAD = """
 class Trainer:
@@ -20,6 +21,7 @@ class Own(Trainer):
 def sign(body="    pass", callbacks=(), **args):
     names = {"torch": torch, "__name__": "script"}
     exec(HEAD + body, names)
+    Patches().before(names["Own"], "train", print)  # as --framework does, whether or not the class defines it
     trainer = names["Own"]()
     trainer.args = SimpleNamespace(**{"gradient_accumulation_steps": 1} | args)
     trainer.callback_handler = SimpleNamespace(callbacks=callbacks)
