@@ -36,8 +36,9 @@ class Program:
         first = "" if self._option == "-c" else self._cwd if self._option else os.path.abspath(self._name)
         if not self._option and not self._is_archive:
             first = os.path.dirname(os.path.realpath(self._name))
-        if self._is_archive or not sys.flags.safe_path:
-            sys.path[: not sys.flags.safe_path] = [first]
+        has_entry = not sys.flags.safe_path or sys.path[0] == self._cwd  # from `python -m`, unless it had -P
+        if self._is_archive or has_entry:
+            sys.path[:has_entry] = [first]
         given = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
         self._roots = [Path(each).resolve() for each in (first, self._cwd, *given)]
         sys.argv = [self._option or self._name, *self._arguments]

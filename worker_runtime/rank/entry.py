@@ -22,6 +22,7 @@ from ..collectives.abort import Hook
 from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
+from ..identity import same_run
 from ..shared import beat_page as beats
 from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
@@ -269,6 +270,7 @@ class _SupervisedCall:
 
     def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
         with scope_of(round) as scope:
+            scope.enter_context(same_run(enter, self._link.warn_once))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept, scope.keep_random = self._kept, self._random.keep
