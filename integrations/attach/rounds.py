@@ -5,7 +5,8 @@ The program was not written for that, so these rules keep it from being worse of
 1. The adapter is attached when the program imports the framework, which may read the program's environment then.
 2. Outside of its training, the program has no timeout, unless the user has set `setup`.
 3. Only the first training is protected. The framework runs later ones unchanged.
-4. Registrations that a process may make only once can be repeated in a later round.
+4. Registrations that a process may make only once can be repeated in a later round. If a repetition
+   still fails before it trains, the next round has new processes.
 """
 
 import os
@@ -14,6 +15,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from ... import declare_own_checkpoints
 from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import PERMANENT, Patches
 from ..common.phases import LONGEST_S
@@ -57,6 +59,10 @@ class _Rounds:
         training = self._training
         try:
             self._program.run(FRAMEWORKS["torchtitan"][0])
+        except Exception:
+            if self._has_run and training is not None and not training.has_trained:
+                declare_own_checkpoints(new_processes=True)  # the script may be unable to run twice in a process
+            raise
         finally:
             self._training = None
             self._pause.close()

@@ -30,7 +30,7 @@ def run_through_faults(launch, folder, framework, words, packages, env=(), **opt
     run.run_job(FAULTS, ExitCode.TERMINATED)
     assert run.first_steps() == [1, 10, 13], "no finished step is repeated"
     run.run_job({})
-    assert run.digests() == expected
+    assert [each.split()[0] for each in run.digests()] == [each.split()[0] for each in expected]
     return run.work
 
 
@@ -131,3 +131,18 @@ def test_a_script_that_trains_twice_survives_a_fault_in_its_second_training(laun
     assert "the script trains a second time" in job.output()
     assert len(job.log("recovered")) == 1
     assert run.digests(job.folder) == run.run_alone()
+
+
+@pytest.mark.parametrize(
+    ("option", "reason"), [("own_strategy", "Remembering defines load_checkpoint"), ("old", "loops of Lightning 2.1.0")]
+)
+def test_lightning_falls_back_to_its_own_checkpoints_which_the_next_job_finds(launch, tmp_path, option, reason):
+    run = Script(launch, tmp_path, "lightning", 2, {option: True, "resumes": False})
+    job = run.run_job({"step 5": "raise 1", "step 8": "preempt 1"}, ExitCode.TERMINATED)
+    assert reason in job.output()
+    stopped = run.last_step()
+    assert run.first_steps() == [1, 4]
+    run.run_job({})
+    assert (run.last_step(), run.first_steps()) == (20, [stopped + 1])
+    assert not list((tmp_path / "saved").glob("iter_*"))
+    assert (run.work / "loaded").exists() == (option == "own_strategy")

@@ -274,7 +274,7 @@ def test_a_state_that_one_rank_cannot_save_falls_back_to_the_frameworks_checkpoi
     run = script("lightning", sparse=True, resumes=False)
     job = run.run_job({"step 13": "raise 1"})
     assert "restarts use the checkpoints of Lightning" in job.output()
-    assert (run.last_step(), run.first_steps()) == (20, [1, 11])
+    assert (run.last_step(), run.first_steps()) == (20, [1, 13])
     assert not list((run.folder / "saved").glob("iter_*"))
 
 

@@ -6,6 +6,7 @@ keeps its connection to W&B, because closing a run waits for all uploads.
 
 import inspect
 import os
+import random
 import secrets
 import sys
 from contextlib import suppress
@@ -121,8 +122,14 @@ def _create_mlflow_run(
     if (name := record.get(key)) is not None and (run := _find_mlflow_run(client, name)) is not None:
         _Process.mlflow_parameters[name] = set(run.data.params)
         client.update_run(name, "RUNNING")
-        return client.get_run(name)
+        run, drawn = client.get_run(name), record.get(f"{key} random")
+        if drawn is not None and drawn[0] == hash(random.getstate()[1]):  # the run's name has used random numbers
+            random.setstate((3, tuple(drawn[1]), random.getstate()[2]))
+        return run
+    before = random.getstate()[1]
     run = original(client, experiment_id, *args, **more)
+    if random.getstate()[1] != before:
+        record.put(f"{key} random", (hash(before), random.getstate()[1]), replace=True)
     record.put(key, run.info.run_id, replace=True)
     return run
 
