@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import StateParts
 from .huggingface_data import TrainerData
+from .huggingface_export import export_entry
 from .huggingface_level import further_state, obstacle_to_restore
 from .huggingface_native import TrainerCheckpoints
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
@@ -168,6 +169,7 @@ class _TrainerAdapter:
         native.is_alone = False
         self._data: TrainerData
         self._buckets: Mapping[str, Any] = {}
+        self._export: dict[str, str] = {}
         self._prepared: Any = None
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the first epoch begins."""
@@ -233,7 +235,7 @@ class _TrainerAdapter:
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
         progress["state"] = json.dumps(dataclasses.asdict(state))
-        return {**self._without_frozen(objects), "trainer": SavedProgress(progress)}
+        return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
 
     def save_natively(self) -> None:
         self._native.save_natively()
@@ -292,6 +294,7 @@ class _TrainerAdapter:
         if prepared is None:
             prepared = original(*args, **kwargs)
             self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
+        self._export = export_entry(self._model())
         self._began = time.monotonic()
         return prepared
 
