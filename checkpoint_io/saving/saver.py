@@ -35,6 +35,7 @@ from ..collective_errors import check_collectives
 from ..format.names import named
 from ..memory_budget import NodeDemand
 from ..settings import CheckpointSettings
+from ..state.engines import refuse_accumulating
 from ..state.flatten import Flat
 from ..state.layout import Layout
 from ..state.round_context import RoundContext
@@ -271,6 +272,8 @@ class Saver:
             asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
         if len(self._steps) >= _STEPS_REMEMBERED:
             del self._steps[next(iter(self._steps))]
+        if not asked.last:
+            refuse_accumulating(state)
         flat = self._flatten(state, context.rank)
         context.compare(step, state)
         try:

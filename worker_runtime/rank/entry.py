@@ -241,6 +241,7 @@ class _SupervisedCall:
                 around.torch.remove()
                 around.waits.remove()
                 around.caches.unwatch()
+                around.leaks.unwatch()
 
     def _rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._around.first_ready()
