@@ -116,18 +116,7 @@ LIGHTNING = {
     for package in ("lightning.pytorch", "pytorch_lightning")
 }
 
-TORCHTITAN = Internals(
-    "perdure.torchtitan",
-    "torchtitan",
-    {
-        "torchtitan.components.checkpoint": members(
-            "CheckpointManager", "_create_checkpoint_id _find_load_step _should_save folder interval"
-        )
-    },
-    _USE_TESTED,
-)
-
-REQUIRED = (CHECKPOINTS, DDP_BUCKETS, HUGGINGFACE, *LIGHTNING.values(), TORCHTITAN)
+REQUIRED = (CHECKPOINTS, DDP_BUCKETS, HUGGINGFACE, *LIGHTNING.values())
 
 _CACHES = Internals(
     "the reset of global caches",
