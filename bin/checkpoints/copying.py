@@ -10,11 +10,12 @@ import shutil
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
 
 import xxhash
+from msgspec.structs import replace
 
 from ...checkpoint_io.directory.catalog import (
     UPLOADED,
@@ -30,10 +31,18 @@ from ...checkpoint_io.directory.object_commit import delete
 from ...checkpoint_io.directory.publish import CommitFailed, publish
 from ...checkpoint_io.format import names
 from ...checkpoint_io.format.bundle import NoBundle, write_bundle
-from ...checkpoint_io.format.directory_key import NoKey, add_keys, read_keys
+from ...checkpoint_io.format.directory_key import NoKey, add_keys, contents_of, is_seal, make_key, read_keys, seal
 from ...checkpoint_io.format.extra_files import read_extra_files, write_extra_files
 from ...checkpoint_io.format.pieces import COMMON
-from ...checkpoint_io.format.sidecar import CHUNK, BadFormat, DataFile, checkpoint_digest, digest_of
+from ...checkpoint_io.format.sidecar import (
+    CHUNK,
+    BadFormat,
+    DataFile,
+    checkpoint_digest,
+    decode_sidecar,
+    digest_of,
+    encode_sidecar,
+)
 from ...checkpoint_io.storage.interface import OpenFile
 from ...checkpoint_io.storage.location import Location, storage
 from ...checkpoint_io.storage.objects import ObjectPath, transfers_at_once
@@ -129,12 +138,14 @@ def copy(source: CommittedSource, to: Location, progress: Progress) -> Location:
 def take_key(source: CommittedSource, to: Location) -> str:
     """Add the source directory's keys to `to` if the checkpoint has sealed values, which need them to be trusted.
 
-    Returns a warning if that fails, otherwise an empty string.
+    An object store holds no keys, so `upload` has sealed the values again. Returns a warning if either cannot be done,
+    otherwise an empty string.
     """
     if not any(sidecar.seal for sidecar in source.sidecars):
         return ""
     try:
-        add_keys(to, read_keys(source.folder.parent))
+        keys = read_keys(source.folder.parent)
+        make_key(to) if isinstance(to, ObjectPath) else add_keys(to, keys)
     except (NoKey, OSError) as error:
         return f"values of the program's own classes need trust=True in the copy: {error}"
     return ""
@@ -174,9 +185,11 @@ def upload(source: CommittedSource, to: ObjectPath, progress: Progress) -> Objec
     try:
         for name, file in source.data_files():
             (folder / name).upload(verified_chunks(source.folder / name, file, progress), file.size, is_new=True)
+        digests: list[bytes] = []
         for name, content in source.sidecar_files():
-            (folder / name).write(content)
-        order = CommitOrder(save, manifest.world_size, bytes.fromhex(manifest.digest))
+            (folder / name).write(content := sealed_for(to, content, source.folder.parent))
+            digests.append(digest_of(content))
+        order = CommitOrder(save, manifest.world_size, checkpoint_digest(digests))
         if publish(to, order, created=manifest.created).save != save:
             raise CopyError(f"another process has written {final} meanwhile; choose another directory")
     except BaseException as error:
@@ -189,6 +202,15 @@ def upload(source: CommittedSource, to: ObjectPath, progress: Progress) -> Objec
             raise CopyError(f"the copy failed and {outcome}: {error}") from error
         raise
     return final
+
+
+def sealed_for(to: ObjectPath, content: bytes, origin: Location) -> bytes:
+    """Return a sidecar with the seal of `to`, if it has a valid one of `origin`, whose key other hosts may lack."""
+    sidecar = decode_sidecar(content)
+    with suppress(NoKey):  # `take_key` reports that
+        if sidecar.seal and is_seal(read_keys(origin), about := contents_of(sidecar), sidecar.seal):
+            return encode_sidecar(replace(sidecar, seal=seal(make_key(to), about)))
+    return content
 
 
 def verified_chunks(path: Location, file: DataFile, progress: Progress) -> Iterator[bytes]:

@@ -26,7 +26,6 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.files import delete_tree, rename_durably
-from ..directory.layout import files_of
 from ..directory.publish import publish
 from ..drop_in_reports import await_drop_ins, awaiting, note_progress, report, track
 from ..format.names import DCP_METADATA, MANIFEST, committed_name
@@ -118,7 +117,7 @@ class _Group:
         _ProcessState.epochs.add((self.of.ranks, epoch))
         return epoch
 
-    def report(self, save: SaveId, published: "Future[Manifest | None]") -> None:
+    def report(self, save: SaveId, published: "Future[Manifest]") -> None:
         if save in self.unreported:
             self.unreported.discard(save)
             error = published.exception()
@@ -394,7 +393,7 @@ def _load_as_torch(
     folder = folder_to_load(checkpoint_id, storage_reader)
     partial = allows_partial_load(planner)
     group = group_of(process_group, no_dist=no_dist)
-    published.load_from(files_of(folder), state_dict, group.rank, group.world_size, trust=trust, partial=partial)
+    published.load_from(folder, state_dict, group.rank, group.world_size, trust=trust, partial=partial)
 
 
 def _refuse_folder(final: Location, replaces: bool) -> None:
@@ -447,13 +446,14 @@ def _drop_groups() -> None:
         group.committer.close()
 
 
-def _forward_result(
-    published: "Future[Manifest | None]", done: _Saved, final: Location, save: SaveId, rank: int
-) -> None:
+def _forward_result(published: "Future[Manifest]", done: _Saved, final: Location, save: SaveId, rank: int) -> None:
     error = published.exception()
     if error is None:
         try:
-            done.set_result((final / DCP_METADATA).read_bytes())
+            if isinstance(final, ObjectPath):
+                done.set_result(drop_in_objects.verified_metadata(final, published.result()))
+            else:
+                done.set_result((final / DCP_METADATA).read_bytes())
         except OSError as unreadable:
             done.set_exception(unreadable)
         return

@@ -1,5 +1,6 @@
 """What the drop-in `save` does in an object store, where it cannot rename. `directory/layout.py` shows the objects."""
 
+import errno
 from contextlib import suppress
 from time import time
 
@@ -8,7 +9,7 @@ from ..directory.commit_files import CommitFailed
 from ..directory.layout import data_folder, data_folder_save, read_commit
 from ..directory.object_commit import commit
 from ..format.names import DCP_METADATA, MANIFEST, sidecar_name
-from ..format.sidecar import Manifest
+from ..format.sidecar import Manifest, digest_of
 from ..storage.objects import ObjectPath
 from .store_commit import NotPublished
 
@@ -39,6 +40,14 @@ def commit_and_sweep(final: ObjectPath, order: CommitOrder, abandoned_s: float) 
             if data_folder_save(folder, -1) is not None and modified < changed.get(MANIFEST, 0.0) - abandoned_s:
                 (final / folder).delete()
     return manifest
+
+
+def verified_metadata(final: ObjectPath, manifest: Manifest) -> bytes:
+    """Return the `.metadata` that this job has committed. It is a pickle, and others may write to the bucket."""
+    path = data_folder(final, manifest.save) / DCP_METADATA
+    if digest_of(data := path.read_bytes()).hex() != manifest.metadata:
+        raise OSError(errno.EIO, f"{path} has been changed since its commit; check who may write to the bucket")
+    return data
 
 
 def discard(final: ObjectPath, save: SaveId) -> None:

@@ -43,7 +43,7 @@ def load(
     """The form `load(path, state)` of `drop_in.load`, which documents the arguments, the result and the errors."""
     folder = _folder(location_of(path), step)
     if rank is not None:
-        return load_from(folder, state, rank, _saving_world(folder, rank), trust=trust)
+        return load_from(folder, state, rank, _saving_world(files_of(folder), rank), trust=trust)
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if is_distributed() else (0, 1)
     return load_from(folder, state, rank, world_size, trust=trust)
 
@@ -51,7 +51,8 @@ def load(
 def load_from(
     folder: Location, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
 ) -> int | None:
-    """Fill `state` from the checkpoint in `folder`, as `rank` of `world_size`. For `partial`, see `restore`."""
+    """Fill `state` from the checkpoint called `folder`, as `rank` of `world_size`. For `partial`, see `restore`."""
+    folder = files_of(folder)
     if not (folder / MANIFEST).exists() and is_foreign(folder):
         step = committed_step(folder.name)
         try:
@@ -93,7 +94,7 @@ def read_back(
     Example:
         weights = perdure.checkpoint_io.read_back("/shared/run", step=100)["model"]
     """
-    folder = _folder(location_of(path), step)
+    folder = files_of(_folder(location_of(path), step))
     where = ShardLocations(named=folder)
     if rank is not None:
         where = ShardLocations(rank=rank, world_size=_saving_world(folder, rank), named=folder)
@@ -148,11 +149,11 @@ def _saving_world(folder: Location, rank: int) -> int:
 
 
 def _folder(path: Location, step: int | None) -> Location:
-    """Return the directory with the files of the checkpoint that `path` and `step` select."""
+    """Return the name of the checkpoint that `path` and `step` select."""
     if (path / MANIFEST).exists() or is_foreign(path):
         if step is not None and path.name != committed_name(step):
             raise FileNotFoundError(f"{path} is a single checkpoint, and is not {committed_name(step)}")
-        return files_of(path)
+        return path
     if step is None:
         step = newest_usable(path)
     if (
@@ -167,7 +168,7 @@ def _folder(path: Location, step: int | None) -> Location:
     folder = path / committed_name(step)
     if not (folder / MANIFEST).exists() and not is_foreign(folder):
         raise FileNotFoundError(f"{folder} is not a complete checkpoint: it has neither {MANIFEST} nor DCP's .metadata")
-    return files_of(folder)
+    return folder
 
 
 def _resume_from(folder: Location) -> Resume:

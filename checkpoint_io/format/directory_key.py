@@ -142,9 +142,8 @@ def make_key(folder: Location) -> bytes:
     return read_keys(folder)[0]
 
 
-def add_keys(folder: Location, keys: Iterable[bytes]) -> None:
+def add_keys(folder: Path, keys: Iterable[bytes]) -> None:
     """From now on, trust pickled values in `folder` that were authenticated with these keys. Raises NoKey, OSError."""
-    folder = _key_directory(folder)
     make_key(folder)
     known = read_keys(folder)
     more = [key for key in dict.fromkeys(keys) if key not in known]

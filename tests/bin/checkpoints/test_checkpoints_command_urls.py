@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import sys
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import torch.distributed.checkpoint as dcp
 from perdure.checkpoint_io import async_save, load, read_back
 from perdure.checkpoint_io import save as drop_in_save
 from perdure.checkpoint_io.api import drop_in
+from perdure.checkpoint_io.format.directory_key import make_key
 
 from ...checkpoint_io.ranks import run_ranks
 from ...checkpoint_io.sample_checkpoints import flip_bit
@@ -107,6 +109,36 @@ def test_a_save_replaces_a_checkpoint_only_when_it_is_complete(s3, capsys):
         drop_in_save(state, checkpoint_id=f"{s3.url}/model")
     with pytest.raises(FileExistsError, match="overwrite=False"):
         drop_in_save(state, storage_writer=dcp.FileSystemWriter(url, overwrite=False))
+
+
+class Planted:
+    def __reduce__(self):
+        return pytest.fail, ("the planted pickle has run",)
+
+
+def test_the_result_of_a_save_does_not_run_a_planted_pickle(s3):
+    held = s3.proxy.hold("GET", r"/\.metadata")
+    future = async_save({"w": torch.zeros(1)}, checkpoint_id=f"{s3.url}/latest")
+    held.wait()
+    for key in s3.keys("latest"):
+        if key.endswith(".metadata"):
+            s3.put(key, pickle.dumps(Planted()))
+    held.release()
+    with pytest.raises(OSError, match="has been changed since its commit"):
+        future.result()
+
+
+def test_other_hosts_with_the_signing_key_trust_a_copy(s3, capsys, tmp_path, monkeypatch):
+    drop_in_save({"options": Options()}, checkpoint_id=tmp_path / "run" / "iter_0000000")
+    monkeypatch.setenv("PERDURE_SIGNING_KEY", "the key of all pods")
+    assert call(capsys, "copy", "--save", tmp_path / "run", "--step", 0, f"{s3.url}/own")[::2] == (0, "")
+    (tmp_path / "run" / f".perdure-key-{os.geteuid()}").unlink()
+    make_key(tmp_path / "run")  # the seal is now a stranger's
+    assert call(capsys, "copy", "--save", tmp_path / "run", "--step", 0, f"{s3.url}/other")[0] == 0
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another host"))
+    assert type(read_back(f"{s3.url}/own")["options"]) is Options
+    with pytest.raises(PermissionError, match="trust=True"):
+        read_back(f"{s3.url}/other")
 
 
 SHARDED = """
