@@ -5,14 +5,15 @@ the rename in a directory, it is idempotent, and may run in several processes at
 
 A deletion must not remove the record of a checkpoint that has just taken the name, but stores offer no conditional
 deletion. So it first replaces the record, conditionally, by a notice, which hides the checkpoint. A commit waits until
-such a notice is gone. If the deleting process is killed, the next sweep finishes its work.
+such a notice is gone. If the deleting process is killed, the next sweep finishes its work. If it is only slow, the
+commit replaces the notice, so the deletion reads the record again before it removes it. A checkpoint that still loses
+its record keeps its files, and the next job commits it again.
 """
 
 import errno
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.host.directory_trial import TRIAL
@@ -28,7 +29,7 @@ from .quarantined import QUARANTINED, QUARANTINED_KEPT
 
 ATTEMPTS = 5
 DELETION_S = 10.0
-"""How long a commit waits for a deletion of the same name, which needs three requests."""
+"""How long a commit waits for a deletion of the same name, which needs a few requests."""
 POLL_S = 0.2
 _NOTICE_BYTES = 64
 """The notice of a deletion is shorter than this, and a manifest is longer."""
@@ -158,8 +159,10 @@ def delete(name: ObjectPath, save: SaveId, guard: Callable[[], None] = unguarded
     guard()
     if has_name:
         # Without a sidecar, no later job takes the folder for a checkpoint that only awaits its commit.
-        name.unlink_all([DCP_METADATA, f"{folder.name}/{sidecar_name(0)}"])
-        (name / MANIFEST).unlink()
+        (folder / sidecar_name(0)).unlink()
+        for key in (DCP_METADATA, MANIFEST):
+            if read_commit(name).data == notice:
+                (name / key).unlink()
     _delete_folder(folder)
     return has_name
 
@@ -174,19 +177,13 @@ def _delete_folder(folder: ObjectPath) -> None:
 
 
 def delete_uncommitted(root: ObjectPath, is_unwanted: Callable[[SaveId], bool], guard: Callable[[], None]) -> None:
-    """Delete the unwanted checkpoints that have never been committed. Raises OSError."""
+    """Delete the unwanted checkpoints whose commit has never begun. Raises OSError."""
     for step, keys in files_by_step(root).items():
-        name = root / committed_name(step)
-        folders = {key.partition("/")[0] for key in keys if "/" in key}
-        if len(folders) == 1 and MANIFEST in keys:
-            continue
-        manifest = (record := read_commit(name)).manifest
-        for save in filter(None, map(partial(data_folder_save, step=step), folders)):
-            folder = data_folder(name, save)
-            is_marked = any(f"{folder.name}/{marker}" in keys for marker in (KEPT, REPLACED))
-            if is_unwanted(save) and not (is_marked or record.is_damaged or (manifest and manifest.save == save)):
+        for folder in {key.partition("/")[0] for key in keys if "/" in key}:
+            save = data_folder_save(folder, step)
+            if save is not None and is_unwanted(save) and f"{folder}/{MANIFEST}" not in keys:
                 guard()
-                _delete_folder(folder)
+                _delete_folder(root / committed_name(step) / folder)
 
 
 def sweep_objects(root: ObjectPath) -> None:

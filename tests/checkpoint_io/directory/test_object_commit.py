@@ -169,6 +169,22 @@ def test_a_deletion_does_not_remove_the_checkpoint_that_takes_the_name(s3, root,
     assert (deletion.result(), listed(root)) == ([], {SECOND: ("published", True)})
 
 
+def test_a_slow_deletion_does_not_remove_the_record_that_has_replaced_its_notice(s3, root, upload, monkeypatch):
+    monkeypatch.setattr(object_commit, "DELETION_S", 0.0)
+    commit(root, upload(FIRST))
+    order, held = upload(SECOND), s3.proxy.hold("POST|DELETE", times=1)
+    with ThreadPoolExecutor() as pool:
+        deletion = pool.submit(prune, root, FIRST, Tier.DURABLE, warn=pytest.fail)
+        held.wait()
+        commit(root, order)
+        held.release()
+    assert (deletion.result(), listed(root)) == ([], {SECOND: ("published", True)})
+    assert b"b-0/__0_0" in s3.get("run/iter_0000010/.metadata")
+    s3.delete("run/iter_0000010/manifest.json")
+    carry_out_sweep(Sweep(0xB, Tier.DURABLE, ()), begin(root))
+    assert commit(root, order) == SECOND, "its files outlast the loss of the record"
+
+
 def test_a_sweep_finishes_an_interrupted_commit_and_deletion(s3, root, upload, monkeypatch):
     commit(root, upload(FIRST))
     order = upload(LATER)
