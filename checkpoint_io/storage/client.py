@@ -114,7 +114,8 @@ def _translated(error: BaseException, url: str) -> OSError:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), url)
     if kind in ("AlreadyExistsError", "PreconditionError"):
         return FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), url)
-    if kind in ("PermissionDeniedError", "UnauthenticatedError") or status in ("401", "403") or "Token" in code:
+    is_expired = "Token" in code or (status == "400" and not code)  # the reply to a HEAD request has no code
+    if kind in ("PermissionDeniedError", "UnauthenticatedError") or status in ("401", "403") or is_expired:
         return StoreError(errno.EKEYREJECTED, f"{answer}; {_REFUSED}", url)
     if status == "501" or kind in ("NotImplementedError", "NotSupportedError"):
         return StoreError(errno.EOPNOTSUPP, "the store does not support this request", url)

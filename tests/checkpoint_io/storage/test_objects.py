@@ -158,6 +158,12 @@ def test_renewed_credentials_are_read_from_the_profile(s3, root, monkeypatch, tm
     with pytest.raises(OSError, match="ExpiredToken") as expired:
         (root / "file").read_bytes()
     assert raised.value.errno == expired.value.errno == errno.EKEYREJECTED in TRANSIENT
+    (root / "file").stat()
+    file.write_text(file.read_text().replace(KEY, "renewed"))
+    s3.proxy.refuse("ExpiredToken", "HEAD", times=1)  # that reply has no body, and an upload begins with such a request
+    for status in ("400", "403"):
+        with pytest.raises(OSError, match=status):
+            (root / "file").stat()
 
 
 @pytest.mark.parametrize("url", ["gs://bucket/run", "az://container/run"])
