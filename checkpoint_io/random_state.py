@@ -24,7 +24,8 @@ RandomSnapshot = tuple[Any, ...]
 """The states of the `BASIC` streams, and from format 2 on a dict with the other streams and the world size. A
 checkpoint stores it as one value."""
 
-FORMAT = 2
+FORMAT = 3
+"""Format 2 had NumPy's arrays in place of lists."""
 BASIC = ("python", "numpy", "torch", "cuda")
 MEGATRON = "megatron.core.tensor_parallel.random"
 
@@ -73,7 +74,7 @@ def snapshot_of(streams: Mapping[str, Any]) -> RandomSnapshot:
 def streams_of(snapshot: RandomSnapshot) -> Streams:
     streams = {name: state for name, state in zip(BASIC, snapshot, strict=False) if state is not None}
     for more in snapshot[len(BASIC) :]:
-        if more["format"] != FORMAT:
+        if more["format"] not in (2, FORMAT):
             raise ValueError(f"the random state has format {more['format']}, not {FORMAT}: upgrade perdure")
         streams |= more["streams"]
     return {name: with_arrays(state) if name == "numpy" else state for name, state in streams.items()}
@@ -88,7 +89,7 @@ def without_arrays(value: Any) -> Any:
 
 
 def with_arrays(value: Any) -> Any:
-    """Undo `without_arrays`. Earlier releases saved the arrays themselves."""
+    """Undo `without_arrays`. Arrays, as in earlier formats, are kept."""
     return _map_states(value, _as_array)
 
 

@@ -7,7 +7,8 @@ from ...checkpoint_io.random_state import Streams, streams_of, with_arrays, with
 from .dealing import Division
 from .replay import Recording
 
-FORMAT = 2
+FORMAT = 3
+"""Format 2 had NumPy's arrays in place of lists, and empty bytes in place of None."""
 
 Method = Literal["indices", "batches", "own", "none"]
 """How a position is reached: by skipping indices, by loading the batches again, or by the loader's `load_state_dict`.
@@ -84,7 +85,7 @@ class Position:
 
 
 _RECORDS = {"shape": LoaderShape, "division": Division, "recording": Recording, "deal": Deal}
-_GENERATORS = ("start", "start_workers", "recording", "generators", "workers", "refetch")
+_GENERATORS = ("start", "start_workers", "recording", "deal", "generators", "workers", "refetch")
 """The fields that hold states of generators."""
 
 
@@ -97,7 +98,7 @@ def encoded(position: Position) -> dict[str, Any]:
 
 def decoded(saved: dict[str, Any]) -> Position:
     values = dict(saved)
-    if (version := values.pop("format")) != FORMAT:
+    if (version := values.pop("format")) not in (2, FORMAT):
         raise ValueError(f"the loader's position has format {version}, not {FORMAT}: upgrade perdure")
     values |= {name: with_arrays(values[name]) for name in _GENERATORS if name in values}
     values |= {name: values[name] and kind(*values[name]) for name, kind in _RECORDS.items()}
