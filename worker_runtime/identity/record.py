@@ -1,23 +1,23 @@
 """Stores the values that a training chooses once, such as a logger's version or a tracker's run ID.
 
 Each value is a small file that the first rank to ask creates, so ranks agree without communicating. The files of one
-run are in a directory below `save`, or below the run directory if `save` is not a file system. A job takes over the
-latest run of its training if that job has begun it, as after a requeue, or if there is a checkpoint to continue from.
-Any other job begins a new run.
+run are in a directory below `save`, or without it below the run directory. A job takes over the latest run of its
+training if that job has begun it, as after a requeue, or if there is a checkpoint to continue from. Any other job
+begins a new run.
 """
 
 import hashlib
 import json
 import os
-import shutil
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import datetime
+from fnmatch import filter as matching
 from functools import cached_property
-from pathlib import Path
 from typing import Any, TypeVar
 
+from ...checkpoint_io.restore.outages import patiently
+from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.patching.patches import PERMANENT
 from ...protocol.training import ID_BITS, NO_ID, training_id_of
@@ -57,7 +57,7 @@ class RunRecord:
         """Return the run's value for `key`, or None."""
         if key not in self._values:
             try:
-                stored = json.loads(self._path(key).read_bytes())
+                stored = json.loads(self._patiently(lambda: self._path(key).read_bytes()))
                 if stored["format"] != FORMAT:
                     raise ValueError(f"format {stored['format']} needs a newer perdure")
                 self._values[key] = stored["value"]
@@ -69,31 +69,31 @@ class RunRecord:
 
     def put(self, key: str, value: T, *, replace: bool = False) -> T:
         """Store `value` and return it. Unless `replace` is set, a value that another rank has stored first wins."""
+        data, is_first = json.dumps({"format": FORMAT, "key": key, "value": value}).encode() + b"\n", True
         try:
-            path = self._path(key)
-            self._create_directory()
-            partial = path.with_suffix(f".{self.rank}")
-            with open(partial, "w") as file:
-                print(json.dumps({"format": FORMAT, "key": key, "value": value}), file=file, flush=True)
-                os.fsync(file)
-            is_first = _publish(partial, path, replace=replace)
+            self._patiently(self._create_directory)
+            self._patiently(lambda: storage(self._path(key)).write(data, replace=replace))
+        except FileExistsError:
+            is_first = False
         except OSError as error:
             self._warn_of(error)
-            is_first = True
         if is_first or self.get(key) is None:
             self._values[key] = value
         return self._values[key]
 
-    def _path(self, key: str) -> Path:
+    def _patiently(self, request: Callable[[], T]) -> T:
+        return patiently(request, self._enter.settings.save_timeout)
+
+    def _path(self, key: str) -> Location:
         return self._directory / f"{_digest(key)}.json"
 
     @cached_property
-    def _directory(self) -> Path:
+    def _directory(self) -> Location:
         enter, save = self._enter, self._enter.settings.save
-        home = Path(save if save and "://" not in save else os.environ.get("PERDURE_RUN_DIR", "."))
+        home = location_of(save or os.environ.get("PERDURE_RUN_DIR", "."))
         training, job = f"function{enter.function}-{training_id_of(enter.epoch):08x}", _digest(enter.job)
-        latest = max(home.glob(f"{DIRECTORY}/{training}-*"), default=None)
-        has_checkpoint = enter.resume is not None or (bool(save) and any(home.glob(".perdure-framework-*.json")))
+        latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
+        has_checkpoint = enter.resume is not None or bool(save and _entries(home, ".perdure-framework-*.json"))
         if latest is not None and (has_checkpoint or latest.name.endswith(job)):
             return latest
         return home / DIRECTORY / f"{training}-{enter.epoch:016x}-{job}"
@@ -102,28 +102,20 @@ class RunRecord:
         """Create the run's directory, and delete those of earlier runs."""
         directory = self._directory
         if not directory.exists():
-            directory.mkdir(parents=True, exist_ok=True)
-            for each in set(directory.parent.glob(f"function{self._enter.function}-*")) - {directory}:
-                shutil.rmtree(each, ignore_errors=True)
+            storage(directory).make()
+            for each in set(_entries(directory.parent, f"function{self._enter.function}-*")) - {directory}:
+                storage(each).delete()
 
     def _warn_of(self, error: Exception) -> None:
         reason = getattr(error, "strerror", None) or error
         self._warn(f"cannot use {DIRECTORY} ({reason}), so a restart may log to another directory or tracker run")
 
 
-def _publish(partial: Path, path: Path, *, replace: bool) -> bool:
-    """Give a finished file its name. Returns False if the name is taken."""
+def _entries(directory: Location, pattern: str) -> list[Location]:
     try:
-        if not replace:
-            with suppress(PermissionError, NotImplementedError):  # the file system has no hard links
-                os.link(partial, path)
-                return True
-        partial.replace(path)
-    except FileExistsError:
-        return False
-    finally:
-        partial.unlink(missing_ok=True)
-    return True
+        return [directory / name for name in matching(storage(directory).names(), pattern)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
 
 
 def _digest(text: str) -> str:
