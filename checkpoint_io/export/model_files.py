@@ -6,7 +6,7 @@ An integration can describe its model in the top-level entry `DESCRIPTION`; see 
 import json
 from collections import Counter
 from collections.abc import Iterable
-from math import inf
+from math import inf, prod
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -15,8 +15,9 @@ import torch
 from ...protocol.host.text import counted
 from ..format.names import named
 from ..format.sidecar import CHUNK
+from ..state.engines import WHOLE_SHAPES
 from .safetensors_files import Exported, divide
-from .selection import MODEL, ExportError, Selection, select
+from .selection import MODEL, Contents, ExportError, Selection, engines, select
 from .sources import Source
 
 DESCRIPTION = "perdure_export"
@@ -65,7 +66,7 @@ def plan_export(source: Source, entry: str | None, dtype: str | None, shard_byte
     """
     contents = source.contents()
     selection = select(contents, entry)
-    is_described = selection.entry == MODEL and DESCRIPTION in contents.values
+    is_described = selection.entry in (MODEL, f"{MODEL}.module") and DESCRIPTION in contents.values
     description = _decoded(source.text(DESCRIPTION)) if is_described else Description()
     if objection := description.objection or _missing(description, selection):
         if entry is None:
@@ -73,9 +74,10 @@ def plan_export(source: Source, entry: str | None, dtype: str | None, shard_byte
         description = Description()
     names = _final_names(selection, description)
     wanted: torch.dtype | None = getattr(torch, dtype) if dtype else None
+    shapes = _partitioned(source, contents)
     tensors = [
-        Exported(names[name], wanted if wanted and _is_converted(saved.dtype) else saved.dtype, saved)
-        for name, saved in source.prepare(names).items()
+        Exported(names[name], shapes.get(name, saved.shape), _exported_dtype(saved.dtype, wanted), saved)
+        for name, saved in source.prepare(names, {name: prod(shape) for name, shape in shapes.items()}).items()
     ]
     # Other buffers need the rest of a shard's memory. With this size, at most about a quarter is read twice.
     batch_bytes = max(CHUNK, min(shard_bytes // 3, 4 * CHUNK * source.world_size))
@@ -119,8 +121,18 @@ def _final_names(selection: Selection, description: Description) -> dict[str, st
     return names
 
 
-def _is_converted(dtype: torch.dtype) -> bool:
-    return dtype.is_floating_point and dtype.itemsize > 1
+def _partitioned(source: Source, contents: Contents) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the parameters of which each rank has saved a flat partition, as under ZeRO-3."""
+    shapes: dict[str, tuple[int, ...]] = {}
+    for prefix in ("".join(f"{key}." for key in engine) for engine in engines(contents)):
+        if (entry := prefix + WHOLE_SHAPES) not in contents.values:
+            raise ExportError(f"the checkpoint lacks {entry!r}, so the shapes of the engine's parameters are unknown")
+        shapes |= {f"{prefix}module.{name}": tuple(shape) for name, shape in json.loads(source.text(entry)).items()}
+    return shapes
+
+
+def _exported_dtype(saved: torch.dtype, wanted: torch.dtype | None) -> torch.dtype:
+    return wanted if wanted and saved.is_floating_point and saved.itemsize > 1 else saved
 
 
 def _shard_name(number: int, count: int, is_adapter: bool) -> str:

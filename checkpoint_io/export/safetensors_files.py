@@ -36,9 +36,10 @@ _RUN = 1 << 18
 
 
 class Exported(NamedTuple):
-    """A saved tensor with its name and dtype in the export."""
+    """A saved tensor with its name, shape and dtype in the export."""
 
     name: str
+    shape: tuple[int, ...]
     dtype: torch.dtype
     saved: SavedTensor
 
@@ -59,7 +60,7 @@ class TensorFile:
         header: dict[str, object] = {"__metadata__": {"format": "pt"}}
         at = 0
         for each in self.tensors:
-            header[each.name] = {"dtype": each.code, "shape": each.saved.shape, "data_offsets": [at, at + each.nbytes]}
+            header[each.name] = {"dtype": each.code, "shape": each.shape, "data_offsets": [at, at + each.nbytes]}
             at += each.nbytes
         text = json.dumps(header, separators=(",", ":")).encode()
         text += b" " * (-len(text) % 8)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from ..format.names import named
 from ..format.structure import RECIPE
+from ..state.engines import LAYOUT
 
 KeyPath = tuple[str | int, ...]
 
@@ -51,7 +52,8 @@ def select(contents: Contents, entry: str | None) -> Selection:
     candidates = _candidates(contents)
     if entry is None:
         entry = _guess(contents, candidates)
-    entry = entry.strip(".")
+    if (entry := entry.strip(".")) in map(_dotted, engines(contents)):
+        entry = f"{entry}.module".lstrip(".")
     tensors = _inside(contents.tensors, entry)
     if not entry and contents.pieces:
         tensors = {name: path for name, path in tensors.items() if name in contents.pieces}
@@ -80,9 +82,15 @@ def _inside(paths: Mapping[str, KeyPath], entry: str) -> dict[str, KeyPath]:
     return {name: path for name, path in paths.items() if len(path) == 1 and not _MEGATRON_OPTIMIZER.match(name)}
 
 
+def engines(contents: Contents) -> list[KeyPath]:
+    """Return the entries that are DeepSpeed engines. The model is in their entry `module`."""
+    return [path[:-1] for path in contents.values.values() if path[-1] == LAYOUT]
+
+
 def _optimizers(contents: Contents) -> set[KeyPath]:
     paths = (*contents.values.values(), *contents.tensors.values())
-    return {path[:at] for path in paths for at, key in enumerate(path) if str(key).startswith("param_groups")}
+    plain = {path[:at] for path in paths for at, key in enumerate(path) if str(key).startswith("param_groups")}
+    return plain | {(*engine, part) for engine in engines(contents) for part in ("optimizer", "scheduler")}
 
 
 def _candidates(contents: Contents) -> list[str]:
@@ -95,7 +103,8 @@ def _candidates(contents: Contents) -> list[str]:
 def _guess(contents: Contents, candidates: list[str]) -> str:
     if contents.pieces:
         return ""
-    if _inside(contents.tensors, MODEL) and all(path[:1] != (MODEL,) for path in _optimizers(contents)):
+    is_plain = all(path[:1] != (MODEL,) for path in _optimizers(contents))
+    if _inside(contents.tensors, MODEL) and (is_plain or (MODEL,) in engines(contents)):
         return MODEL
     usual = ([each for each in candidates if each.rpartition(".")[2] == key] for key in _USUAL_KEYS)
     found = next(filter(None, usual), candidates)

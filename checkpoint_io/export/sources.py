@@ -2,15 +2,18 @@
 
 A *unit* is what ranks may have saved in several versions: a plain tensor, or one chunk of a sharded tensor. All
 versions of a unit must have the same checksum, because nothing shows how different ones would combine. The exception is
-the statistics of BatchNorm, of which DistributedDataParallel itself uses those of rank 0.
+the statistics of BatchNorm, of which DistributedDataParallel itself uses those of rank 0. And the versions of a
+parameter that ZeRO-3 has partitioned are its consecutive parts, of which the last are padded.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, cast
 
 import torch
+from msgspec.structs import replace
 from torch.distributed.checkpoint import metadata, planner, planner_helpers
 
 from ...protocol.checkpoints import Resume
@@ -49,8 +52,11 @@ class Source(Protocol):
         """Return a value that is a string."""
         ...
 
-    def prepare(self, names: Collection[str]) -> dict[str, SavedTensor]:
-        """Find the data of these tensors, and describe them."""
+    def prepare(self, names: Collection[str], partitioned: Mapping[str, int]) -> dict[str, SavedTensor]:
+        """Find the data of these tensors, and describe them.
+
+        partitioned: the number of elements of each tensor whose ranks hold flat partitions. It is read as a vector.
+        """
         ...
 
     def fill(self, blocks: Sequence[RequiredTensor]) -> None:
@@ -116,9 +122,12 @@ class VerifiedSource:
         except (BadShard, NotData, NoValue) as error:
             raise ExportError(f"{name!r} cannot be read from the checkpoint: {error}") from error
 
-    def prepare(self, names: Collection[str]) -> dict[str, SavedTensor]:
+    def prepare(self, names: Collection[str], partitioned: Mapping[str, int]) -> dict[str, SavedTensor]:
         differing: set[str] = set()
         for (name, _), unit in self._units(names).items():
+            if name in partitioned:
+                self._chunks[name] = self._partitions(name, unit, partitioned[name])
+                continue
             whole, is_asked = _whole_name(name), self._rank in unit.digests
             found = unit.written_for(cast("int", self._rank) if is_asked else min(unit.digests))
             if not (is_asked or whole.endswith(_STATISTICS) or self._agrees(unit)):
@@ -135,6 +144,18 @@ class VerifiedSource:
         if lost := [name for name in names if name not in forms]:
             raise ExportError(f"{named(lost)}: the checkpoint lacks the data")
         return {name: SavedTensor(name, shape, dtype_of(dtype)) for name in names for shape, dtype in forms[name]}
+
+    def _partitions(self, name: str, unit: _Unit, elements: int) -> list[tuple[int, Item]]:
+        size, chunks = -(-elements // self.world_size), list[tuple[int, Item]]()
+        for rank in range(self.world_size):
+            found = unit.written_for(rank) if rank in unit.digests else None
+            if found is None or found[1].sizes != (size,):
+                raise ExportError(
+                    f"{name!r} is not partitioned among all {self.world_size} ranks, as with tensor or expert "
+                    "parallelism; save the model with the engine's save_16bit_model instead"
+                )
+            chunks.append((found[0], replace(found[1], shape=(elements,), offsets=(rank * size,))))
+        return chunks
 
     def _units(self, names: Collection[str]) -> dict[tuple[str, object], _Unit]:
         units: dict[tuple[str, object], _Unit] = {}
@@ -163,11 +184,14 @@ class VerifiedSource:
         return item.sizes, item.dtype, box.volume and digest_of(view_of(data))
 
     def fill(self, blocks: Sequence[RequiredTensor]) -> None:
-        reads: dict[int, list[ChunkRead]] = {}
+        # Equal partitions may be saved once, and one pass cannot read the same bytes twice.
+        passes, uses = dict[int, dict[int, list[ChunkRead]]](), Counter[tuple[int, int, int]]()
         for block in blocks:
             for rank, read in self._reads_of(block):
-                reads.setdefault(rank, []).append(read)
-        self._read(reads)
+                uses[place := (rank, read.item.file, read.item.at)] += 1
+                passes.setdefault(uses[place], {}).setdefault(rank, []).append(read)
+        for reads in passes.values():
+            self._read(reads)
 
     def _reads_of(self, block: RequiredTensor) -> list[tuple[int, ChunkRead]]:
         reads = [
@@ -219,7 +243,7 @@ class TorchSource:
     def text(self, name: str) -> str:
         raise ExportError(f"{name!r} is an entry of perdure, but torch has written this checkpoint")
 
-    def prepare(self, names: Collection[str]) -> dict[str, SavedTensor]:
+    def prepare(self, names: Collection[str], partitioned: Mapping[str, int]) -> dict[str, SavedTensor]:
         saved = self._saved
         return {name: SavedTensor(name, tuple(saved[name].size), saved[name].properties.dtype) for name in names}
 

@@ -8,6 +8,7 @@ its own state dict, and the optimizer inside that lacks the master weights. So:
 - A feature whose state is not known to be complete here is refused.
 """
 
+import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -22,6 +23,8 @@ from .in_place import CannotUpdate
 from .kinds import OptionalState, UnsavableState, objects_in
 
 LAYOUT = "deepspeed_engine_v1"
+WHOLE_SHAPES = "whole_shapes"
+"""The entry with the shapes of the parameters that ZeRO-3 has partitioned, as JSON. Only an export reads it."""
 OPTIONAL_INTERNALS = ("_config", "_is_gradient_accumulation_boundary", "_unmanaged_backward_count")
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
@@ -99,9 +102,13 @@ class EngineState:
 
     def state_dict(self) -> dict[str, Any]:
         engine, members = self._engine, members_of(self._engine)
+        module = engine.module.state_dict(keep_vars=True)
         state = {
             LAYOUT: self._layout(),
-            "module": {key: _stored(each) for key, each in engine.module.state_dict(keep_vars=True).items()},
+            WHOLE_SHAPES: json.dumps(
+                {key: each.ds_shape for key, each in module.items() if hasattr(each, "ds_tensor")}
+            ),
+            "module": {key: _stored(each) for key, each in module.items()},
             "counters": {name: getattr(engine, name) for name in _COUNTERS},
             "is_accumulating": _is_accumulating(engine),
             **{role: each.state_dict() for role, each in self._small_parts().items()},

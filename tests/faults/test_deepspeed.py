@@ -90,3 +90,44 @@ def test_what_cannot_be_restored_is_refused(launch, tmp_path):
     job = launch(REFUSED, nproc=2, torch=True, save=tmp_path / "saved", max_restarts=0)
     assert job.wait_end(DEADLINE_S) != 0
     assert "a DeepSpeed engine, which cannot be resharded" in job.output()
+
+
+EXPORTED = f"""
+    import torch
+    from safetensors.torch import load_file
+    from {SHIM} import deepspeed
+    from perdure.bin.main import main
+
+    def build(stage):
+        # The partitions of the last layer are padded, and those of the frozen one are large and equal.
+        model = torch.nn.Sequential(torch.nn.Embedding(40_000, 3), torch.nn.Linear(3, 3), torch.nn.Linear(3, 1))
+        torch.nn.init.ones_(model[0].weight).requires_grad_(False)
+        model.insert(1, model[1])
+        model.register_buffer("count", torch.tensor(7))
+        config = {{"train_micro_batch_size_per_gpu": 1, "bf16": {{"enabled": stage == 2}}}}
+        config["zero_optimization"] = {{"stage": stage, "reduce_bucket_size": 100}}
+        return deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model[1:].parameters()), config=config)[0]
+
+    @perdure.resilient
+    def train(round):
+        deepspeed.init_distributed("gloo")
+        engines = {{"model": build(3), "second": build(2)}}
+        for engine in engines.values():
+            engine.backward(engine(torch.tensor([round.rank])).sum())
+            engine.step()
+        perdure.checkpoint_io.save(engines, checkpoint_id=os.environ["SAVED"])
+        for name, engine in engines.items():
+            to = f"{{os.environ['SAVED']}}-{{name}}-{{round.rank}}"
+            assert main(["checkpoints", "export", "--save", os.environ["SAVED"], "--entry", name, to]) == 0
+            with deepspeed.zero.GatheredParameters(list(engine.parameters())):
+                found = load_file(f"{{to}}/model.safetensors")
+                torch.testing.assert_close(found, dict(engine.module.state_dict()), rtol=0, atol=0)
+
+    import perdure.checkpoint_io
+    train()
+"""
+
+
+def test_an_export_joins_the_partitions(launch, tmp_path):
+    job = launch(EXPORTED, nproc=2, torch=True, env={"SAVED": str(tmp_path / "saved")}, max_restarts=0)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-6000:]

@@ -9,6 +9,7 @@ from perdure.checkpoint_io.state.flatten import flatten
 W = torch.zeros(1)
 OPTIMIZER = {"state": {0: {"exp_avg": W}}, "param_groups": [{"lr": 0.1}]}
 NET = {"a.weight": W, "b.weight": W}
+ENGINE = {"deepspeed_engine_v1": "", "module": NET, "optimizer": {"fp32_flat_groups": [W]}}
 
 
 def names(state, entry=None):
@@ -27,6 +28,8 @@ def names(state, entry=None):
         {"model": {"model": NET, "optimizer": OPTIMIZER}},
         {"tensors": {"value": {"state_dict": NET, "optimizer_states": [OPTIMIZER]}}, "trainer": {"best": W}},
         {**NET, "optimizer": {"state.a.weight.exp_avg": W, "param_groups.a.weight.lr": 0.1}},
+        {"engine": ENGINE},
+        {"model": ENGINE, "ema": {"other": W}},
         {"model": {f"module._orig_mod.module.{name}": W for name in NET}},
         {"model": {"_orig_mod.a._checkpoint_wrapped_module.weight": W, "_orig_mod.b._fsdp_wrapped_module.weight": W}},
         {"model": {"a": {"module.weight": W}, "b": {"weight": W}}},
