@@ -118,8 +118,10 @@ class _TrainCalls:
     def train_base(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if self._has_looped:  # a subclass trains in several stages, which is refused like a second training
             self._running = None
-        self._has_looped = True
-        return self.train(original, trainer, *args, **kwargs)
+        try:
+            return self.train(original, trainer, *args, **kwargs)
+        finally:
+            self._has_looped = self._training.has_trained
 
     def train(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         parameters = list(inspect.signature(original).parameters.values())[1:]
@@ -134,7 +136,7 @@ class _TrainCalls:
             args = (*args[:at], checkpoint, *args[at + 1 :])
         elif checkpoint or CHECKPOINT in kwargs:
             kwargs[CHECKPOINT] = checkpoint
-        self._running = trainer
+        self._running = trainer if self._training.has_trained else None
         try:
             return original(trainer, *args, **kwargs)
         finally:
@@ -152,13 +154,16 @@ class _TrainCalls:
             )
         training.begin_training(trainer.args.output_dir, fallback=reason, can_restore=not obstacle)
         native = TrainerCheckpoints(training, trainer)
+        checkpoint = None if training.resumes else native.choose(requested)
+        if checkpoint is True:  # there is none, so the trainer raises an error, after which scripts often call it again
+            training.has_trained = False
+            return checkpoint
+        native.follow()
         if training.saves or training.resumes:
             _TrainerAdapter(training, trainer, native)
-        if not training.resumes:
-            return native.choose(requested)
-        if requested:
+        if training.resumes and requested:
             training.note_ignored(f"resume_from_checkpoint={requested!r}")
-        return None
+        return checkpoint
 
 
 class _TrainerAdapter:
@@ -217,6 +222,7 @@ class _TrainerAdapter:
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
+            "paused_in": self._training.native.paused_in,
         }
         shared: dict[str, Any] = {
             "progress": progress,
@@ -308,9 +314,13 @@ class _TrainerAdapter:
         trainer.state.stateful_callbacks = fresh.stateful_callbacks
         trainer.state.compute_steps(trainer.args, max_steps)
         if trainer.state.best_model_checkpoint and not Path(trainer.state.best_model_checkpoint).is_dir():
+            if trainer.args.load_best_model_at_end and self._training.round.rank == 0:
+                text = f"the best checkpoint {trainer.state.best_model_checkpoint} is gone, so it cannot be loaded"
+                self._training.round.log(text, "warning")
             trainer.state.best_model_checkpoint = None
         trainer.current_flos = progress["flos"]
-        self._is_finished = progress["stopped_early"] or trainer.state.global_step >= max_steps
+        stopped_early = progress["stopped_early"] and self._native.is_over(progress.get("paused_in"))
+        self._is_finished = stopped_early or trainer.state.global_step >= max_steps
         self._restored, self._random = progress, for_this_rank(progress["random"])
         self._data.stretch_schedule()
         return self._data.epoch, self._data.batches

@@ -38,7 +38,9 @@ KNOWN: Mapping[str, tuple[str, ...]] = {
 }
 """Subclasses whose state is known, with their known overrides. `_options` covers their further state."""
 
-STATEFUL_OPTIONS = ("sync_ref_model", "use_adaptive_entropy")
+STATEFUL_OPTIONS = ("auto_find_batch_size", "sync_ref_model", "use_adaptive_entropy")
+WRITERS = {"dump", "save", "save_file", "state_dict"}
+"""The names with which a callback may put another object's state into a checkpoint."""
 STORES = {"STORE_ATTR", "DELETE_ATTR", "STORE_GLOBAL", "STORE_DEREF"}
 SAVED = ("optimizer", "lr_scheduler")
 """A subclass may create these itself, because perdure saves them."""
@@ -78,7 +80,10 @@ def _options(args: Any) -> Iterator[str]:
 
 def _subclass(trainer: Any, base: type) -> Iterator[str]:
     hooks = {name for name in vars(base) if name in LOOP or name.startswith(PERSISTENCE)}
-    yield from (f"the script has replaced the trainer's {name}" for name in sorted(hooks & vars(trainer).keys()))
+    yield from (f"the script has replaced the trainer's {name}" for name in sorted(hooks) if name in vars(trainer))
+    packages = {"perdure", "torch", base.__module__.partition(".")[0]}
+    for name in sorted(hooks):
+        yield from (f"{each} has replaced Trainer.{name}" for each in sorted(_authors(vars(base)[name]) - packages))
     unknown: list[type] = []
     for kind in (each for each in inspect.getmro(trainer.__class__) if each not in base.__mro__):
         known = KNOWN.get(f"{kind.__module__.partition('.')[0]}.{kind.__name__}")
@@ -86,6 +91,12 @@ def _subclass(trainer: Any, base: type) -> Iterator[str]:
         if overridden := sorted(hooks.intersection(_members(kind)).difference(known or ())):
             yield f"{kind.__name__} overrides {' and '.join(overridden)}"
     yield from _mutable_state(trainer, unknown)
+
+
+def _authors(member: Any) -> set[str]:
+    """Return the top-level packages that define a method and its wrappers."""
+    own: set[str] = {str(member.__globals__.get("__name__")).partition(".")[0]} if inspect.isfunction(member) else set()
+    return own | _authors(vars(member)["__wrapped__"]) if own and "__wrapped__" in vars(member) else own
 
 
 def _members(kind: type) -> dict[str, Any]:
@@ -108,8 +119,16 @@ def _callbacks(trainer: Any) -> Iterator[str]:
         own = [
             each for each in inspect.getmro(callback.__class__)[:-1] if not each.__module__.startswith("transformers.")
         ]
-        if any("on_save" in vars(each) for each in own):
-            yield from (f"{sign}, and it defines on_save" for sign in _mutable_state(callback, own))
+        savers = [
+            "on_save",
+            *(["state"] if getattr(trainer.args, "restore_callback_states_from_checkpoint", 0) else []),
+        ]
+        for name, member in ((name, vars(each)[name]) for each in own for name in savers if name in vars(each)):
+            yield from (f"{sign}, and it defines {name}" for sign in _mutable_state(callback, own))
+            used = {
+                each.argval for code in _code_of(member) for each in _instructions(code) if each.opcode in dis.hasname
+            }
+            yield from (f"{own[0].__name__}.{name} calls {each}" for each in sorted(used & WRITERS))
 
 
 def _mutable_state(holder: object, classes: list[type]) -> Iterator[str]:

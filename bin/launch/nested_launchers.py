@@ -77,6 +77,9 @@ class Nested(NamedTuple):
 def find(command: Sequence[str]) -> Nested | None:
     """Return the launcher that `command` runs, if any."""
     words, python, wrapper = list(command), "", list[str]()
+    if len(words) == 3 and re.fullmatch(r"(.*/)?(ba|da|k|z)?sh -l?c", " ".join(words[:2])):
+        with suppress(ValueError):  # a line with the shell's own syntax cannot be rewritten
+            words = words if re.search(r"[$`;&|<>*\n]", words[2]) else shlex.split(words[2])
     if words and os.path.basename(words[0]) in WRAPPERS:
         starts = {alias.split()[0] for aliases in ALIASES.values() for alias in aliases}
         found = (at for at, word in enumerate(words) if PYTHON.fullmatch(word) or os.path.basename(word) in starts)
@@ -184,6 +187,8 @@ def check(command: Sequence[str], launch: Launch, environ: Mapping[str, str]) ->
         return
     line, lost = _replacement(nested, launch, config)
     lost += [f"the settings in {path}"] if path and "config_file" not in nested.options else []
+    if nested.name == "deepspeed" and "no_local_rank" not in nested.options:
+        lost.append("--local_rank, unless it reads LOCAL_RANK")
     more = f", and give the script the equivalent of {', '.join(lost)}" if lost else ""
     fix = f"remove {nested.name} as in the following line{more}"
     raise LauncherRefused(Violation((), rule, fix, shlex.join(command)), line)

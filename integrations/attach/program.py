@@ -79,7 +79,7 @@ class Program:
         if "__mp_main__" in sys.modules:  # multiprocessing's alias, for the objects that spawned workers send back
             sys.modules["__mp_main__"] = main
         names, code = self._compile()
-        blank = {"__builtins__": builtins, "__annotations__": {}, **vars(types.ModuleType("__main__"))}
+        blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(types.ModuleType("__main__"))}
         patched = getattr(sys.modules.get(library), "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):
             body = [each for each in ast.parse(Path(patched).read_bytes()).body if is_main_block(each)]

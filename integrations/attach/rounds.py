@@ -4,7 +4,7 @@ The program was not written for that, so these rules keep it from being worse of
 
 1. The adapter is attached when the program imports the framework, which may read the program's environment then.
 2. Outside of its training, the program has no timeout, unless the user has set `setup`.
-3. Only the first training is protected. The framework runs later ones unchanged.
+3. Only the first training is protected (`first_training.py`). The framework runs later ones unchanged.
 4. Registrations that a process may make only once can be repeated in a later round. If a repetition
    still fails before it trains, the next round has new processes.
 """
@@ -20,7 +20,11 @@ from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import PERMANENT, Patches
 from ..common.phases import LONGEST_S
 from ..common.training import FrameworkRound, resilient_main
+from .first_training import Call, FirstTraining, call_with
 from .program import Program
+
+OPTIONAL_INTERNALS = ("_attach",)
+"""A function of perdure's own adapters, which are imported only after their framework."""
 
 NAMES = {"huggingface": "transformers", "lightning": "Lightning", "torchtitan": "torchtitan"}
 """The name of each framework in the log."""
@@ -40,10 +44,12 @@ class _Rounds:
         self._training: FrameworkRound | None = None
         self._pause = ExitStack()
         self._guarded: set[type] = set()
-        self._is_training = self._has_run = False
+        self._first = FirstTraining()
+        self._is_training = self._is_detached = self._has_run = False
 
     def attach(self, training: FrameworkRound) -> None:
         self._training, self._guarded, self._is_training = training, set(), False
+        self._is_detached = False
         if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
             import_module(FRAMEWORKS["torchtitan"][0])
         for name in FRAMEWORKS[self._framework]:
@@ -59,6 +65,10 @@ class _Rounds:
         training = self._training
         try:
             self._program.run(FRAMEWORKS["torchtitan"][0])
+        except SystemExit as exit:
+            if training is not None and not exit.code:
+                self._end_script(training)
+            raise
         except Exception:
             if self._has_run and training is not None and not training.has_trained:
                 declare_own_checkpoints(new_processes=True)  # the script may be unable to run twice in a process
@@ -66,7 +76,12 @@ class _Rounds:
         finally:
             self._training = None
             self._pause.close()
-        if training is not None and not training.has_trained:
+        if training is not None:
+            self._end_script(training)
+
+    def _end_script(self, training: FrameworkRound) -> None:
+        self._first.end_script()
+        if not training.has_trained and not self._is_detached:
             name = NAMES[self._framework]
             training.log(f"--framework has had no effect, because the script has not trained with {name}'s Trainer")
 
@@ -96,31 +111,48 @@ class _Rounds:
 
         if self._framework == "huggingface":  # the adapter wraps `train` of a subclass when it is instantiated
             training.patches.wrap(module.Trainer, "__init__", create)
+            search = partial(self._detach, training, "searches for hyperparameters")  # a restart draws other trials
+            training.patches.before(module.Trainer, "hyperparameter_search", search)
 
     def _guard(self, training: FrameworkRound, kind: type, method: str) -> None:
-        """Remove the adapter when `method` begins a second training."""
+        """Remove the adapter when `method` begins another training than the first."""
 
         def train(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_training:
                 return original(trainer, *args, **kwargs)
+            call = call_with(trainer.default_root_dir if method == "fit" else trainer.args.output_dir)
             if training.has_trained:
-                self._detach(training)
+                self._first.note(1, call)
+                self._detach(training, "trains a second time")
+            elif not self._is_first(training, call):
+                self._detach(training, "may have skipped the first of its trainings")
+            if self._is_detached:
                 return getattr(kind, method)(trainer, *args, **kwargs)
             with Patches() as patches:
                 patches.replace(self, "_is_training", True)
-                return original(trainer, *args, **kwargs)
+                result = original(trainer, *args, **kwargs)
+            if training.has_trained:
+                self._first.note(0, call)
+            return result
 
         if kind not in self._guarded:
             self._guarded.add(kind)
             training.patches.wrap(kind, method, train)
 
-    def _detach(self, training: FrameworkRound) -> None:
+    def _is_first(self, training: FrameworkRound, call: Call) -> bool:
+        try:
+            return self._first.is_same(training.round, call)
+        except ValueError as error:
+            training.refuse(str(error))
+
+    def _detach(self, training: FrameworkRound, reason: str) -> None:
+        self._is_detached = True
         training.patches.close()
         self._suspend_timeouts(training)
         if training.round.rank == 0:
             text = (
-                "the script trains a second time, and perdure saves and watches only the first training: after a "
-                "fault, the later ones resume only if the script does that; to protect them, run each as its own job"
+                f"the script {reason}, so perdure no longer saves or watches it: after a fault, a training resumes "
+                "only if the script does that; to protect each training, run it as its own job"
             )
             training.round.log(text, "warning")
 

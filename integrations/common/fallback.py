@@ -6,13 +6,14 @@ Rules:
    and without any checkpoint directory it counts only for the job that wrote it.
 3. Rank 0 chooses for all ranks. Before the first step, the ranks verify that they have loaded that step.
 4. A checkpoint of perdure wins over the record, unless the framework has committed a later step of the same branch.
+5. `save` has hard links to the newest checkpoint, if the file system allows that. A script that empties its output
+   directory at each start then loses nothing.
 """
 
 import json
 import math
 import os
 import time
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -37,6 +38,7 @@ class Committed(NamedTuple):
     is_whole: the trainer had no state at that step that its checkpoints lack, such as unused generations.
     has_ended: the training has ended at that step.
     rollback: the settings `ckpt_step` and `rollback_id` of the job that wrote it.
+    paused_in: see `NativeCheckpoints.paused_in`.
     """
 
     path: str
@@ -46,6 +48,11 @@ class Committed(NamedTuple):
     is_whole: bool = True
     has_ended: bool = False
     rollback: str = ""
+    paused_in: int | None = None
+
+
+def newest(checkpoints: list[Committed]) -> Committed | None:
+    return max(checkpoints, key=lambda each: (each.is_whole, each.step), default=None)
 
 
 class Record:
@@ -57,8 +64,9 @@ class Record:
         initial: The checkpoint from which the script began this training.
     """
 
-    def __init__(self, path: Path, owner: str) -> None:
-        self.path, self._owner = path, owner
+    def __init__(self, path: Path, owner: str, links: Path | None = None) -> None:
+        """links: the directory for the hard links."""
+        self.path, self._owner, self._links = path, owner, links
         try:
             stored: dict[str, Any] = json.loads(path.read_text())
         except FileNotFoundError:
@@ -79,24 +87,36 @@ class Record:
             FileNotFoundError: If all committed checkpoints are gone.
         """
         existing = [each for each in self.checkpoints if os.path.exists(each.path)]
+        # Deleting only some checkpoints is a way to go back, except that a trainer may delete its last one at the end.
+        gone = [each for each in self.checkpoints if each not in existing and (each.has_ended or not existing)]
+        linked = (each._replace(path=str(self._links / Path(each.path).name)) for each in gone if self._links)
+        existing += [each for each in linked if os.path.exists(each.path)]
         if self.checkpoints and not existing:
             raise FileNotFoundError(
                 f"the training's checkpoint {self.checkpoints[-1].path} is missing: use an output directory that all "
-                f"nodes share, or delete {self.path} to start over"
+                f"nodes and jobs share, or delete {self.path} to start over"
             )
-        return max(existing, key=lambda each: (each.is_whole, each.step), default=None)
+        return newest(existing)
+
+    def link(self, checkpoint: Committed) -> None:
+        if self._links is not None and self._links.parent not in Path(checkpoint.path).parents:
+            files.link(Path(checkpoint.path), self._links / Path(checkpoint.path).name)
+
+    def drop_links(self, kept: Committed | None) -> None:
+        for each in list(self._links.glob("*")) if self._links is not None else ():
+            if kept is None or each.name != Path(kept.path).name:
+                files.discard(each)
 
     def begin(self, path: str) -> None:
         if all(each.path != path for each in self.checkpoints):
             self.unfinished = [*(each for each in self.unfinished if each != path and os.path.exists(each)), path]
 
-    def add(self, new: Committed, kept: int | None, protected: Collection[str]) -> list[str]:
+    def add(self, new: Committed, kept: int | None) -> list[str]:
         """List a checkpoint, and drop those of abandoned steps. Return the paths that are beyond the newest `kept`."""
         earlier = [each for each in self.checkpoints if each.step <= new.step and each.path != new.path]
         listed = [*(each for each in earlier if os.path.exists(each.path)), new]
         whole = [each for each in listed if each.is_whole]
         surplus = [each.path for each in (whole[:-kept] if kept else ()) if each.is_extra]
-        surplus = [path for path in surplus if path not in protected]
         self.checkpoints = [each for each in listed if each.path not in surplus]
         self.unfinished = [path for path in self.unfinished if path != new.path]
         return surplus
@@ -112,6 +132,9 @@ class NativeCheckpoints:
 
     Attributes:
         chosen: The committed checkpoint that this round resumes from.
+        listed: The checkpoints in the stored record.
+        kept: How many of the newest checkpoints are kept even if only perdure has asked for them. None keeps all.
+        paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
         is_requested: Whether perdure, and not the script, has asked for the checkpoint that is being written.
     """
 
@@ -120,6 +143,9 @@ class NativeCheckpoints:
         self._rollback = f"{round.settings.ckpt_step} {round.settings.rollback_id}"
         self._record: Record | None = None
         self.chosen: Committed | None = None
+        self.listed: list[Committed] = []
+        self.paused_in: int | None = None
+        self.kept = round.settings.most_recent_k
         self.is_requested = False
         self._initial: str | None = None
         self._step, self._step_at = 0, time.monotonic()
@@ -135,7 +161,7 @@ class NativeCheckpoints:
         """Read the record, given the framework's output directory."""
         settings, name = self._round.settings, f".perdure-framework-{self._call}.json"
         if settings.save is not None and "://" not in settings.save:
-            self._record = Record(Path(settings.save, name), "")
+            self._record = Record(Path(settings.save, name), "", Path(settings.save, f"framework-{self._call}"))
         elif "://" not in directory:
             owner = settings.save or settings.non_persistent_local_ckpt_dir or os.environ["TORCHELASTIC_RUN_ID"]
             self._record = Record(Path(directory, name).absolute(), owner)
@@ -157,7 +183,7 @@ class NativeCheckpoints:
         record, choice = self._record, (None, requested)
         if record is not None and (self._round.rank == 0 or not self._has_group()):
             choice = _choose(record, requested, requested_step)
-        self.chosen, checkpoint = self._of_first_rank(choice)
+        (self.chosen, checkpoint), self.listed = self._of_first_rank((choice, record.checkpoints if record else []))
         if self.chosen is None and isinstance(checkpoint, str | Path):
             self._initial = str(checkpoint)
         if self.chosen is not None and self._round.rank == 0:
@@ -201,6 +227,7 @@ class NativeCheckpoints:
         if is_restored and record.checkpoints:  # they are older, or a rollback has abandoned them
             record.checkpoints = []
             record.write()
+            record.drop_links(None)
 
     # ---- saving -----------------------------------------------------------------------------------------------
 
@@ -220,15 +247,10 @@ class NativeCheckpoints:
         self._began, record = time.monotonic(), self._record
         if record is not None and self._round.rank == 0:
             record.begin(os.path.abspath(path))
-            record.write()
+            self._write(record)
 
-    def commit(
-        self, path: str, step: int, keep: Collection[str] = (), *, is_whole: bool = True, has_ended: bool = False
-    ) -> None:
-        """Commit a checkpoint of which this rank has written its files. Call this inside `phases.saving`.
-
-        keep: checkpoints that `most_recent_k` must not delete, such as the best one.
-        """
+    def commit(self, path: str, step: int, *, is_whole: bool = True, has_ended: bool = False) -> None:
+        """Commit a checkpoint of which this rank has written its files. Call this inside `phases.saving`."""
         round, record = self._round, self._record
         began, self._began = self._began or time.monotonic(), None
         self._barrier()
@@ -238,24 +260,44 @@ class NativeCheckpoints:
             round.log(f"the framework has not written {path}, so no restart can resume from step {step}", "warning")
         elif record is not None and round.rank == 0:
             flags = self.is_requested, is_whole, has_ended
-            new = Committed(os.path.abspath(path), step, round.world_size, *flags, self._rollback)
-            surplus = record.add(new, round.settings.most_recent_k, [os.path.abspath(each) for each in keep])
-            record.write()
-            if record.best() == new:
-                report_checkpoint(step, seconds=time.monotonic() - began, nbytes=nbytes)
-            for each in surplus:
-                files.discard(Path(each))
+            new = Committed(os.path.abspath(path), step, round.world_size, *flags, self._rollback, self.paused_in)
+            self._add(record, new, began, nbytes)
         now, step_s = time.monotonic(), max(began - self._step_at, 1e-6) / max(step - self._step, 1)
         # The broadcast also keeps the other ranks from deleting older checkpoints before the record is written.
-        self._automatic_steps = self._of_first_rank(math.ceil((now - began) / SAVING_SHARE / step_s))
+        steps = math.ceil((now - began) / SAVING_SHARE / step_s)
+        self._automatic_steps, self.listed = self._of_first_rank((steps, self.listed))
         self._step, self._step_at, self._is_owed, self.is_requested = step, now, not is_whole, False
+
+    def _add(self, record: Record, new: Committed, began: float, nbytes: int) -> None:
+        before, surplus = record.checkpoints, record.add(new, self.kept)
+        if is_newest := newest(record.checkpoints) == new:
+            record.link(new)
+        if not self._write(record):  # the next commit lists it, and nothing is deleted until then
+            record.checkpoints = [*(each for each in before if each.path != new.path), new]
+            return
+        self.listed = list(record.checkpoints)
+        if is_newest:
+            report_checkpoint(new.step, seconds=time.monotonic() - began, nbytes=nbytes)
+            record.drop_links(new)
+        for each in surplus:
+            files.discard(Path(each))
+
+    def _write(self, record: Record) -> bool:
+        """Store the record. The training continues if that fails, as it does after a failed save of perdure."""
+        try:
+            record.write()
+        except OSError as error:
+            self._round.log(f"cannot commit the framework's checkpoint to {record.path}: {error}", "warning")
+            return False
+        return True
 
     def note_ended(self, step: int) -> None:
         """Record that the training has ended at `step`, which may have been decided after its checkpoint."""
         record = self._record
-        if record is not None and self._round.rank == 0 and record.checkpoints and record.checkpoints[-1].step == step:
-            record.checkpoints[-1] = record.checkpoints[-1]._replace(has_ended=True)
-            record.write()
+        last = record.checkpoints[-1] if record is not None and record.checkpoints else None
+        if record is not None and last is not None and self._round.rank == 0 and last.step == step:
+            record.checkpoints[-1] = last._replace(has_ended=True, paused_in=self.paused_in)
+            self._write(record)
 
     # ---- communication, within the timeouts of the setup and of `checkpointing` -------------------------------
 

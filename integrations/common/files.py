@@ -55,6 +55,20 @@ def _sync_one(path: Path) -> int:
     return path.stat().st_size if path.is_file() else 0
 
 
+def link(source: Path, target: Path) -> None:
+    """Make `target` a copy of a file or a tree that consists of hard links, or leave it absent if that fails."""
+    partial = hidden_name(target)
+    with suppress(OSError):
+        discard(target)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if source.is_dir():
+            shutil.copytree(source, partial, symlinks=True, copy_function=os.link)
+        else:
+            os.link(source, partial)
+        partial.rename(target)
+    remove(partial)
+
+
 def write_durably(path: Path, text: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = hidden_name(path)

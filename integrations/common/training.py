@@ -77,6 +77,7 @@ class FrameworkRound:
         self.saves = self.has_directory
         self.native = NativeCheckpoints(round, call)
         self._is_superseded = self._has_fallen_back = False
+        self._directory = ""
         self.framework_saved = False
         self.step = self._stored_step = 0
         self._framework, self._call, self._initial = framework, call, initial
@@ -109,6 +110,7 @@ class FrameworkRound:
             )
         self.has_trained = True
         if directory is not None:
+            self._directory = directory
             self.native.open(directory)
         if self.round.resume is not None:
             self._is_superseded = self.native.supersedes(self.round.resume.step)
@@ -134,6 +136,11 @@ class FrameworkRound:
             self.refuse(
                 f"the job has perdure's checkpoint of step {resume.step} and cannot resume from it, because {reason}: "
                 "use the setup that has saved it, or another save directory"
+            )
+        if "://" in (save := self.round.settings.save or "") and "://" not in self._directory:
+            self.refuse(
+                f"save = {save} is an object store, but restarts need the checkpoints that {self._framework} writes "
+                f"to a directory, because {reason}: set save to a directory that all nodes and jobs share"
             )
         self.saves, self._has_fallen_back = False, True
         self._updates.abandon()

@@ -158,6 +158,54 @@ def test_a_subclass_keeps_its_state_and_its_unfinished_checkpoint_is_not_loaded(
     assert run.checkpoints() == [14]
 
 
+@pytest.mark.parametrize("strategy", ["steps", "best"])
+def test_extra_checkpoints_change_neither_the_best_model_nor_early_stopping_nor_what_is_kept(script, strategy):
+    """The first evaluation is the best. With `steps`, the script has no checkpoint of it."""
+    args = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 4, "save_strategy": strategy}
+    args |= {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 2}
+    run = script(ranks=1, subclass=True, patience=5, args=args)
+    run.run_job({"step 8": "raise 0"}, save_interval=2)
+    assert (run.last_step(), run.first_steps()) == (12, [1, 7])
+    assert run.digests() == run.run_alone()
+    assert run.checkpoints() == ([8, 12] if strategy == "steps" else [2, 12])
+    if strategy == "steps":
+        run.run_job({})
+        assert not (run.work / "steps").exists(), "early stopping is final"
+
+
+def test_a_script_cannot_delete_the_checkpoint_for_a_restart(script):
+    options = {"subclass": True, "args": {"save_only_model": True, "save_steps": 2, "save_total_limit": 1}}
+    run = script(ranks=1, **options)
+    job = run.run_job({"step 7": "raise 0"}, exit_interval=9)
+    assert f"resuming from the framework's checkpoint {run.work}/out/checkpoint-4" in job.output()
+    assert run.first_steps() == [1, 5]
+    run.configure(overwrites=True, **options)
+    run.run_job({})
+    assert run.first_steps() == [10]
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("subclass", [False, True])
+def test_a_callbacks_time_limit_ends_only_its_own_job(script, subclass):
+    """The exact level's script also calls `train` again if the trainer finds no checkpoint."""
+    run = script(ranks=1, subclass=subclass, limit=5, tries=not subclass)
+    job = run.run_job({"end 0": "raise 0"})
+    assert "second time" not in job.output()
+    assert (run.last_step(), run.first_steps()) == (5, [1])
+    run.run_job({})
+    assert run.first_steps() == [6]
+    run.configure(subclass=subclass)
+    assert run.digests() == run.run_alone()
+
+
+def test_a_later_fold_does_not_get_the_weights_of_a_skipped_one(script):
+    run = script(ranks=1, folds=True)
+    job = run.run_job({"trained 0": "raise 0", "trained 1": "raise 0"})
+    assert "may have skipped the first of its trainings" in job.output()
+    assert len((run.work / "steps").read_text().splitlines()) == 3 * 14, "only the second fold is repeated"
+    assert run.digests() == run.run_alone()
+
+
 def test_a_job_with_perdures_checkpoint_continues_at_the_fallback_level_and_back(script):
     run = script(ranks=1)
     run.run_job({}, exit_interval=3)

@@ -86,6 +86,26 @@ def test_a_callback_counts_if_it_may_save_its_state():
     assert "on_save" in sign(callbacks=[Saves()])
 
 
+def test_a_callback_counts_if_it_saves_another_object_or_the_trainer_rebuilds_it():
+    class Writes:
+        def on_save(self):
+            torch.save(HEAD, "average.pt")
+
+    class Exports:
+        def state(self):
+            self.count = 1
+
+    assert sign(callbacks=[Writes()]) == "Writes.on_save calls save"
+    assert sign(callbacks=[Exports()]) == ""
+    assert "count" in sign(callbacks=[Exports()], restore_callback_states_from_checkpoint=True)
+
+
+def test_a_patch_of_the_trainer_itself_is_found():
+    body = "    pass\nTrainer._save_checkpoint = __import__('functools').wraps(Trainer._save_checkpoint)({})"
+    patch = "eval('lambda self: None', {'__name__': 'faster.patches'})"
+    assert sign(body.format(patch)) == "faster has replaced Trainer._save_checkpoint"
+
+
 def test_trls_options_with_state():
     assert "sync_ref_model" in sign(sync_ref_model=True)
     assert "generations" in sign(steps_per_generation=4, num_iterations=1, gradient_accumulation_steps=2)

@@ -26,6 +26,7 @@ def _short_python(monkeypatch):
     ("command", "line"),
     [
         ("torchrun --nproc-per-node 8 --standalone t.py -x 1", "--nproc 8 --standalone -- python t.py -x 1"),
+        ("bash -c 'torchrun t.py -x 1'", "--nproc 2 -- python t.py -x 1"),
         ("/opt/bin/ft_launcher t.py 'a b'", "--nproc 2 -- python t.py 'a b'"),
         ("python3 -u -m torch.distributed.run --nproc_per_node=4 -m pkg.t", "--nproc 4 -- python3 -m pkg.t"),
         ("env A=1 accelerate launch --multi_gpu --num_processes 4 t.py", "--nproc 4 -- env A=1 python t.py"),

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import torch
@@ -43,6 +44,12 @@ class Annealing(transformers.Trainer):
         return super().train(resume_from_checkpoint)
 
 
+class TimeLimit(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == OPTIONS.get("limit"):
+            control.should_training_stop = control.should_save = True
+
+
 def deepspeed_arguments(stage):
     import accelerate
     import deepspeed
@@ -67,14 +74,38 @@ def grpo_trainer():
     return trl.GRPOTrainer(OPTIONS["model"], ones, args, prompts)
 
 
-def plain_trainer():
+def plain_trainer(directory="out"):
     """An epoch has 6 steps."""
     device = deepspeed_arguments(OPTIONS["zero"]) if "zero" in OPTIONS else {"use_cpu": True}
-    args = transformers.TrainingArguments("out", **device, **ARGS)
+    args = transformers.TrainingArguments(directory, **device, **ARGS)
     kind, rows = Annealing if OPTIONS.get("subclass") else transformers.Trainer, [{"x": x} for x in torch.randn(24, 4)]
-    return kind(Net(4, 4), args, train_dataset=rows, eval_dataset=rows[:4])
+    callbacks = [transformers.EarlyStoppingCallback(OPTIONS["patience"])] if "patience" in OPTIONS else []
+    return kind(Net(4, 4), args, train_dataset=rows, eval_dataset=rows[:4], callbacks=[TimeLimit, *callbacks])
+
+
+def train_unfinished_folds():
+    for fold in range(2):
+        transformers.set_seed(fold)
+        trainer, done = plain_trainer(f"fold{fold}"), Path(f"fold{fold}", "done")
+        if not done.exists():
+            reach("fold", fold)
+            trainer.train()
+            reach("trained", fold)
+            done.touch()
 
 
 transformers.set_seed(0)
+if OPTIONS.get("folds"):
+    raise SystemExit(train_unfinished_folds())
 trainer = grpo_trainer() if "model" in OPTIONS else plain_trainer()
-trainer.train(get_last_checkpoint("out") if OPTIONS.get("resumes") else None)
+if OPTIONS.get("overwrites"):
+    shutil.rmtree("out")
+if OPTIONS.get("tries"):
+    try:
+        trainer.train(resume_from_checkpoint=True)
+    except ValueError as error:
+        if "No valid checkpoint" not in str(error):
+            raise
+        trainer.train()
+else:
+    trainer.train(get_last_checkpoint("out") if OPTIONS.get("resumes") else None)

@@ -1,5 +1,6 @@
 """Scheduling, committing and choosing a framework's own checkpoints."""
 
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -65,6 +66,9 @@ def test_a_deleted_checkpoint_is_skipped_but_the_training_never_starts_over():
     shutil.rmtree(newer)
     assert opened().choose(None) == older
     shutil.rmtree(older)
+    assert opened().choose(None) == "s/framework-0/8"
+    assert os.listdir("s/framework-0") == ["8"]
+    shutil.rmtree("s/framework-0")
     with pytest.raises(FileNotFoundError, match=r"delete .* to start over"):
         opened().choose(None)
 
@@ -80,11 +84,23 @@ def test_a_checkpoint_within_a_buffer_is_the_last_resort():
     assert opened().choose(partial, 10) == whole
 
 
-def test_most_recent_k_deletes_neither_the_scripts_checkpoints_nor_the_best():
+def test_most_recent_k_keeps_the_scripts_checkpoints():
     native = opened(most_recent_k=1)
     for step in range(1, 6):
-        save(native, step, is_requested=step != 2, keep=["out/3"])
-    assert sorted(each.name for each in Path("out").iterdir()) == ["2", "3", "5"]
+        save(native, step, is_requested=step != 2)
+    assert sorted(each.name for each in Path("out").iterdir()) == ["2", "5"]
+
+
+def test_a_record_that_cannot_be_written_commits_and_deletes_nothing(monkeypatch):
+    native = opened(most_recent_k=1)
+    save(native, 1, is_requested=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(fallback.files, "write_durably", MagicMock(side_effect=OSError("full")))
+        patch.setattr(fallback, "report_checkpoint", None)
+        save(native, 2, is_requested=True)
+    assert opened().choose(None) == os.path.abspath("out/1")
+    save(native, 3, is_requested=True)
+    assert os.listdir("out") == ["3"]
 
 
 def test_a_step_that_was_not_loaded_is_an_error():
@@ -124,10 +140,13 @@ def test_perdures_checkpoint_wins_if_it_is_later_or_a_rollback_names_it():
     assert opened(ckpt_step=4).supersedes(4)
 
 
-def test_a_checkpoint_that_the_setup_cannot_restore_is_refused(monkeypatch):
+@pytest.mark.parametrize(
+    ("job", "text"), [({"resume": 4}, "step 4 and cannot resume from it"), ({"save": "s3://b/job"}, "object store.*")]
+)
+def test_an_unreadable_checkpoint_and_a_bucket_are_refused(monkeypatch, job, text):
     monkeypatch.setattr("perdure.integrations.common.training.forbid_restart", print)
-    training = FrameworkRound(round_with(resume=4), "Toy", 0, MagicMock(), rescue=False)
-    with pytest.raises(ValueError, match="step 4 and cannot resume from it, because of the engine"):
+    training = FrameworkRound(round_with(**job), "Toy", 0, MagicMock(), rescue=False)
+    with pytest.raises(ValueError, match=f"{text}, because of the engine"):
         training.begin_training("out", fallback="of the engine")
 
 
