@@ -24,7 +24,7 @@ def members_of(engine: Any) -> dict[str, Any]:
     members = {
         "optimizer": engine.optimizer,
         "inner_optimizer": getattr(engine.optimizer, "optimizer", None),
-        "given_optimizer": vars(engine).get("basic_optimizer"),
+        "given_optimizer": engine.__dict__.get("basic_optimizer"),
         "scheduler": engine.lr_scheduler,
     }
     return {role: each for role, each in members.items() if hasattr(each, "state_dict")}

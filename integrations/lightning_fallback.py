@@ -15,6 +15,8 @@ from ..protocol.patching.internals import UnsupportedVersion
 from ..protocol.patching.patches import Patches, argument, ignored
 from .common.training import FrameworkRound
 
+OPTIONAL_INTERNALS = ("_checkpoint_io", "_early_exit", "_ensure_setup")
+
 TESTED = "2.6"
 OLDEST = (2, 5)
 """Earlier versions have other loops."""

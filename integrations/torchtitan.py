@@ -139,7 +139,7 @@ class _TitanAdapter:
         training.begin_training(self._own.folder, fallback=reason, can_restore=can_restore)
         patches = training.patches
         if manager is None:
-            patches.wrap(engine, "load_checkpoint", lambda original: self._load(lambda step: original()))
+            patches.wrap(engine, "load_checkpoint", self._load_without_manager)
         else:
             patches.wrap(manager, "load", self._load)
             patches.wrap(manager, "save", self._own.save)
@@ -241,6 +241,12 @@ class _TitanAdapter:
         loaded = training.resumes or self._own.load(original, step)
         training.begin_steps(self._step)
         return loaded
+
+    def _load_without_manager(self, original: Any) -> bool:
+        def load(step: int) -> bool:
+            return original()
+
+        return self._load(load)
 
     def _batches(self, original: Any, loader: Any) -> Any:
         return original(self._loader if loader is self._trainer.dataloader else loader)

@@ -20,6 +20,8 @@ OPTIONAL_INTERNALS = ("_should_save",)
 
 MARKERS = (".metadata", "model.safetensors.index.json")
 """torchtitan takes a directory with one of these files for a complete checkpoint."""
+RESUMABLE_MARKERS = (".metadata", "metadata.pkl")
+"""The files that mark a checkpoint which can be loaded: of DCP, and of `TorchCheckpointingManager`."""
 STEP_DIRECTORY = re.compile(r"step-(\d+)")
 
 
@@ -30,7 +32,7 @@ class TitanCheckpoints:
         self._training, self._manager, self._last_step = training, manager, last_step
         self.is_enabled: bool = manager is not None and getattr(manager, "enable", True)
         self.can_save = self.is_enabled and not getattr(manager, "load_only", False)
-        self.folder: str | None = manager.folder if self.is_enabled else None
+        self.folder: str | None = self._manager.folder if self.is_enabled else None
         self._is_local = self.folder is not None and "://" not in self.folder
 
     def load(self, original: Callable[..., bool], step: int) -> bool:
@@ -95,6 +97,7 @@ class TitanCheckpoints:
         return Path(self._manager.folder, f"step-{step}")
 
     def _newest_step(self) -> int:
-        folders = (each.parent.name for each in Path(self._manager.folder).glob(f"step-*/{MARKERS[0]}"))
+        root = Path(self._manager.folder)
+        folders = (each.parent.name for name in RESUMABLE_MARKERS for each in root.glob(f"step-*/{name}"))
         steps = [int(match[1]) for each in folders if (match := STEP_DIRECTORY.fullmatch(each))]
         return max(filter(self._is_resumable, steps), default=-1)

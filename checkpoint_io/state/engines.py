@@ -72,7 +72,7 @@ def _is_part(value: Any, engine: Any) -> bool:
     """Whether `value` belongs to `engine`, and is incomplete without it."""
     if isinstance(value, nn.Module):
         return _needs_engine(value) and any(value is each for each in engine.modules())
-    if not is_wrapping_optimizer(vars(engine).get("optimizer")):
+    if not is_wrapping_optimizer(engine.__dict__.get("optimizer")):
         return False
     inside = getattr(value, "optimizer", value)  # accelerate adds a further wrapper
     return any(each is value or each is inside for each in members_of(engine).values())
@@ -161,7 +161,7 @@ class EngineState:
         engine = self._engine
         parts = {
             "scheduler": engine.lr_scheduler,
-            "autocast_scaler": vars(engine).get("torch_autocast_z0_gradscaler")
+            "autocast_scaler": engine.__dict__.get("torch_autocast_z0_gradscaler")
             or getattr(engine.optimizer, "torch_autocast_gradscaler", None),
         }
         return {role: each for role, each in parts.items() if each is not None}
@@ -171,7 +171,7 @@ class EngineState:
         engine, optimizer = self._engine, self._engine.optimizer
         names = {id(each): name for name, each in engine.module.named_parameters()}
         groups: Any = next(
-            (vars(optimizer)[each] for each in _GROUPS if each in getattr(optimizer, "__dict__", ())), ()
+            (optimizer.__dict__[each] for each in _GROUPS if each in getattr(optimizer, "__dict__", ())), ()
         )
         order = [[(names.get(id(p)), list(getattr(p, "ds_shape", p.shape))) for p in group] for group in groups]
         parts = sorted(members_of(engine).keys() & {"optimizer"} | self._small_parts().keys())
@@ -202,7 +202,7 @@ def _unsupported(engine: Any) -> str:
         and optimizer not in (*_PARTITIONED, *_UNPARTITIONED),
         "offloading to NVMe": "nvme" in devices,
         "data_efficiency": engine.data_efficiency_enabled(),
-        "progressive_layer_drop": vars(engine).get("progressive_layer_drop") is not None,
+        "progressive_layer_drop": engine.__dict__.get("progressive_layer_drop") is not None,
         **{
             name: getattr(zero, name, None)
             for name in ("elastic_checkpoint", "zero_quantized_nontrainable_weights", "zeropp_loco_param")

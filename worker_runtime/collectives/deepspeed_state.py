@@ -29,7 +29,7 @@ def tracking(original: Callable[..., None]) -> Callable[..., None]:
 
 
 def destroy_engines(module: Any) -> None:
-    engines = [each for each in ROUND_ENGINES if not vars(each).get("_destroyed")]
+    engines = [each for each in ROUND_ENGINES if not each.__dict__.get("_destroyed")]
     ROUND_ENGINES.clear()
     with Patches() as patches:
         # `destroy` logs on rank 0, but the process groups are gone.

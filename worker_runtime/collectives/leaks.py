@@ -117,9 +117,9 @@ class RoundLeaks:
         self._modules.clear()
         self._optimizers.clear()
         for each in modules:
-            self._memory.add(round, type(each).__name__, storages_of(vars(each).get("_parameters", {}).values()))
+            self._memory.add(round, type(each).__name__, storages_of(each.__dict__.get("_parameters", {}).values()))
         for each in optimizers:
-            groups: Any = vars(each).get("param_groups", ())
+            groups: Any = each.__dict__.get("param_groups", ())
             self._memory.add(round, "", storages_of(p for group in groups for p in group["params"]))
 
     def find(self, devices: Sequence[int], node_ranks: int, collect: Callable[[], object]) -> str:

@@ -20,7 +20,8 @@ from .record import RunRecord, current
 
 
 def install() -> None:
-    for name in ("hydra.core.utils", "torchtitan.components.metrics"):  # the latter names its TensorBoard directory
+    # torchtitan names its TensorBoard directory after the time. Version 0.4 has moved that module.
+    for name in ("hydra.core.utils", "torchtitan.components.metrics", "torchtitan.observability.metrics"):
         PERMANENT.when_imported(name, _stop_clock)
 
 

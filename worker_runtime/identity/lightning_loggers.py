@@ -7,6 +7,8 @@ from typing import Any
 
 from .record import RunRecord, intercept
 
+OPTIONAL_INTERNALS = ("_ExperimentWriter", "_check_log_dir_exists", "_fs", "_get_next_version")
+
 
 def install() -> None:
     for package in ("lightning.pytorch", "pytorch_lightning", "lightning.fabric", "lightning_fabric"):
@@ -42,7 +44,7 @@ def _keep_metrics(record: RunRecord, original: Any, writer: Any) -> None:
 def _save_config(record: RunRecord, original: Any, callback: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
     """Let LightningCLI overwrite the configuration that this run has saved. It still refuses another run's."""
     if not callback.already_saved and not callback.overwrite and getattr(callback, "save_to_log_dir", True):
-        path, is_own = os.path.join(trainer.log_dir, callback.config_filename), False
+        path, is_own = os.path.join(str(trainer.log_dir), str(callback.config_filename)), False
         if trainer.is_global_zero:
             files = import_module("fsspec.core").url_to_fs(path)[0]
             is_own = record.get(key := f"config {_place(path)}") or (not files.isfile(path) and record.put(key, True))

@@ -15,6 +15,8 @@ from weakref import WeakSet
 
 from .record import RunRecord, intercept
 
+OPTIONAL_INTERNALS = ("_auto_end_run",)
+
 MLFLOW_ID = "MLFLOW_RUN_ID"
 WANDB_CHOICES = ("resume_from", "fork_from", "sweep_id")
 """Options with which W&B determines the run by itself."""
@@ -39,7 +41,7 @@ class _Process:
 def install() -> None:
     intercept("torch.utils.tensorboard.writer", "SummaryWriter.__init__", _create_writer)
     for module in ("transformers.integrations.integration_utils", "transformers.training_args"):
-        intercept(module, "default_logdir", lambda record, original: record.value("default_logdir", original))
+        intercept(module, "default_logdir", _default_logdir)
     intercept("transformers.integrations.integration_utils", "MLflowCallback.setup", _note_callback)
     intercept("wandb", "init", _init_wandb)
     intercept("mlflow", "start_run", _start_mlflow_run)
@@ -63,6 +65,10 @@ def begin_round(record: RunRecord) -> None:
         mlflow.end_run("RUNNING")
     if _Process.mlflow_id is not None:
         os.environ.setdefault(MLFLOW_ID, _Process.mlflow_id)
+
+
+def _default_logdir(record: RunRecord, original: Any) -> str:
+    return record.value("default_logdir", original)
 
 
 def _create_writer(record: RunRecord, original: Any, writer: Any, log_dir: Any = None, *args: Any, **more: Any) -> None:
