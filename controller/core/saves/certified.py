@@ -7,11 +7,13 @@
    mismatch falls back to before the last agreement.
 3. The job never falls back far. A checkpoint certified long ago, while there still were replicas, does not count. A
    round that has saved far beyond the last agreement is taken to have no replicas any more.
-4. A committed checkpoint is also marked in its directory, for users and for the next job.
+4. That includes the checkpoints that are still being written. Each is deleted at its next report.
+5. A committed checkpoint is also marked in its directory, for users and for the next job.
 """
 
+from ....protocol.checkpoints import SaveId, Tier
 from ..state.job_state import JobState
-from ..state.saves import CheckpointRecord
+from ..state.saves import CheckpointRecord, age_of
 from . import orders, retention
 
 
@@ -45,7 +47,11 @@ def drop_uncertified(job: JobState) -> None:
         job.saves.doubted = False
         own = (record for record in job.saves.records.values() if record.ours and record.function == job.completed)
         doubted = [record for record in own if record.age > max(ages)]
+        round.validation.fallback_age = max(ages)
     else:
+        if dispute is not None:
+            before = SaveId(round.validation.agreed_step - 1, job.epoch, round.index)
+            round.validation.fallback_age = age_of(before, ours=True)
         doubted = [
             record
             for record in _recent_history(job)
@@ -55,6 +61,13 @@ def drop_uncertified(job: JobState) -> None:
         for tier, on in record.on.items():
             if on.in_use and not on.dropped:
                 retention.drop(job, record, tier)
+
+
+def drop_if_doubted(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
+    """Delete a checkpoint of the current round that was unfinished when the job fell back to an older one."""
+    age = job.round.validation.fallback_age
+    if age is not None and record.age > age and not record.on[tier].dropped:
+        retention.drop(job, record, tier)
 
 
 def _interval(job: JobState) -> int:

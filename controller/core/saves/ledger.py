@@ -38,6 +38,7 @@ from ..state.saves import CheckpointRecord, PendingCommit, TierState
 from . import (
     cancelled,
     carried,
+    certified,
     lead_time,
     local_log,
     orders,
@@ -169,6 +170,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         )
         if not stock:
             _note_rank_report(job, record, report)
+        certified.drop_if_doubted(job, record, report.tier)
     if tier.dropped:
         retention.drop_again(job, report)
         return

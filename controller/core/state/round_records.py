@@ -14,7 +14,7 @@ from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
 from .replicas import ReplicaMismatch
 from .roster import AgentRecord
-from .saves import CheckpointRecord
+from .saves import Age, CheckpointRecord
 from .stragglers import Straggler
 from .verdicts import CaseKey, Verdict
 
@@ -167,6 +167,8 @@ class RoundValidation:
     """The last step that all replicas began with equal parameters."""
     dispute: ReplicaMismatch | None = None
     """The replica mismatch that ended the round."""
+    fallback_age: Age | None = None
+    """The round's checkpoints above this age may hold corrupted state."""
 
     def __post_init__(self) -> None:
         self.doubted_steps = tuple(sorted({step for step, _ in self.doubted}))
