@@ -153,14 +153,13 @@ class ShardWriter:
             assert self._readers is not None
             reader = self._readers.accept()[0]
             if is_same_user(reader):
-                threading.Thread(target=answer, args=(reader, self._files_of), daemon=True).start()
+                threading.Thread(target=answer, args=(reader, self._task_of), daemon=True).start()
             else:
                 reader.close()
         return bool(ready)
 
-    def _files_of(self, save: SaveId) -> tuple[MemoryFile, ...]:
-        task = next((each for each in (*self._tasks, *self._offered) if each.order.save == save), None)
-        return task.offer() if task is not None else ()
+    def _task_of(self, save: SaveId) -> SaveTask | None:
+        return next((each for each in (*self._tasks, *self._offered) if each.order.save == save), None)
 
     def _offer(self, is_offered: Callable[[SaveId], bool]) -> None:
         """Replace the shards that stay readable after their writes, and hash them before a reader waits for that."""
