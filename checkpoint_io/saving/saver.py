@@ -128,6 +128,8 @@ class Saver:
         self._standbys = Standbys(self._writer, on_report)
         self._staged_step, self._is_divided = -1, False
         """The step that was staged last, and whether the node's ranks divide the state."""
+        self._standby: SaveId | None = None
+        """The latest standby checkpoint that any rank may have staged."""
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
@@ -221,11 +223,12 @@ class Saver:
         """Stage a standby checkpoint if that pays. For perdure's own loops, on all ranks after `due` and `save`."""
         settings, context = self._settings, self._current_context()
         # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
-        if not self._schedule.wants_standby(is_possible=settings.async_save and not self._is_divided):
+        is_possible = settings.async_save and not self._is_divided and not self._standbys.has_failed
+        if not self._schedule.wants_standby(is_possible=is_possible) or step in self._steps or settings.local is None:
             return
-        if step in self._steps or settings.local is None:
-            return
-        began, save = monotonic(), SaveId(step, context.epoch, context.round)
+        self._writer.serves_readers = True  # an adapter calls `restore` only in a round that resumes
+        began = monotonic()
+        save = self._standby = SaveId(step, context.epoch, context.round)
         asked = _SaveRequest(
             save, context, began, {Tier.LOCAL: settings.local}, settings.save or settings.local, False, True, True
         )
@@ -246,17 +249,29 @@ class Saver:
         """Drop the standby checkpoints if `asked` needs a staging buffer or the step of one. Raises Unavailable."""
         staging, standbys, context = self._buffers.staging, self._standbys, asked.context
         if asked.save in standbys:
-            standbys.drop()
-            with context.pause(self._settings.save_timeout):
-                standbys.await_dropped(self._settings.save_timeout)
+            self._end_standbys(context)
             if asked.save in standbys:
                 raise Unavailable("the writer process does not respond")
-        elif standbys and staging is not None and staging.is_busy:
-            with context.pause(2 * RELEASE_S):
-                standbys.await_dropped()
-                if staging.is_busy:
-                    standbys.drop()
+        for below in (self._staged_step, inf):  # the newest one goes last
+            if standbys and staging is not None and staging.is_busy:
+                with context.pause(RELEASE_S):
+                    standbys.drop(below=below)
                     standbys.await_dropped()
+
+    def _retire_standby(self, asked: _SaveRequest) -> None:
+        """Make a last checkpoint the second attempt at its step, if it has the name of a standby checkpoint.
+
+        The state may have changed in between, so a dead rank's standby checkpoint must not complete this one. A second
+        attempt begins only when all ranks have dropped theirs.
+        """
+        if asked.last and asked.save == self._standby:
+            self._end_standbys(asked.context)
+            self._steps.setdefault(asked.save.step, None)
+
+    def _end_standbys(self, context: RoundContext) -> None:
+        self._standbys.drop()
+        with context.pause(self._settings.save_timeout):
+            self._standbys.await_dropped(self._settings.save_timeout)
 
     def _check_step(self, step: int, context: RoundContext) -> None:
         if not 0 <= step < _STEPS:
@@ -265,6 +280,7 @@ class Saver:
     def _save(self, asked: _SaveRequest, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step
         context.called(step)
+        self._retire_standby(asked)
         if step in self._steps:
             if not self._must_repeat(asked):
                 self._log_repeated(asked)
@@ -308,6 +324,7 @@ class Saver:
             image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
         except StagingError as error:
             if asked.is_standby:
+                self._standbys.has_failed = True
                 return None
             self._warn_once("streaming", f"training waits while checkpoints are written, because {error}")
             return self._stream(asked, flat, layout.without(omitted))
@@ -535,6 +552,7 @@ class Saver:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self._overlap.end_round()
         self._standbys.drop()
+        self._standbys.has_failed = False
         self.context = context
         self._steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
@@ -611,7 +629,8 @@ class Saver:
 
     def _track_standby(self, save: SaveId) -> Saving:
         saving, self._steps[save.step] = Saving(save, [Tier.LOCAL]), Tier.LOCAL
-        self._savings = {**self._unfinished(), save: (saving, self._current_context())}
+        # A newer checkpoint stays listed although it is finished, so that a rescue does not write its shard again.
+        self._savings = {**self._savings, save: (saving, self._current_context())}
         return saving
 
     def drop(self, saves: Iterable[SaveId]) -> None:

@@ -9,6 +9,7 @@ Rules:
 2. It gives its staging buffer up to any other checkpoint. As always, only the writer releases the buffer.
 3. A rank that has raised an exception drops its standby checkpoints. The state may be the cause, so only a rescue,
    with its checks, can then complete them.
+4. After a failure to keep one, rank 0 schedules written checkpoints for the rest of the round.
 """
 
 from collections.abc import Callable
@@ -36,6 +37,7 @@ class Standbys:
         self._unreleased: dict[SaveId, Saving] = {}
         """Those that occupy a staging buffer, each with a handle that is done at the release."""
         self._dropped_at = 0.0
+        self.has_failed = False
 
     def add(self, order: WriteSave) -> None:
         self._unreleased[order.save] = Saving(order.save, order.tiers)
@@ -63,8 +65,9 @@ class Standbys:
                 release.wait(self._dropped_at + limit_s - monotonic())
 
     def forget(self, outcome: Failed | ImageReleased) -> None:
-        """Apply an outcome of any checkpoint. A standby checkpoint that is kept has one only if its writer has died."""
+        """Apply an outcome of any checkpoint. A standby checkpoint that is kept has one only if it is lost."""
         if (withdrawal := self._kept.pop(outcome.save, None)) is not None:
+            self.has_failed |= isinstance(outcome, Failed)
             self._send_report(withdrawal)
         if isinstance(outcome, ImageReleased) and (release := self._unreleased.pop(outcome.save, None)) is not None:
             release.settle(Tier.LOCAL)

@@ -10,12 +10,13 @@ import torch
 from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
-from perdure.checkpoint_io.saving import standby
+from perdure.checkpoint_io.saving import standby, writer_client
 from perdure.checkpoint_io.saving.interval import Cost, standby_interval
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import FaultRate, Resume, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.controller_agent import Phase
+from perdure.protocol.reports.rescue import RescueOrder
 from perdure.worker_runtime.agent.processes.staged_shards import StagedShards
 
 from .test_saver import DEADLINE_S, stopped
@@ -35,9 +36,13 @@ class Rank:
         )
         settings = CheckpointSettings(node="n", save=str(root / "save"), local=str(self.local))
         self.saver = Checkpointer(settings, self._report, print, agent)
-        self.saver.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0))
-        self.saver.restore(self.state)
-        self.saver._schedule.wants_standby = lambda is_possible: True
+        self.saver.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0, must_repeat=self._meet))
+        self.saver._schedule.wants_standby = lambda is_possible: self.possible.append(is_possible) or True
+        self.possible, self.kept_at_meetings = [], []
+
+    def _meet(self, save, limit_s):
+        self.kept_at_meetings.append(len(self.saver._standbys))
+        return True
 
     def _report(self, report):
         self.forwarded += self.staged.take((report,), self)
@@ -98,6 +103,36 @@ def test_another_checkpoint_gets_the_buffer_and_the_step_of_a_standby(rank, step
     assert rank.written() == {step: 7}
     assert (saving.tiers, saving.failures) == (set(Tier), {})
     assert SaveEvent.FAILED not in [each.event for each in rank.forwarded]
+
+
+def test_a_last_save_of_the_same_step_waits_until_all_ranks_have_dropped_their_standby(rank):
+    rank.train(1, 2)
+    saving = rank.saver.save(2, {"w": torch.full((999,), 7.0)}, last=True)
+    assert (rank.written(), rank.kept_at_meetings) == ({}, [0])
+    assert (saving.tiers, saving.failures) == ({Tier.DURABLE}, {})
+
+
+def test_the_newest_standby_stays_while_the_next_is_staged_without_an_update_hook(rank):
+    for step in (1, 2, 3):
+        rank.saver.stand_by(step, lambda: rank.state)
+    assert [each.save.step for each in rank.staged._unwritten.values()] == [2, 3]
+
+
+def test_a_rescue_does_not_write_a_finished_shard_again(rank):
+    rank.train(1)
+    assert rank.saver.save(2, {"w": torch.full((999,), 7.0)}).wait(DEADLINE_S)
+    rank.saver.report_pending()
+    rank.saver.rescue(RescueOrder(0, 2, (Tier.LOCAL,), joins=True, limit_s=DEADLINE_S), [0], pytest.fail, [])
+    assert rank.written() == {1: 1, 2: 7}
+
+
+def test_steps_are_written_instead_if_the_writer_cannot_keep_them(rank, monkeypatch):
+    monkeypatch.setattr(writer_client, "MAX_PEERS", -1)
+    rank.train(1)
+    for release in list(rank.saver._standbys._unreleased.values()):
+        assert release.wait(DEADLINE_S)
+    rank.train(2)
+    assert rank.possible == [True, False]
 
 
 def test_a_frozen_writer_keeps_its_buffers_and_a_dead_one_is_replaced(rank, monkeypatch):

@@ -15,6 +15,7 @@ import torch
 
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
+from perdure.tests.faults import standby_kit
 from perdure.worker_runtime.rescue import updates
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
@@ -31,6 +32,8 @@ def enter_directory():
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     if OPTIONS.get("overlap"):
         overlap_small_copies()
+    if OPTIONS.get("standby"):
+        standby_kit.write_only_first_steps()
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
 
