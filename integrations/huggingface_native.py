@@ -66,6 +66,8 @@ class TrainerCheckpoints:
         patches.before(handler, "on_train_end", self._end)
         if hasattr(trainer, "get_batch_samples"):
             patches.wrap(trainer, "get_batch_samples", self._get_batches)
+        if trainer.args.device.type == "cpu" and hasattr(trainer, "_load_optimizer_and_scheduler"):
+            patches.inside(trainer, "_load_optimizer_and_scheduler", _loading_to_cpu)
         if hasattr(trainer, "_maybe_log_save_evaluate"):
             patches.after(trainer, "_maybe_log_save_evaluate", self._save_deferred)
         if all(hasattr(_module.Trainer, name) for name in ("_save_checkpoint", "_get_output_dir")):
@@ -304,6 +306,18 @@ class TrainerCheckpoints:
         while self._deletions:
             self._deletions.pop()()
         self._full_save.close()
+
+
+def _loading_to_cpu() -> Patches:
+    """With several ranks, older versions load the optimizer to the device `cpu:0`, which `torch.load` rejects."""
+
+    def load(original: Any, *args: Any, **kwargs: Any) -> Any:
+        is_cpu = str(kwargs.get("map_location")).startswith("cpu:")
+        return original(*args, **kwargs | ({"map_location": "cpu"} if is_cpu else {}))
+
+    patches = Patches()
+    patches.wrap(import_module("torch"), "load", load)
+    return patches
 
 
 def _constant(value: str, *args: Any, **kwargs: Any) -> str:

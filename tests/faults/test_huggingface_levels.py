@@ -146,7 +146,7 @@ def test_an_older_transformers(script, version):
     job, first = run.survives()
     assert_level(job, "fallback", f"transformers {version}")
     assert first == [1, 5, 9]
-    assert len(run.checkpoints()) == 2
+    assert run.checkpoints() == [14], "no extra checkpoint remains"
 
 
 def test_a_subclass_keeps_its_state_and_its_unfinished_checkpoint_is_not_loaded(script):

@@ -1,5 +1,6 @@
 """Adds the faults and the digest of framework_kit.py to any script that uses Hugging Face's `Trainer`."""
 
+import atexit
 import os
 
 from perdure.protocol.patching.patches import PERMANENT
@@ -23,6 +24,8 @@ def end(original, callback, args, state, *more, model, **kwargs):
     framework_kit.reach("end", 0)
     shards = [getattr(each, "ds_tensor", each).detach().clone() for each in model.parameters()]  # for ZeRO-3
     framework_kit.finish(torch.nn.ParameterList(shards), state.global_step, draws=False)
+    if os.environ["TORCHELASTIC_RUN_ID"] == "alone":  # gloo's threads may abort a process that finalizes with a group
+        atexit.register(os._exit, 0)
     return original(callback, args, state, *more, model=model, **kwargs)
 
 
