@@ -1,3 +1,5 @@
+"""The option --framework, and the line that suggests it."""
+
 import shlex
 
 import pytest

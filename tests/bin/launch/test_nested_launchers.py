@@ -1,3 +1,5 @@
+"""A launcher in the command is refused with the line to use."""
+
 import shlex
 
 import pytest
