@@ -4,6 +4,7 @@ import csv
 import json
 import os
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -47,7 +48,10 @@ def test_a_hydra_app_keeps_its_directory_and_one_run_in_each_tracker(launch, tmp
     env |= {f"WANDB_{name}_DIR": str(tmp_path / "wandb") for name in ("CACHE", "CONFIG", "DATA")}
     env |= {"MLFLOW_TRACKING_URI": (tmp_path / "mlruns").as_uri(), "MLFLOW_ALLOW_FILE_STORE": "true"}
     words, trackers = ["unedited_hydra.py", "+steps=${twice:10}"], ["tensorboard", "wandb", "mlflow"]
-    work = run_through_faults(launch, tmp_path, "huggingface", words, ["hydra", "trackers"], env, trackers=trackers)
+    # W&B leaves temporary files when its process is killed. One is a socket, whose path is limited to 108 bytes.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
+        env["TMPDIR"] = temporary
+        work = run_through_faults(launch, tmp_path, "huggingface", words, ["hydra", "trackers"], env, trackers=trackers)
     (directory,) = work.glob("outputs/*/*")
     assert len(list(directory.glob("runs/*"))) == 1
     assert len({each.name for each in work.glob("wandb/offline-run-*/run-*.wandb")}) == 1
