@@ -97,6 +97,29 @@ train_step()
     assert "(soft_timeout=2)" in hang["text"]
 
 
+@pytest.mark.cold
+@pytest.mark.parametrize(("value", "expected"), [("src:$PYTHONPATH", "src:"), ("${PYTHONPATH:-src}", "src")])
+def test_a_shell_derives_the_same_pythonpath_as_without_perdure(launch, value, expected):
+    source = 'emit("paths", value=os.environ["PYTHONPATH"], count=sys.path.count(os.getcwd()))'
+    command = ("bash", "-c", f"PYTHONPATH={value} {sys.executable} train.py; exit $?")
+    job = launch(source, head=SCRIPT, nproc=1, command=command, cold=True, env={"PYTHONPATH": ""})
+    assert job.wait_end() == 0
+    assert job.wait_event("paths").more == {"value": expected, "count": 1 + expected.endswith(":")}
+
+
+def test_an_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection(launch):
+    source = """
+        import gc, torch
+
+        signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))
+        signal.setitimer(signal.ITIMER_REAL, 0.005)
+        while signal.getitimer(signal.ITIMER_REAL)[0]:
+            gc.collect()
+        wait_flag("never")
+        """
+    assert launch(source, head=SCRIPT, nproc=1, num_in_job_restarts=0).wait_end() == 0
+
+
 def test_a_rank_that_alone_stays_stopped_is_restarted(launch):
     job = launch('emit("entered")\nwait_flag("release")', head=SCRIPT, nproc=2, soft_timeout=1, hard_timeout=2)
     job.kill(job.wait_round(0)[1], signal.SIGSTOP)
@@ -164,7 +187,7 @@ for step in range(int(first), 21):
     weight.sum().backward()
     optimizer.step()
     if step % 5 == 0:
-        torch.save(step, "best.pt" if RANK else "last.pt")
+        torch.save(step, "other.pt" if RANK else "last.pt")
     dist.barrier()
     if (RESTART, RANK, step) == (0, 1, 10):
         os.kill(os.getpid(), signal.SIGKILL)

@@ -20,8 +20,8 @@ OBSERVER = "perdure.worker_runtime.rank.observer.process"
 def _start() -> None:
     try:
         __import__(OBSERVER)
-    except ImportError:
-        return  # a wrapper has started an interpreter that lacks perdure
+    except Exception:
+        return  # the interpreter lacks perdure, or one of the script's files hides a module that perdure needs
     sys.modules[OBSERVER].start()
 
 

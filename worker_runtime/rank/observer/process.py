@@ -63,7 +63,7 @@ class ScriptObserver:
     def install(self) -> None:
         if self._guard is not None:
             self._guard.install(self._patches)
-        self._patches.when_imported("torch", self._observe_torch)
+        self._patches.when_imported("torch", self._try_torch)
         os.register_at_fork(after_in_child=self._after_fork)
         at_exit(self._on_exit)
 
@@ -81,13 +81,19 @@ class ScriptObserver:
         if self._guard is not None:
             self._guard.is_active = False
 
+    def _try_torch(self, torch: ModuleType) -> None:
+        # The script's import must succeed with an old torch, and with its own module of that name.
+        with suppress(AttributeError, KeyError):
+            if os.getpid() == self._pid:
+                self._observe_torch(torch)
+
     def _observe_torch(self, torch: Any) -> None:
-        optimizer = sys.modules.get("torch.optim.optimizer")
-        if optimizer is None or os.getpid() != self._pid:  # the script has its own module with torch's name
-            return
+        optimizer = sys.modules["torch.optim.optimizer"]
         self._optimizers = optimizers = OptimizerHooks(self._on_step, torch.compiler.is_compiling)
         self._patches.callback(optimizer.register_optimizer_step_pre_hook(optimizers.before).remove)
         self._patches.callback(optimizer.register_optimizer_step_post_hook(optimizers.after).remove)
+        # Garbage collection is not measured: Python discards what a signal handler raises within a collector's
+        # callback, such as the SystemExit of the script's SIGTERM handler.
         waits = Waits(self._page)
         makers: dict[tuple[str, str], Decorator] = {
             **waits.makers,
@@ -97,9 +103,8 @@ class ScriptObserver:
             ("torch.optim.optimizer", "Optimizer.load_state_dict"): self._around_load,
         }
         patched = hooks.TorchHooks({hooks.COMPILER_RULES: _exclude_from_compile}, makers=makers)
-        for each in (patched, waits):
-            each.install()
-            self._patches.callback(each.remove)
+        patched.install()
+        self._patches.callback(patched.remove)
         self._page.words[W_OBSERVED_PID], self._page.words[W_OBSERVED_ROUND] = self._pid, self._round + 1
         self._agent.serve(optimizers.flush)
         atexit.register(lambda: os.getpid() == self._pid and self._agent.close())

@@ -11,8 +11,11 @@ _HERE = os.path.dirname(os.path.abspath(__file__))
 
 
 def _run_shadowed_sitecustomize():
-    sys.path[:] = [entry for entry in sys.path if entry != _HERE]
-    others = [entry for entry in os.environ.pop("PYTHONPATH", "").split(os.pathsep) if entry != _HERE]
+    entries = os.environ.pop("PYTHONPATH", "").split(os.pathsep)
+    # If PYTHONPATH was unset, a shell's `src:$PYTHONPATH` would have had an empty entry: the working directory.
+    is_empty_entry = not os.environ.pop("PERDURE_PYTHONPATH", "") and set(entries) != {_HERE}
+    sys.path[:] = [os.getcwd() if each == _HERE else each for each in sys.path if is_empty_entry or each != _HERE]
+    others = ["" if each == _HERE else each for each in entries if is_empty_entry or each != _HERE]
     if others:
         os.environ["PYTHONPATH"] = os.pathsep.join(others)
     ours = sys.modules.pop("sitecustomize")
