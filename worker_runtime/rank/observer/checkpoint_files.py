@@ -20,6 +20,9 @@ _CODE = (".py", ".pyc", ".so")
 _LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents")
 _TEXT = re.compile(r"\.(txt|json|ya?ml|md)$")
 _TEMPORARY = re.compile(r"(^|[._-])(te?mp|part|partial|incomplete|cached?)($|[._-])")
+_RESULT = re.compile(r"best|\.(png|jpe?g|svg|pdf|html)$")
+"""Files from which a script does not resume, even if it resumes correctly."""
+_INITIAL = re.compile(r"(^|[._-])(init|initial|pretrained|converted)($|[._-])")
 _WEIGHTS = re.compile(r"\.(pt|pth|ckpt|safetensors|distcp)$")
 _NAMED = re.compile("ckpt|checkpoint|snapshot")
 _STATE = re.compile(r"model|state|last|latest|weights|\.distcp$")
@@ -48,7 +51,7 @@ class EarlierCheckpoints:
     def is_checkpoint(self, path: str) -> bool:
         """Whether the loss of the file at `path` would be the loss of an earlier round's checkpoint."""
         folder, name = os.path.dirname(path), os.path.basename(path).lower()
-        if name.endswith(_CODE) or _LOG.search(name) or _TEXT.search(name) or _TEMPORARY.search(name):
+        if name.endswith(_CODE) or any(each.search(name) for each in (_LOG, _TEXT, _TEMPORARY, _RESULT, _INITIAL)):
             return False
         if folder.endswith(".tmp") or (found := self._written(path)) is None:
             return False
@@ -59,6 +62,14 @@ class EarlierCheckpoints:
         # In a script without steps, the time does not tell a checkpoint from a file of the setup.
         is_likely = found[0].has_steps or _STATE.search(name) or _NAMED.search(os.path.basename(folder).lower())
         return bool(is_likely and (_WEIGHTS.search(name) or _has_tensors(path)))
+
+    def was_read(self, path: str) -> bool:
+        """Whether any process has read the checkpoint after its round, if the file system records that.
+
+        This reveals the reads of native code and of other programs, such as a wrapper that copies the file.
+        """
+        found = self._written(path)
+        return found is not None and os.stat(path).st_atime > found[0].ended_at
 
     def find_below(self, folder: str) -> str | None:
         """Return a checkpoint within `folder`, or None."""
@@ -74,5 +85,5 @@ class EarlierCheckpoints:
 
 
 def _has_tensors(path: str) -> bool:
-    with open(path, "rb") as file:
+    with open(os.open(path, os.O_RDONLY | os.O_NOATIME), "rb") as file:  # see `was_read`
         return _CONTENT.match(file.read(256)) is not None

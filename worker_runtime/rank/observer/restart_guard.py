@@ -29,7 +29,6 @@ from .step_counter import StepCounter
 
 POLL_S = 0.02
 """The interval at which a held write checks for the permission."""
-OPENED_LIMIT = 10_000
 
 _EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
 
@@ -48,9 +47,6 @@ class RestartGuard:
         self._round, self._words, self._steps, self._send = round, words, steps, send
         self._files = EarlierCheckpoints(spans)
         self._first_step = spans[0].first_step
-        self._has_loaded_optimizer = False
-        self._opened: set[str] = set()
-        """Checkpoints that the script has read too late to resume from them, for example to copy them."""
         self._thread = threading.local()
         self.is_active = True
 
@@ -68,7 +64,6 @@ class RestartGuard:
 
         steps: the state's step counter, or 0. At the job's first step, it is from a checkpoint older than the job.
         """
-        self._has_loaded_optimizer = True
         if self.is_active and (not steps or steps >= self._first_step):
             self._resumed()
 
@@ -136,13 +131,10 @@ class RestartGuard:
             self._thread.is_busy = False
 
     def _on_read(self, path: str) -> None:
-        if (step := self._files.step_of(path)) is None:
-            return
-        if not self._steps.is_training:
+        # A late read counts too, because a script may run steps to warm up before it resumes.
+        if (step := self._files.step_of(path)) is not None:
             self._steps.resume_after(step)
             self._resumed()
-        elif len(self._opened) < OPENED_LIMIT:
-            self._opened.add(path)
 
     def _resumed(self) -> None:
         self.is_active = False
@@ -153,9 +145,10 @@ class RestartGuard:
             self._on_overwrite(path)
 
     def _on_overwrite(self, path: str) -> None:
-        # A script that resumes from a checkpoint older than the job reaches its best result again.
-        is_redone = self._has_loaded_optimizer and "best" in os.path.basename(path).lower()
-        if path in self._opened or is_redone or not self._files.is_checkpoint(path):
+        if not self._files.is_checkpoint(path):
+            return
+        if self._files.was_read(path):
+            self._resumed()
             return
         shown = path.encode("utf-8", "backslashreplace").decode()
         if self._send(ResumeEvidence(self._round, overwrites=shown)):

@@ -83,11 +83,15 @@ CASES = {
     "from a bucket": (SAVE, f"guard.on_optimizer_loaded(50); {SAVE}", "resumed"),
     "no step counter": (SAVE, f"guard.on_optimizer_loaded(0); {SAVE}", "resumed"),
     "logs": (LOG, LOG, "allowed"),
-    "a new name": (SAVE, BEST, "allowed"),
+    "a new name": (SAVE, TENSORS, "allowed"),
     "an interrupted save": (INTERRUPTED, DCP, "allowed"),
     "a temporary file": ("torch.save(1, 'ckpt.pt.tmp')", "torch.save(1, 'ckpt.pt.tmp')", "allowed"),
-    "cleaning up": (BEST, "os.remove('best.pt')", "allowed"),
-    "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "allowed"),
+    "cleaning up": (SAVE, "os.remove('state')", "allowed"),
+    "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "resumed"),
+    "after a warm-up": (f"{SAVE}; {TENSORS}", f"train(); torch.load('state'); {TENSORS}", "resumed"),
+    "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "resumed"),
+    "before the first periodic save": (BEST, f"train(); {BEST}", "allowed"),
+    "initial weights": ("torch.save(1, 'model_init.pt')", "torch.save(1, 'model_init.pt')", "allowed"),
 }
 
 
