@@ -36,7 +36,7 @@ COMMANDS = {
     "reload": "restart a running job in new processes, to pick up changes to the script",
     "grow": "add newly joined ranks to a running job",
     "chaos": "inject faults from a plan into a running job, and report the outcomes",
-    "checkpoints": "list, verify, prune or copy checkpoints",
+    "checkpoints": "list, verify, prune, copy or export checkpoints",
 }
 MODULES = {
     "inspect": "inspect_command",

@@ -13,6 +13,7 @@ import torch
 
 ENTRY = "perdure_export"
 FORMAT = 1
+OPTIONAL_INTERNALS = ("_tp_info",)
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 
 

@@ -14,7 +14,8 @@ MODEL = "model"
 _USUAL_KEYS = (MODEL, "state_dict", "model_state_dict", "model_state")
 """The keys under which trainers keep their model, the most likely first."""
 _OWN_ENTRIES = ("perdure", "perdure_loop", RECIPE)
-_WRAPPERS = frozenset({"_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"})
+OPTIONAL_INTERNALS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+_WRAPPERS = frozenset(OPTIONAL_INTERNALS)
 _DDP_RECORDS = ("perdure", "buckets")
 """Where `exact_state` lists the DistributedDataParallel wrappers, by their paths with slashes."""
 _MEGATRON_OPTIMIZER = re.compile(r"(chained_\d+\.)*optimizer\.")
