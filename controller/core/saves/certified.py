@@ -7,7 +7,7 @@
    mismatch falls back to before the last agreement.
 3. The job never falls back far. A checkpoint certified long ago, while there still were replicas, does not count. A
    round that has saved far beyond the last agreement is taken to have no replicas any more.
-4. That includes the checkpoints that are still being written. Each is deleted at its next report.
+4. A fallback also deletes the checkpoints that are still being written, each at its next report.
 5. A committed checkpoint is also marked in its directory, for users and for the next job.
 """
 
