@@ -1,8 +1,7 @@
 """Deletes checkpoints and the leftovers of crashes.
 
-A failed deletion is returned as a message, and is left for the next sweep. Only the caller's guard raises, and an
-object store, whose OSError lets the caller retry. The caller decides what to delete; this module
-only checks that a directory holds the checkpoint that was named.
+A failed deletion is returned as a message, and is left for the next sweep. Only the caller's guard raises. The caller
+decides what to delete; this module only checks that a directory holds the checkpoint that was named.
 """
 
 import os
@@ -12,16 +11,12 @@ from pathlib import Path
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import NEW, TRASH, delete_tree
 from ..format.names import bad_name, committed_name, kept_name, local_name, saving_name
-from ..storage.location import Location
-from ..storage.objects import ObjectPath
 from .catalog import FoundKind, inspect_committed, save_id_in
-from .commit_files import unguarded
-from .object_commit import delete, sweep_objects
-from .publish import point_tracker, read_tracker
+from .publish import point_tracker, read_tracker, unguarded
 
 
 def prune(
-    root: Location,
+    root: Path,
     save: SaveId,
     tier: Tier,
     node: str = "",
@@ -35,10 +30,6 @@ def prune(
     warn: called if the tracker file could not be updated. The checkpoint is deleted regardless.
     guard: called immediately before each change to the durable tier, which it prevents by raising.
     """
-    if isinstance(root, ObjectPath):
-        delete(root / committed_name(save.step), save, guard)
-        _move_tracker_from(root, save, warn, guard)
-        return []
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
     own_names = saving_name(save), bad_name(save), kept_name(save)
@@ -55,16 +46,12 @@ def prune(
     elif owner == save:
         guard()
         problems += delete_tree(published)
-        _move_tracker_from(root, save, warn, guard)
+        try:
+            if read_tracker(root) == save.step:
+                point_tracker(root, guard=guard)
+        except OSError as error:
+            warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
     return problems
-
-
-def _move_tracker_from(root: Location, save: SaveId, warn: Callable[[str], None], guard: Callable[[], None]) -> None:
-    try:
-        if read_tracker(root) == save.step:
-            point_tracker(root, guard=guard)
-    except OSError as error:
-        warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
 
 
 def _finish(folder: Path, *names: str) -> list[str]:
@@ -79,7 +66,7 @@ def _finish(folder: Path, *names: str) -> list[str]:
     return [problem for path in left for problem in delete_tree(path)]
 
 
-def sweep(folder: Location) -> list[str]:
+def sweep(folder: Path) -> list[str]:
     """Delete half-deleted directories and temporary files, and return the errors.
 
     Unfinished checkpoints are kept, because they may have just been started.
@@ -88,9 +75,6 @@ def sweep(folder: Location) -> list[str]:
     """
     problems: list[str] = []
     try:
-        if isinstance(folder, ObjectPath):
-            sweep_objects(folder)
-            return []
         for path in _leftovers(folder):
             problems += delete_tree(path)
     except FileNotFoundError:

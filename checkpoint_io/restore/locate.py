@@ -29,16 +29,12 @@ import torch
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
 from ..directory.catalog import committed_folder, mark_bad, read_manifest, save_id_in
-from ..directory.layout import saving_folder
 from ..format.bundle import Bundle, NoBundle
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
-from ..format.names import committed_name, local_name, sidecar_name
+from ..format.names import committed_name, local_name, saving_name, sidecar_name
 from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
-from ..storage.location import Location
-from ..storage.objects import ObjectPath
 from ..writer.offers import MemoryFile, request
-from .outages import patiently
 
 THREADS = 8
 AHEAD = 64
@@ -61,20 +57,18 @@ class ShardLocations:
         directory, so it does not prove authorship. Bad shards in it are not marked.
     locate: asks the locator at an address which nodes have a rank's shard. Raises OSError.
     trainer_save: the directory of the trainer's own checkpoints, which may have been `save` in an earlier job.
-    patience_s: how long each read waits for an object store that is unavailable.
     """
 
-    save: Location | None = None
+    save: Path | None = None
     local: Path | None = None
     node: str = ""
     fetch: Fetch | None = None
     on_bad: Callable[[SaveReport], None] = lambda report: None
     rank: int = -1
     world_size: int = 0
-    named: Location | None = None
+    named: Path | None = None
     locate: Callable[[SaveId, int, str], tuple[ShardPlace, ...]] | None = None
     trainer_save: Path | None = None
-    patience_s: float = 0.0
 
 
 class BadShard(Exception):
@@ -112,20 +106,18 @@ class FoundShard:
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
     seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
     staged: its data files, if it is read from a writer process's memory.
-    patience_s: see `ShardLocations`.
     """
 
     rank: int
     tier: Tier
     node: str
-    folder: Location
+    folder: Path
     files: tuple[DataFile, ...]
     digest: bytes
     more: bool
     seal: bytes
     about: bytes
     staged: tuple[MemoryFile, ...] = ()
-    patience_s: float = 0.0
 
     def __str__(self) -> str:
         return f"shard {self.rank}, {_text(self.tier, self.node)}"
@@ -148,7 +140,7 @@ class _Location(NamedTuple):
     node: str
     far: ShardPlace | None = None
     may_lack: bool = False
-    folder: Location | None = None
+    folder: Path | None = None
     writer: str = ""
 
 
@@ -271,17 +263,7 @@ class Shards:
                 about = contents_of(sidecar) if sidecar.seal else b""
                 more = sidecar.extra > 0
                 self.present[rank] = FoundShard(
-                    rank,
-                    tier,
-                    node,
-                    folder,
-                    sidecar.files,
-                    digest,
-                    more,
-                    sidecar.seal,
-                    about,
-                    staged,
-                    self._where.patience_s,
+                    rank, tier, node, folder, sidecar.files, digest, more, sidecar.seal, about, staged
                 )
                 return sidecar
         return None
@@ -293,8 +275,9 @@ class Shards:
         copies = [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
         tier, root, save = self.resume.writing, self._where.save, self.resume.save
         if tier is Tier.DURABLE and root is not None:
-            renamed = () if isinstance(root, ObjectPath) else (root / committed_name(save.step),)
-            copies = [_Location(tier, "", folder=each) for each in (saving_folder(root, save), *renamed)]
+            copies = [
+                _Location(tier, "", folder=root / name) for name in (saving_name(save), committed_name(save.step))
+            ]
         if tier is not None and (writer := self._staged.get(rank)):
             copies.insert(0, _Location(tier, self._where.node, folder=Path("memory"), writer=writer))
         return copies
@@ -335,14 +318,14 @@ class Shards:
             return False
         return True
 
-    def _read(self, folder: Location, rank: int, tier: Tier) -> tuple[bytes, bytes]:
+    def _read(self, folder: Path, rank: int, tier: Tier) -> tuple[bytes, bytes]:
         """Return a sidecar's bytes and digest, from the bundle file if possible. Raises FileNotFoundError, BadShard."""
         bundle = self._bundle if tier is Tier.DURABLE else None
         if bundle is not None and (data := bundle.sidecar(rank)) is not None:
             return data, bundle.digests[rank]
         path = folder / sidecar_name(rank)
         try:
-            data = patiently(path.read_bytes, self._where.patience_s)
+            data = path.read_bytes()
         except FileNotFoundError:
             raise
         except OSError as error:
@@ -352,7 +335,7 @@ class Shards:
             raise BadShard(f"{path} is not the sidecar that was committed: its digest differs")
         return data, digest
 
-    def _decoded(self, data: bytes, folder: Location, rank: int) -> Sidecar:
+    def _decoded(self, data: bytes, folder: Path, rank: int) -> Sidecar:
         """Decode a sidecar. Raises BadShard if it is invalid or belongs to another shard."""
         save, world_size = self.resume.save, self.resume.world_size
         try:

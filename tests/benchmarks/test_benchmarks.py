@@ -18,7 +18,6 @@ SCRIPTS = [
     "restart.py",
     "overhead.py",
     "monitoring.py",
-    "observation.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",

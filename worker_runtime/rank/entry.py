@@ -22,7 +22,6 @@ from ..collectives.abort import Hook
 from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
-from ..identity import same_run
 from ..shared import beat_page as beats
 from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
@@ -31,7 +30,6 @@ from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .initial_random import InitialRandom
 from .interrupt import FunctionCall
-from .observer import process as observer
 from .process_hooks import set_current_round
 from .results import Results
 from .round import Round, end_round, scope_of
@@ -204,7 +202,6 @@ class _SupervisedCall:
     """One call of a decorated function under an agent."""
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
-        observer.stop()
         self._exit_watch = supervised.exit_watch
         self._around = RankRuntime(supervised, hooks)
         self._page = self._around.page
@@ -241,7 +238,6 @@ class _SupervisedCall:
                 around.torch.remove()
                 around.waits.remove()
                 around.caches.unwatch()
-                around.leaks.unwatch()
 
     def _rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._around.first_ready()
@@ -271,7 +267,6 @@ class _SupervisedCall:
 
     def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
         with scope_of(round) as scope:
-            scope.enter_context(same_run(enter, self._link.warn_once))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept, scope.keep_random = self._kept, self._random.keep

@@ -1,1 +1,0 @@
-"""Writes the model of a checkpoint as safetensors, for `perdure checkpoints export`."""

@@ -1,1 +1,0 @@
-"""Observes an unmodified script from inside its process: steps, waits, exceptions and the use of checkpoints."""

@@ -1,1 +1,0 @@
-"""The directory that the agent prepends to the PYTHONPATH of a command that is not a Python script. Not a package."""
