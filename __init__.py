@@ -55,6 +55,7 @@ __all__ = [
     "exact_state",
     "register_reset",
     "configure",
+    "declare_own_checkpoints",
     "exclude_node",
     "forbid_restart",
     "report_checkpoint",
@@ -99,6 +100,7 @@ _MODULES = {
     "exact_state": "integrations.pytorch.state",
     "register_reset": "worker_runtime.rank.process_hooks",
     "configure": "worker_runtime.trainers.job_requests",
+    "declare_own_checkpoints": "worker_runtime.trainers.job_requests",
     "exclude_node": "worker_runtime.trainers.job_requests",
     "forbid_restart": "worker_runtime.trainers.job_requests",
     "report_checkpoint": "worker_runtime.trainers.job_requests",
@@ -142,7 +144,13 @@ if TYPE_CHECKING:
     from perdure.worker_runtime.results.samples import RepeatedSample
     from perdure.worker_runtime.results.step_snapshot import CannotReplay
     from perdure.worker_runtime.results.steps import ResultRejected
-    from perdure.worker_runtime.trainers.job_requests import configure, exclude_node, forbid_restart, report_checkpoint
+    from perdure.worker_runtime.trainers.job_requests import (
+        configure,
+        declare_own_checkpoints,
+        exclude_node,
+        forbid_restart,
+        report_checkpoint,
+    )
     from perdure.worker_runtime.trainers.step_checker import StepChecker
 
     from . import huggingface as huggingface  # pyright: ignore[reportMissingModuleSource]

@@ -24,8 +24,9 @@ validation:
   anchors: warn
 nav:
   - Start: [Overview: index.md, tutorial.md, rehearse.md, support.md, selftest.md]
-  - Write a trainer: [trainer.md, checkpoints.md, data.md, rescue.md, results.md, gpus.md]
-  - Use a framework: [frameworks.md, huggingface.md, lightning.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
+  - Write a trainer: [trainer.md, checkpoints.md, object-stores.md, data.md, rescue.md, results.md, gpus.md]
+  - Use a framework:
+      [frameworks.md, runs.md, huggingface.md, lightning.md, deepspeed.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
   - Launch: [scripts.md, nvrx.md, nodes.md, slurm.md, kubernetes.md, security.md]
   - Operate: [monitoring.md, runbook.md, faults.md, stopping.md, stragglers.md, long-jobs.md]
   - Look up: [configuration.md, timeouts.md, commands.md, api.md, checkpoint-reference.md, log.md, exit-codes.md, glossary.md]

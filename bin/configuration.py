@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import msgspec
 
+from ..checkpoint_io.storage.location import location_of, storage
 from ..protocol.config.bridge import FIELDS, TABLES, Field, UnknownField, map_bridge
 from ..protocol.config.documents import BadDocument, parse_toml, plain_key, read_text, toml_value
 from ..protocol.config.knobs import KnobKind, Value, unquoted
@@ -23,6 +24,7 @@ from ..protocol.config.rules import ConfigurationError, UnreadableConfiguration,
 from ..protocol.config.values import PathContext
 from ..protocol.host.directory_trial import TRIAL_S, check_writable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
+from ..protocol.host.urls import is_store_url
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, Settings
 from .options import nearest
@@ -48,8 +50,10 @@ RESERVED = frozenset(
         "PERDURE_NODE_GROUP",
         "PERDURE_PYTHONPATH",
         "PERDURE_RANK_FD",
+        "PERDURE_OBSERVED",
         "PERDURE_ROUND",
         "PERDURE_RUN_DIR",
+        "PERDURE_SIGNING_KEY",
         "PERDURE_SLOT",
         "PERDURE_SPARE",
         "PERDURE_STORE_SECRET",
@@ -311,11 +315,14 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         if folder is None:
             continue
         trial = functools.partial(check_writable, Path(folder), commits=name != "ft_state_dir")
+        rule, fix = "the directory must be writable", "make it writable for this user, choose another directory"
+        if is_store_url(folder):
+            trial = storage(location_of(folder)).check
+            rule, fix = "the bucket must be usable", "correct the credentials or the endpoint, choose another location"
         why = within(TRIAL_S, trial, f"{folder} has not answered for {TRIAL_S:g} s")
         if why:
-            fix = f"make it writable for this user, choose another directory with {name}, or leave it out"
             given = f"{name} = {folder} ({chosen.sources[name]})"
-            wrong.append(Violation((name,), f"the directory must be writable: {why}", fix, given))
+            wrong.append(Violation((name,), f"{rule}: {why}", f"{fix} with {name}, or leave it out", given))
     if wrong:
         raise ConfigurationError(wrong)
 

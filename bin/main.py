@@ -36,7 +36,7 @@ COMMANDS = {
     "reload": "restart a running job in new processes, to pick up changes to the script",
     "grow": "add newly joined ranks to a running job",
     "chaos": "inject faults from a plan into a running job, and report the outcomes",
-    "checkpoints": "list, verify, prune or copy checkpoints",
+    "checkpoints": "list, verify, prune, copy or export checkpoints",
 }
 MODULES = {
     "inspect": "inspect_command",
@@ -124,6 +124,7 @@ def _run(argv: Sequence[str] | None) -> int:
     args, unknown = parser.parse_known_args(words)
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
+    args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line
     from ..protocol.config.rules import ConfigurationError  # not before the signal handlers are installed
 
     try:

@@ -20,7 +20,7 @@ SHORT_HELP = {
 """,
         (
             *("--nproc", "--nnodes", "--run-dir", "--config", "--save", "--save-interval", "--active-world-size"),
-            *("--num-in-job-restarts", "--soft-timeout"),
+            *("--framework", "--num-in-job-restarts", "--soft-timeout"),
         ),
     ),
     "controller": ShortHelp(
@@ -37,7 +37,7 @@ SHORT_HELP = {
   # Submit directly, with an option for sbatch:
   perdure slurm --nodes 4 --sbatch time=8:00:00 -- python train.py | sbatch
 """,
-        ("--nodes", "--nproc", "--reserves", "--sbatch", "--config", "--save", "--save-interval"),
+        ("--nodes", "--nproc", "--reserves", "--sbatch", "--framework", "--config", "--save", "--save-interval"),
     ),
     "rehearse": ShortHelp(
         """\

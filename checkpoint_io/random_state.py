@@ -9,9 +9,9 @@ import os
 import pickle
 import random
 import sys
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -24,10 +24,13 @@ RandomSnapshot = tuple[Any, ...]
 """The states of the `BASIC` streams, and from format 2 on a dict with the other streams and the world size. A
 checkpoint stores it as one value."""
 
-FORMAT = 2
+FORMAT = 3
+"""Format 2 had NumPy's arrays in place of lists."""
 BASIC = ("python", "numpy", "torch", "cuda")
 MEGATRON = "megatron.core.tensor_parallel.random"
 
+_WORDS: dict[str, type] = {"MT19937": np.uint32, "Philox": np.uint64, "SFC64": np.uint64}
+"""The dtype of the arrays in the state of each of NumPy's bit generators that has any."""
 _SEED_BYTES = 8
 """The state of a CUDA generator is its seed, followed by its offset."""
 
@@ -64,16 +67,47 @@ def preserved_random() -> Generator[None]:
 
 def snapshot_of(streams: Mapping[str, Any]) -> RandomSnapshot:
     others = {name: state for name, state in streams.items() if name not in BASIC}
-    return *map(streams.get, BASIC), {"format": FORMAT, "world_size": launched_world_size(), "streams": others}
+    basic = (without_arrays(streams.get(name)) if name == "numpy" else streams.get(name) for name in BASIC)
+    return *basic, {"format": FORMAT, "world_size": launched_world_size(), "streams": others}
 
 
 def streams_of(snapshot: RandomSnapshot) -> Streams:
     streams = {name: state for name, state in zip(BASIC, snapshot, strict=False) if state is not None}
     for more in snapshot[len(BASIC) :]:
-        if more["format"] != FORMAT:
+        if more["format"] not in (2, FORMAT):
             raise ValueError(f"the random state has format {more['format']}, not {FORMAT}: upgrade perdure")
         streams |= more["streams"]
-    return streams
+    return {name: with_arrays(state) if name == "numpy" else state for name, state in streams.items()}
+
+
+def without_arrays(value: Any) -> Any:
+    """Replace the arrays in the states of NumPy's generators by lists, because `torch.load` refuses arrays by default.
+
+    value: a state, or dicts, lists and tuples with states in them.
+    """
+    return _map_states(value, lambda each, dtype: each.tolist() if each.__class__ is np.ndarray else each)
+
+
+def with_arrays(value: Any) -> Any:
+    """Undo `without_arrays`. Arrays, as in earlier formats, are kept."""
+    return _map_states(value, _as_array)
+
+
+def _as_array(value: Any, dtype: Any) -> Any:
+    return cast("Any", np.array(value, dtype)) if value.__class__ is list else value
+
+
+def _map_states(value: Any, convert: Callable[[Any, type], Any], dtype: type | None = None) -> Any:
+    kind = value.__class__
+    if kind is dict:
+        if isinstance(bits := value.get("bit_generator"), str):
+            dtype = _WORDS.get(bits)
+        return {key: _map_states(each, convert, dtype) for key, each in value.items()}
+    if dtype is not None:
+        return convert(value, dtype)
+    if kind in (list, tuple) and not {dict, list, tuple}.isdisjoint(map(type, value)):
+        return value.__class__(_map_states(each, convert) for each in value)
+    return value
 
 
 def world_size_of(snapshot: RandomSnapshot) -> int | None:

@@ -184,7 +184,7 @@ class JobMonitor:
             spares=job.roster.census.ready if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
-            restarts=job.budget.restarts_at(progress.step if progress else -1, worked_s),
+            restarts=job.budget.restarts_at(progress.step if progress and not job.round.is_plain else -1, worked_s),
             waiting_for=waiting,
             waiting_since=self._waiting_since,
             progress=progress,
@@ -196,6 +196,7 @@ class JobMonitor:
             counted_interval_s=count and self._counts.step_s,
             activity_at=self._activity_at,
             stopped=tuple(nsmallest(NAMED + 1, (slot for _, slots in self._stopped.values() for slot in slots))),
+            stall=job.round.stall.diagnosis if job.phase in IN_THE_FUNCTION else "",
         )
 
     def _expects_a_ping(self, at: float) -> bool:

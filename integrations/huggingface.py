@@ -1,12 +1,14 @@
 """Fault tolerance for a script that trains with Hugging Face's `Trainer` or a subclass. See docs/huggingface.md.
 
-The adapter wraps methods of the trainer instead of adding a callback, because no callback runs at a step boundary:
+`huggingface_level.py` chooses the level, and `huggingface_native.py` implements the fallback. The adapter of the exact
+level wraps methods of the trainer instead of adding a callback, because no callback runs at a step boundary:
 `on_step_end` precedes the evaluation and the save, and `on_step_begin` follows the loading of the next batches. The
 boundary is the call of `get_batch_samples`.
 """
 
 import copy
 import dataclasses
+import inspect
 import json
 import math
 import time
@@ -16,14 +18,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torch.distributed.fsdp import FullyShardedDataParallel
-
-from ..protocol.patching.declared import HUGGINGFACE
-from ..protocol.patching.patches import Patches, attribute, ignored
-from .common import files
 from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import StateParts
 from .huggingface_data import TrainerData
+from .huggingface_export import export_entry
+from .huggingface_level import further_state, obstacle_to_restore
+from .huggingface_native import TrainerCheckpoints
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
 from .pytorch.resizing import read_entry
 from .pytorch.state import bucket_layouts
@@ -34,11 +34,15 @@ Main = TypeVar("Main", bound=Callable[..., Any])
 
 _module: Any = import_module("transformers.trainer")
 
+CHECKPOINT = "resume_from_checkpoint"
 RESUMED = "perdure"
 """Passed as the checkpoint's path, so that the trainer takes its branches for a resume."""
 
 TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
 """The attributes from which the trainer computes the logged losses and the result of `train`."""
+
+OPTIONAL_INTERNALS = ("_total_train_tokens",)
+"""The totals that TRL's trainers log."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
@@ -61,19 +65,18 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
             Trainer(build_model(), TrainingArguments("out"), train_dataset=dataset).train()
         ```
     """
-    return resilient_main(function, hooks, "transformers", _attach, rescue=rescue)
+    return resilient_main(function, hooks, "transformers", partial(_attach, is_function=True), rescue=rescue)
 
 
-def _attach(training: FrameworkRound) -> None:
-    HUGGINGFACE.require()
-    patches, phases, kind = training.patches, training.phases, _module.Trainer
-
-    def train(original: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        training.begin_training()
-        checkpoint = _TrainerAdapter(training, trainer).choose_checkpoint(resume_from_checkpoint)
-        return original(trainer, checkpoint, *args, **kwargs)
-
-    patches.wrap(kind, "train", train)
+def _attach(training: FrameworkRound, *, is_function: bool = False) -> None:
+    """is_function: only a part of the script runs in each round, so its arguments may come from outside."""
+    patches, phases, kind, calls = training.patches, training.phases, _module.Trainer, _TrainCalls(training)
+    if is_function:
+        patches.after(_module.TrainingArguments, "__post_init__", calls.note_arguments)
+    else:  # they may precede the import of the trainer's module
+        calls.note_arguments()
+    patches.wrap(kind, "__init__", calls.create_trainer)
+    patches.wrap(kind, "train", calls.train_base)
     for name in ("evaluate", "predict"):
         patches.inside(kind, name, phases.evaluating)
     patches.inside(kind, "save_model", phases.saving)
@@ -81,14 +84,97 @@ def _attach(training: FrameworkRound) -> None:
         patches.before(_module.CallbackHandler, name, phases.progress)
 
 
-class _TrainerAdapter:
-    """Connects one call of `Trainer.train` to the round."""
+class _TrainCalls:
+    """Chooses the level and the checkpoint when the script calls `train`."""
 
-    def __init__(self, training: FrameworkRound, trainer: Any) -> None:
-        self._training, self._trainer = training, trainer
+    def __init__(self, training: FrameworkRound) -> None:
+        self._training = training
+        self._has_arguments = self._has_looped = False
+        self._patched: set[type] = {_module.Trainer}
+        self._running: Any = None
+        """The trainer whose `train` is running."""
+
+    def note_arguments(self) -> None:
+        self._has_arguments = True
+
+    def _require_arguments(self) -> None:
+        if not self._has_arguments:
+            self._training.refuse(
+                "the TrainingArguments were created outside the decorated function, so they would keep their rank and "
+                "process group after a restart: create or parse them inside it, or remove the decorator and start the "
+                "script with perdure run --framework huggingface"
+            )
+
+    def create_trainer(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        """Also intercept the `train` of subclasses, which may load their own state from the checkpoint."""
+        if any(isinstance(each, _module.TrainingArguments) for each in (*args, *kwargs.values())):
+            self._require_arguments()
+        for kind in inspect.getmro(trainer.__class__):
+            if kind not in self._patched and inspect.isfunction(vars(kind).get("train")):
+                self._patched.add(kind)
+                self._training.patches.wrap(kind, "train", self.train)
+        original(trainer, *args, **kwargs)
+
+    def train_base(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._has_looped:  # a subclass trains in several stages, which is refused like a second training
+            self._running = None
+        try:
+            return self.train(original, trainer, *args, **kwargs)
+        finally:
+            self._has_looped = self._training.has_trained
+
+    def train(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        parameters = list(inspect.signature(original).parameters.values())[1:]
+        names = [each.name for each in parameters]
+        forwards = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        if trainer is self._running or not (CHECKPOINT in names or forwards):
+            return original(trainer, *args, **kwargs)
+        takes_all = bool(parameters) and parameters[0].kind is parameters[0].VAR_POSITIONAL
+        at = names.index(CHECKPOINT) if CHECKPOINT in names else 0 if takes_all else len(args)
+        checkpoint = self._begin(trainer, args[at] if at < len(args) else kwargs.get(CHECKPOINT))
+        if at < len(args):
+            args = (*args[:at], checkpoint, *args[at + 1 :])
+        elif checkpoint or CHECKPOINT in kwargs:
+            kwargs[CHECKPOINT] = checkpoint
+        self._running = trainer if self._training.has_trained else None
+        try:
+            return original(trainer, *args, **kwargs)
+        finally:
+            self._running = None
+
+    def _begin(self, trainer: Any, requested: Any) -> Any:
+        """Return the checkpoint that the trainer should load itself, given the one that the script requested."""
+        self._require_arguments()
+        training, obstacle = self._training, obstacle_to_restore(trainer)
+        reason = obstacle or further_state(trainer, _module.Trainer)
+        if reason and getattr(trainer, "is_distributed_loading_by_transformers", False) and training.has_directory:
+            training.refuse(
+                f"perdure's checkpoints are unsafe because {reason}, and transformers cannot resume a model with a "
+                "distributed_config: shard the model with TrainingArguments(fsdp=...) instead"
+            )
+        training.begin_training(trainer.args.output_dir, fallback=reason, can_restore=not obstacle)
+        native = TrainerCheckpoints(training, trainer)
+        checkpoint = None if training.resumes else native.choose(requested)
+        if checkpoint is True:  # there is none, so the trainer raises an error, after which scripts often call it again
+            training.has_trained = False
+            return checkpoint
+        native.follow()
+        if training.saves or training.resumes:
+            _TrainerAdapter(training, trainer, native)
+        if training.resumes and requested:
+            training.note_ignored(f"resume_from_checkpoint={requested!r}")
+        return checkpoint
+
+
+class _TrainerAdapter:
+    """Connects one call of `Trainer.train` to the round, to save or restore perdure's checkpoints."""
+
+    def __init__(self, training: FrameworkRound, trainer: Any, native: TrainerCheckpoints) -> None:
+        self._training, self._trainer, self._native = training, trainer, native
+        native.is_alone = False
         self._data: TrainerData
-        self._trial: Any = None
         self._buckets: Mapping[str, Any] = {}
+        self._export: dict[str, str] = {}
         self._prepared: Any = None
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the first epoch begins."""
@@ -107,23 +193,9 @@ class _TrainerAdapter:
         patches.wrap(trainer, "get_batch_samples", self._get_batches)
         patches.after(trainer.callback_handler, "on_pre_optimizer_step", self._begin_update)
         patches.wrap(trainer, "_load_rng_state", self._load_random)
-        patches.wrap(trainer, "_save_checkpoint", partial(_save_atomically, training, trainer))
         patches.wrap(trainer, "_evaluate", self._evaluate)
         patches.wrap(trainer, "_finalize_training", self._finish)
         patches.wrap(_module, "skip_first_batches", self._skip_batches)
-
-    def choose_checkpoint(self, requested: Any) -> Any:
-        """Return the checkpoint that the trainer should load itself, given the one that the script requested."""
-        training, trainer = self._training, self._trainer
-        plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
-        is_fsdp1 = isinstance(trainer.model, FullyShardedDataParallel) or getattr(plugin, "fsdp_version", 2) == 1
-        if training.saves and (trainer.is_deepspeed_enabled or is_fsdp1):
-            training.use_native_checkpoints("perdure cannot save the state of DeepSpeed or FSDP1")
-        if not training.resumes:  # an earlier round may have fallen back to the trainer's checkpoints
-            return training.record(trainer.args.output_dir).latest() or requested
-        if requested:
-            training.note_ignored(f"resume_from_checkpoint={requested!r}")
-        return None
 
     # ---- saving -----------------------------------------------------------------------------------------------
 
@@ -144,12 +216,13 @@ class _TrainerAdapter:
         progress = {
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks()],
             "persistent": list(getattr(trainer, "_eval_dataloaders", ())),
-            "totals": {name: getattr(trainer, name) for name in TOTALS},
+            "totals": {name: getattr(trainer, name) for name in TOTALS + OPTIONAL_INTERNALS if hasattr(trainer, name)},
             "seconds": self._earlier_s + time.monotonic() - self._began if is_updated else None,
             **self._data.progress(),
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
+            "paused_in": self._training.native.paused_in,
         }
         shared: dict[str, Any] = {
             "progress": progress,
@@ -168,11 +241,10 @@ class _TrainerAdapter:
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
         progress["state"] = json.dumps(dataclasses.asdict(state))
-        return {**self._without_frozen(objects), "trainer": SavedProgress(progress)}
+        return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
 
     def save_natively(self) -> None:
-        if not getattr(self._trainer, "is_distributed_loading_by_transformers", False):  # the trainer cannot save these
-            self._trainer._save_checkpoint(self._trainer.model_wrapped, self._trial)
+        self._native.save_natively()
 
     def _objects(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -228,6 +300,7 @@ class _TrainerAdapter:
         if prepared is None:
             prepared = original(*args, **kwargs)
             self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
+        self._export = export_entry(self._model())
         self._began = time.monotonic()
         return prepared
 
@@ -241,9 +314,13 @@ class _TrainerAdapter:
         trainer.state.stateful_callbacks = fresh.stateful_callbacks
         trainer.state.compute_steps(trainer.args, max_steps)
         if trainer.state.best_model_checkpoint and not Path(trainer.state.best_model_checkpoint).is_dir():
+            if trainer.args.load_best_model_at_end and self._training.round.rank == 0:
+                text = f"the best checkpoint {trainer.state.best_model_checkpoint} is gone, so it cannot be loaded"
+                self._training.round.log(text, "warning")
             trainer.state.best_model_checkpoint = None
         trainer.current_flos = progress["flos"]
-        self._is_finished = progress["stopped_early"] or trainer.state.global_step >= max_steps
+        stopped_early = progress["stopped_early"] and self._native.is_over(progress.get("paused_in"))
+        self._is_finished = stopped_early or trainer.state.global_step >= max_steps
         self._restored, self._random = progress, for_this_rank(progress["random"])
         self._data.stretch_schedule()
         return self._data.epoch, self._data.batches
@@ -284,7 +361,6 @@ class _TrainerAdapter:
         if self._is_finished:  # the trainer would take another step
             self._trainer.control.should_training_stop = True
             return
-        self._trial = options["trial"]
         restored, self._restored = self._restored, None
         if restored is not None:
             self._undo_beginning(restored)
@@ -295,7 +371,7 @@ class _TrainerAdapter:
         self._data.end_epoch()
 
     def _get_batches(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self._training.end_step(self._trainer.state.global_step, self)
+        self._native.end_step(self._trainer.state.global_step, self)
         return self._data.fetch(partial(original, *args, **kwargs))
 
     def _begin_update(self) -> None:
@@ -309,40 +385,3 @@ class _TrainerAdapter:
         self._is_finished = True
         self._training.end_last_step(self._trainer.state.global_step, self)
         return original(trial, samples, start_time - self._earlier_s)
-
-
-def _save_atomically(
-    training: FrameworkRound, trainer: Any, original: Any, model: Any, trial: Any, **more: Any
-) -> None:
-    """Let the trainer save into a hidden directory, then rename the checkpoint, push it and delete older ones."""
-    args, state, wait = trainer.args, trainer.state, trainer.accelerator.wait_for_everyone
-    directory = Path(trainer._get_output_dir(trial=trial))
-    hidden, name = directory / files.PARTIAL, f"{_module.PREFIX_CHECKPOINT_DIR}-{state.global_step}"
-    with training.phases.saving():
-        if args.local_process_index == 0:
-            files.remove(hidden)
-        wait()
-        with Patches() as patches:
-            patches.replace(trainer, "_get_output_dir", lambda trial: str(hidden))  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-            patches.replace(trainer, "_push_from_checkpoint", ignored)
-            original(model, trial, **more)
-        best = directory / f"{_module.PREFIX_CHECKPOINT_DIR}-{state.best_global_step}"
-        if state.best_global_step and (best.name == name or best.exists()):
-            state.best_model_checkpoint = str(best)
-        if args.should_save:
-            state.save_to_json(str(hidden / name / _module.TRAINER_STATE_NAME))
-        wait()
-        if args.process_index == 0:
-            files.publish(hidden / name, directory / name)
-            if not training.saves and not args.save_only_model:
-                training.record(args.output_dir).add(str(directory / name), state.global_step, is_latest=True)
-        wait()
-        if args.local_process_index == 0:
-            files.publish_on_node(hidden / name, directory / name)
-            files.remove(hidden)
-        if args.push_to_hub:
-            trainer._push_from_checkpoint(str(directory / name))
-        if args.should_save:
-            rotate = attribute(_module, "rotate_checkpoints")
-            rotate(str(directory), args.save_total_limit, state.best_model_checkpoint, use_mtime=True)
-    training.framework_saved = True

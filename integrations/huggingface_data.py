@@ -45,9 +45,9 @@ class TrainerData:
         self._dispatches = type(loader).__name__ == "DataLoaderDispatcher"
         reads_all = self._dispatches and not loader.split_batches and not getattr(loader, "submesh_tp", None)
         self._reads: int = loader.state.num_processes if reads_all else 1
-        if training.saves and self._inner is None:
+        if self._inner is None:
             self._position = FrameworkLoader(loader)
-        elif training.saves and is_plain_loader(self._inner):
+        elif is_plain_loader(self._inner):
             self._position = FrameworkLoader(self._inner, lookahead=self._reads, is_undivided=self._dispatches)
             training.patches.replace(self._inner, "__iter__", self._iterate)  # accelerate calls it by name
         if self._position is not None:

@@ -22,11 +22,18 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ..checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
-from ..protocol.patching.declared import LIGHTNING
 from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import StateParts
+from .lightning_fallback import (
+    LightningSaves,
+    attach_callback,
+    fallback_reason,
+    has_known_loops,
+    has_known_state,
+    is_tuning,
+)
 from .lightning_schedule import FitSchedule
 from .pytorch.dealing import length_of
 from .pytorch.loader import FrameworkLoader
@@ -70,16 +77,21 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 def _attach(training: FrameworkRound) -> None:
     names = [name for name in PACKAGES if name in sys.modules]
     for name in names or [name for name in PACKAGES if find_spec(name.partition(".")[0])]:
-        _attach_package(training, import_module(name))
+        attach_package(training, import_module(name))
 
 
-def _attach_package(training: FrameworkRound, package: Any) -> None:
+def attach_package(training: FrameworkRound, package: Any) -> None:
+    """Patch `lightning.pytorch` or `pytorch_lightning` for one round."""
     patches, phases = training.patches, training.phases
+    if not has_known_loops(package):
+        attach_callback(training, package)
+        return
 
     def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        LIGHTNING[package.__name__].require()  # not earlier, because the other package may be unused
-        training.begin_training()
-        _FitAdapter(training, trainer, package)
+        if not is_tuning(trainer):
+            reason, can_restore = fallback_reason(trainer, package), has_known_state(trainer, package)
+            training.begin_training(trainer.default_root_dir, fallback=reason, can_restore=can_restore)
+            _FitAdapter(training, trainer, package)
         return original(trainer, *args, **kwargs)
 
     patches.wrap(package.Trainer, "fit", fit)
@@ -125,10 +137,7 @@ class _FitAdapter:
         """The modules that define an `on_save_checkpoint` which does nothing."""
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
-        known = (package.strategies.SingleDeviceStrategy, package.strategies.DDPStrategy)
-        is_known = self._is_sharded or isinstance(trainer.strategy, known)
-        if training.saves and (not is_known or isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)):
-            training.use_native_checkpoints(f"perdure cannot save the state of {type(trainer.strategy).__name__}")
+        self._saves = LightningSaves(training, trainer, package)
         patches, loop, connector = training.patches, trainer.fit_loop, trainer._checkpoint_connector
         self._schedule = FitSchedule(trainer, patches, resumes=training.resumes)
         patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
@@ -228,7 +237,7 @@ class _FitAdapter:
         self._training.begin_update(self._trainer.global_step + 1, self)
 
     def save_natively(self) -> None:
-        self._trainer.save_checkpoint(str(Path(self._trainer.default_root_dir, "stopped.ckpt")))
+        self._saves.save_natively()
 
     def _find_abandoned(self) -> None:
         trainer = self._trainer
@@ -264,8 +273,7 @@ class _FitAdapter:
             if requested:
                 training.note_ignored(f"ckpt_path={str(requested)!r}")
             return None
-        latest = None if training.round.resume else training.record(self._trainer.default_root_dir).latest()
-        return original(function, latest or requested, **more)
+        return original(function, training.native.choose(requested), **more)
 
     def _restore(self, original: Any, *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
@@ -349,7 +357,7 @@ class _FitAdapter:
 
     def _track_loaders(self, original: Any, fetcher: Any, combined: Any) -> None:
         """Give the training's fetcher wrapped loaders. The trainer and its own checkpoints keep the user's."""
-        if combined is self._trainer.fit_loop._combined_loader and self._training.saves:
+        if combined is self._trainer.fit_loop._combined_loader and (self._training.saves or self._training.resumes):
             # Lightning loads one batch ahead if it does not know the length.
             lookahead = int(None in map(length_of, combined.flattened))
             self._loaders = [FrameworkLoader(each, lookahead=lookahead) for each in combined.flattened]
@@ -404,7 +412,7 @@ class _FitAdapter:
 
     def _run(self, original: Any) -> None:
         training, trainer, saved = self._training, self._trainer, self._restored
-        if training.saves and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
+        if any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
             training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
         self._check_updates()
         self._buckets = bucket_layouts("model", trainer.strategy.model)
@@ -440,6 +448,7 @@ class _FitAdapter:
         reload_callbacks, self._reload_callbacks = self._reload_callbacks, ignored
         loop = self._trainer.fit_loop
         if saved is None:
+            self._saves.before_boundary()
             self._training.end_step(self._trainer.global_step, self)  # now known not to be the last one
             original()
             return
@@ -466,6 +475,7 @@ class _FitAdapter:
         if loop.epoch_loop._num_ready_batches_reached() or (trainer.should_stop and loop._can_stop_early):
             return
         self._in_epoch = True
+        self._saves.before_boundary()
         if trainer.global_step == trainer.max_steps:  # saved in the middle of the epoch, so that it can be extended
             self._training.end_last_step(trainer.global_step, self)
         else:
@@ -480,6 +490,7 @@ class _FitAdapter:
 
     def _finish(self) -> None:
         self._has_ended = True
+        self._saves.before_boundary()
         self._training.end_last_step(self._trainer.global_step, self)
 
 
@@ -530,14 +541,12 @@ def _save_checkpoint(
         return
     with training.phases.saving():
         original(trainer, filepath, weights_only, *args, **more)
-    if trainer.state.fn != "fit":
+    if trainer.state.fn != "fit" or not training.has_trained:
         return
     training.framework_saved |= not weights_only
-    # A checkpoint lacks the pending gradients.
-    is_latest = not (weights_only or training.saves or trainer.fit_loop._should_accumulate())
     if trainer.is_global_zero and _is_local(filepath) and _is_local(trainer.default_root_dir):
-        with suppress(*([] if is_latest else [OSError])):  # the script may never write to that directory
-            training.record(trainer.default_root_dir).add(str(filepath), trainer.global_step, is_latest=is_latest)
+        with suppress(OSError):  # the script may never write to that directory
+            training.record(trainer.default_root_dir).add(str(filepath), trainer.global_step, is_latest=False)
 
 
 def _save_file(original: Any, plugin: Any, checkpoint: Any, path: Any, *args: Any, **kwargs: Any) -> None:

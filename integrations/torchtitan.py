@@ -5,22 +5,20 @@ The step boundary is the call of `should_continue_training`, which follows the f
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from ..protocol.patching.declared import TORCHTITAN
-from ..protocol.patching.patches import Patches, attribute
+from ..protocol.patching.patches import attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import RecordedState, StateParts
 from .pytorch.random_state import RandomSnapshot, preserved_random
 from .pytorch.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from .pytorch.state import ADDED, exact_state
 from .pytorch.stream_shards import StreamShards
+from .torchtitan_checkpoints import TitanCheckpoints
 
 __all__ = ["resilient"]
 
@@ -29,8 +27,8 @@ Main = TypeVar("Main", bound=Callable[..., Any])
 WATCHDOG_VARIABLES = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_DUMP_ON_TIMEOUT")
 """The variables that perdure sets to 0 and torchtitan overwrites."""
 SIZE_ERRORS = ("global batch size must be", "Invalid parallel dims")
-MARKERS = (".metadata", "model.safetensors.index.json")
-"""torchtitan takes a directory with one of these files for a complete checkpoint."""
+KNOWN_VERSIONS = ("0.2.", "0.4.")
+"""The versions whose state perdure saves itself: without an engine, and with one."""
 
 
 def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: Any) -> Main:
@@ -47,9 +45,9 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 
     Example:
         ```python
-        from torchtitan.train import Trainer, main
+        from torchtitan.train import main
 
-        perdure.torchtitan.resilient(main)(Trainer)
+        perdure.torchtitan.resilient(main)()  # version 0.2 takes the class Trainer as an argument
         ```
     """
     return resilient_main(function, hooks, "torchtitan", _attach, rescue=rescue)
@@ -57,7 +55,6 @@ def resilient(function: Main | None = None, /, *, rescue: bool = True, **hooks: 
 
 def _attach(training: FrameworkRound) -> None:
     def train(original: Any, trainer: Any) -> Any:
-        training.begin_training()
         adapter = _TitanAdapter(training, trainer)
         try:
             result = original(trainer)
@@ -70,7 +67,6 @@ def _attach(training: FrameworkRound) -> None:
             raise
 
     kind = attribute(import_module("torchtitan.train"), "Trainer")
-    TORCHTITAN.require()
     training.patches.wrap(kind, "train", train)
     training.patches.wrap(kind, "__init__", partial(_create_trainer, training))
     if kept := tuple(name for name in WATCHDOG_VARIABLES if os.environ.get(name) == "0"):
@@ -105,41 +101,87 @@ def _init_process_group(
     return original(*args, **kwargs)
 
 
+def _fallback_reason(trainer: Any, engine: Any) -> str:
+    """Return why perdure's own checkpoints are not known to be safe for this trainer, or an empty string."""
+    version = str(getattr(import_module("torchtitan"), "__version__", "unknown"))
+    if not version.startswith(KNOWN_VERSIONS[engine is not trainer]):
+        return f"perdure knows the state of torchtitan 0.2 and 0.4, and this is version {version}"
+    if _config_of(trainer).parallelism.pipeline_parallel_degree > 1:
+        return "pipeline parallelism is not tested with perdure's checkpoints"
+    needed = ("optimizers", "batch_generator") if engine is trainer else ("engine", "microbatch_generator")
+    missing = next((name for name in ("dataloader", *needed) if not hasattr(trainer, name)), "")
+    return missing and f"the trainer has no attribute {missing!r}"
+
+
+def _config_of(trainer: Any) -> Any:
+    return getattr(trainer, "job_config", None) or attribute(trainer, "config")
+
+
 class _TitanAdapter:
-    """Connects one call of `Trainer.train` to the round."""
+    """Connects one call of `Trainer.train` to the round.
+
+    Since version 0.4, the trainer's `engine` has the model, the optimizers and the step. Before, the trainer has them.
+    """
 
     def __init__(self, training: FrameworkRound, trainer: Any) -> None:
-        self._training, self._trainer, self._manager = training, trainer, attribute(trainer, "checkpointer")
+        self._training, self._trainer = training, trainer
+        engine = self._engine = getattr(trainer, "engine", trainer)
+        self._has_engine = engine is not trainer
+        self._optim = getattr(engine, "optim", engine)
+        manager = self._manager = getattr(engine, "checkpointer", None)
+        config = _config_of(trainer)
+        self._own = TitanCheckpoints(training, manager, config.training.steps)
+        self.has_stopped = False
+        reason = _fallback_reason(trainer, engine)
+        can_restore = hasattr(self._optim, "optimizers") and hasattr(trainer, "dataloader")
+        if reason and training.has_directory and not self._own.can_save:
+            training.refuse(f"restarts need torchtitan's own checkpoints, because {reason}: enable its checkpointer")
+        training.begin_training(self._own.folder, fallback=reason, can_restore=can_restore)
+        patches = training.patches
+        if manager is None:
+            patches.wrap(engine, "load_checkpoint", self._load_without_manager)
+        else:
+            patches.wrap(manager, "load", self._load)
+            patches.wrap(manager, "save", self._own.save)
+        patches.wrap(trainer, "should_continue_training", self._continues)
+        for name in ("forward_backward_step", "forward_backward"):
+            if hasattr(engine, name):
+                patches.before(engine, name, training.phases.progress)
+        if validator := getattr(trainer, "validator", None):
+            patches.inside(validator, "validate", training.phases.evaluating)
+        if training.saves or training.resumes:
+            self._follow_state(config)
+
+    def _follow_state(self, config: Any) -> None:
+        training, trainer, sizes = self._training, self._trainer, config.training
         self._loader = StreamShards(trainer.dataloader)
-        sizes = trainer.job_config.training
         self._batch = GlobalBatch(
             trainer.gradient_accumulation_steps,
-            adjustable=sizes.global_batch_size < 0,
+            adjustable=getattr(sizes, "global_batch_size", 0) < 0,
             replicas=self._loader.replicas,
-            batch_size=sizes.local_batch_size,
+            batch_size=getattr(sizes, "local_batch_size", None),
         )
-        self.has_stopped = False
-        patches, phases = training.patches, training.phases
-        patches.wrap(self._manager, "load", self._load)
-        patches.wrap(self._manager, "save", self._save)
-        patches.wrap(trainer, "batch_generator", self._batches)
-        patches.wrap(trainer, "should_continue_training", self._continues)
-        patches.before(trainer, "forward_backward_step", phases.progress)
-        if type(trainer.optimizers).__name__ == "OptimizersInBackwardContainer":
+        training.patches.wrap(trainer, "microbatch_generator" if self._has_engine else "batch_generator", self._batches)
+        update = self._optim.optimizers
+        if type(update).__name__ == "OptimizersInBackwardContainer":
             training.forgo_rescue("optimizer.early_step_in_backward updates the parameters during the backward pass")
-        patches.before(trainer.optimizers, "step", lambda: training.begin_update(trainer.step, self))
-        if validator := getattr(trainer, "validator", None):
-            patches.inside(validator, "validate", phases.evaluating)
+        if self._has_engine and config.optim.enable_cuda_graph:
+            training.forgo_rescue("optim.enable_cuda_graph replays the update together with its collectives")
+            update = self._optim
+        # The engine counts a step when it is finished, and the trainer when it begins.
+        training.patches.before(update, "step", lambda: training.begin_update(self._step() + self._has_engine, self))
+
+    def _step(self) -> int:
+        return self._engine.num_completed_steps if self._has_engine else self._trainer.step
 
     def state(self) -> dict[str, Any]:
-        return self._state(self._trainer.model_parts, self._others(), RecordedState(self._data_state()))
+        return self._state(self._engine.model_parts, self._others(), RecordedState(self._data_state()))
 
     def parts(self, *, is_updated: bool) -> StateParts:
-        trainer = self._trainer
         # With the optimizers themselves in the parts, a rescue rewinds them, and their container then reads them.
         objects = {
-            "models": list(trainer.model_parts),
-            "optimizers": list(trainer.optimizers),
+            "models": list(self._engine.model_parts),
+            "optimizers": list(self._optim.optimizers),
             "others": self._others(),
         }
         return StateParts(objects, {"loader": self._data_state()}, {})
@@ -155,7 +197,9 @@ class _TitanAdapter:
     def _restore(self) -> None:
         trainer, round, data = self._trainer, self._training.round, RecordedState({})
         assert round.resume is not None
-        round.checkpointer.restore(self._state(trainer.model_parts, self._others(), data))
+        if self._has_engine and (size := round.resume.world_size) != round.world_size:
+            raise WorldSizeMismatch(f"torchtitan's data loader cannot change its number of ranks: resume on {size}")
+        round.checkpointer.restore(self._state(self._engine.model_parts, self._others(), data))
         saved = data.state_dict()
         replicas = self._loader.resume(saved, round.resume.world_size, _read_position, self._build_loader)
         self._batch.resume(saved if "sizes" in saved else None, replicas)
@@ -176,63 +220,47 @@ class _TitanAdapter:
         """Return the small states, including those that a subclass has added to the manager."""
         added = getattr(self._manager, "states", {})
         others = {name: each for name, each in added.items() if name not in ("model", "optimizer", "dataloader")}
-        return others | {"lr_scheduler": self._trainer.lr_schedulers, "train_state": self._trainer}
+        if (average := getattr(self._optim, "ema", None)) is not None:
+            others["ema"] = average
+        return others | {"lr_scheduler": self._optim.lr_schedulers, "train_state": self._engine}
 
     def _state(self, models: list[Any], others: dict[str, Any], loader: Any) -> dict[str, Any]:
         # Names are unique over the pipeline stages, so the checkpoint also fits another layout.
         model = {name: each for part in models for name, each in part.state_dict().items()}
-        return exact_state(model=model, optimizer=self._trainer.optimizers, dataloader=loader, **others)
+        return exact_state(model=model, optimizer=self._optim.optimizers, dataloader=loader, **others)
 
     def save_natively(self) -> None:
-        manager = self._manager
-        if manager.enable:
-            with Patches() as patches:
-                patches.replace(manager, "interval", 1)
-                manager.save(self._trainer.step)
+        self._own.save_now(self._step())
 
     def _load(self, original: Any, step: int = -1) -> bool:
-        training, manager = self._training, self._manager
+        training = self._training
         if training.resumes:
             if step != -1:
-                training.note_ignored(f"checkpoint.load_step={step}")
+                training.note_ignored(f"load_step={step}")
             self._restore()
-            loaded = True
-        else:
-            with Patches() as patches:
-                # Version 0.2 ignores initial_load_path once the folder exists, even with only an unfinished checkpoint.
-                if manager.enable and step == -1 and manager._find_load_step() == -1:
-                    patches.replace(manager, "folder", os.path.join(manager.folder, "none"))
-                loaded = original(step=step)
-        training.begin_steps(lambda: self._trainer.step)
+        loaded = training.resumes or self._own.load(original, step)
+        training.begin_steps(self._step)
         return loaded
 
-    def _save(self, original: Any, curr_step: int, last_step: bool = False) -> Any:
-        training, manager = self._training, self._manager
-        if not manager.enable or not manager._should_save(curr_step, last_step):
-            return original(curr_step, last_step=last_step)
-        with training.phases.saving():
-            # After a restart, torchtitan may overwrite a checkpoint, which must not look complete meanwhile.
-            for name in MARKERS if training.round.rank == 0 else ():
-                with suppress(FileNotFoundError):
-                    Path(manager._create_checkpoint_id(curr_step), name).unlink()
-            dist.barrier()  # pyright: ignore[reportUnknownMemberType]
-            training.framework_saved = True
-            return original(curr_step, last_step=last_step)
+    def _load_without_manager(self, original: Any) -> bool:
+        def load(step: int) -> bool:
+            return original()
+
+        return self._load(load)
 
     def _batches(self, original: Any, loader: Any) -> Any:
         return original(self._loader if loader is self._trainer.dataloader else loader)
 
     def _continues(self, original: Any) -> bool:
-        training, step = self._training, self._trainer.step
+        training, step = self._training, self._step()
         if not original():
-            training.end_last_step(step, self)
+            training.end_last_step(step, self if training.saves else None)
             return False
         try:
             training.end_step(step, self)
         except SystemExit:
             self.has_stopped = True
-            if (future := getattr(self._manager, "save_future", None)) is not None:
-                with training.phases.saving():
-                    future.result()
+            with training.phases.saving():
+                self._own.wait()
             raise
         return True

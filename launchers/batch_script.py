@@ -46,6 +46,8 @@ class JobRequest(msgspec.Struct, frozen=True):
     """Additional srun options, such as `--container-image=IMAGE`. With any, perdure runs only inside the step."""
     directories: Sequence[str] = ()
     """With `srun_options`, the host's directories that the tasks must see, besides the run directory."""
+    framework: str | None = None
+    """The value of `--framework` for `perdure run`."""
 
 
 def batch_script(request: JobRequest, example: str) -> str:
@@ -69,6 +71,8 @@ def batch_script(request: JobRequest, example: str) -> str:
         tail = _replace(r"/started$", "/submitted", tail)  # agents take `started` to mean that the script has one
         step = step_section(request.srun_options, request.directories)
         tail = _replace(r"^srun (?:.*\n)+?for _ in \{1\.\.20\}; do\n", step, tail)
+    if request.framework:
+        tail = _replace(r'(?<=perdure run )(?=--nproc "\$ranks_per_task")', f"--framework {request.framework} ", tail)
     return head + middle + shlex.join(request.program) + tail
 
 

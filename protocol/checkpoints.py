@@ -28,6 +28,9 @@ class Tier(str, Enum):
 GIVEN_UP = "given up: another rank did not save it"
 """The failure reason of a shard that was cancelled because its checkpoint could no longer complete. Not logged."""
 
+WITHDRAWN = "withdrawn"
+"""The failure reason of a standby checkpoint that its rank has dropped. The report ends at the agent."""
+
 
 SKIPPED = "skipped: "
 """Starts the failure reason of a shard that was not staged."""

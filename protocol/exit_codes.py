@@ -39,7 +39,8 @@ class ExitCode(IntEnum):
     """Another running job owns a checkpoint directory of this job, or has taken it over."""
     STATE_MISMATCH = 97
     """The state passed to `restore` does not match the checkpoint, holds values that need trust, or lacks the data
-    position; or the trainer started from scratch without calling `restore`; or the state cannot be saved."""
+    position; or the trainer started from scratch without calling `restore`; or the state cannot be saved; or a
+    restarted unmodified script has started over, and was about to overwrite its checkpoint."""
     STRAGGLER = 98
     """A straggler was detected, and `on_straggler` is `stop`."""
     NOT_STORED = 99

@@ -172,6 +172,9 @@ class Settings(msgspec.Struct, frozen=True):
             off="output is not monitored",
         ),
     ] = OFF
+    observe_script: Annotated[
+        bool, Knob("Observe an unmodified script: count its steps, diagnose its hangs and guard its checkpoints.")
+    ] = True
     calc_ft_timeouts: Annotated[bool, Knob("Learn section and heartbeat timeouts from measured durations.")] = False
     safety_factor: Annotated[
         int | float,
@@ -457,7 +460,8 @@ class Settings(msgspec.Struct, frozen=True):
     save: Annotated[
         str | None,
         Knob(
-            "Write durable checkpoints to this directory, which all nodes must share.",
+            "Write durable checkpoints to this directory, which all nodes must share, or to an object store such as "
+            "s3://bucket/run.",
             group="checkpoints",
             kind=KnobKind.FOLDER,
             off="no durable checkpoints",

@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from .costs import Costs
 from .cpu_sharing import CpuSharing
+from .s3.fixtures import s3, s3_server  # noqa: F401
 from .suites import SUITES, StrictSkips, belongs_to
 
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
@@ -125,6 +126,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if marker := OF_FOLDER.get(item.path.parent.name):
             item.add_marker(marker)
+        if "s3" in item.fixturenames:
+            item.add_marker("netns")
     select_suite(config, items)
     for marker, reason in missing().items():
         for item in items:

@@ -64,7 +64,17 @@ DOCUMENTED = (
 
 CREATED_BY_PERDURE = {"Round", "Checkpointer", "Saving", "CallWrapper"}
 """Users receive these objects, and do not call their constructors."""
-RUNTIME_ONLY = {"before_update", "begin", "close", "drop", "end_round", "rescue", "with_staging"}
+RUNTIME_ONLY = {
+    "before_update",
+    "begin",
+    "close",
+    "drop",
+    "drop_standbys",
+    "end_round",
+    "rescue",
+    "stand_by",
+    "with_staging",
+}
 """Methods of `Checkpointer` that only perdure calls."""
 
 

@@ -79,6 +79,7 @@ class WarmPopen(Popen):
     """Forks `perdure ...` and `python` (script, -c or -m) from a template. Other commands start normally."""
 
     imports: tuple[str, ...] = WITH_TORCH
+    """The template's modules. An absolute path among them is put on `sys.path` instead."""
     python: str = sys.executable
 
     def _execute_child(self, command: Sequence[Any], *more: Any) -> None:
@@ -93,8 +94,8 @@ class WarmPopen(Popen):
         descriptors = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in kept}
         request = {"command": command, "env": env, "cwd": str(cwd or os.getcwd()), "own_session": own_session}
         request |= {"numbers": [*descriptors], "is_parent": _is_parent(command)}
-        with _asking:
-            self.pid = _ask(self.template(), request, [*descriptors.values()])
+        with _asking, open("/proc/thread-self/ns/net") as network:
+            self.pid = _ask(self.template(), request, [*descriptors.values(), network.fileno()])
         self._child_created = True
         return self._close_pipe_fds(*pipes)
 
@@ -205,6 +206,7 @@ def _serve(asked: socket.socket) -> list[str]:
 def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[str]:
     """Emulate exec and return the command. Write the pid to `said` once /proc shows the new program."""
     command, env = request["command"], request["env"]
+    _join_network(descriptors.pop())
     if request["is_parent"]:  # it needs its own template, because it can adopt only descendants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if not (template := os.fork()):
@@ -233,6 +235,13 @@ def _become(request: dict[str, Any], descriptors: list[int], said: int) -> list[
     os.close(said)
     _renumber(descriptors, request["numbers"])
     return command
+
+
+def _join_network(namespace: int) -> None:
+    """Enter the caller's network namespace, as a real child would have inherited it."""
+    if not os.path.samestat(os.fstat(namespace), os.stat("/proc/self/ns/net")):
+        assert ctypes.CDLL(None).setns(namespace, 0) == 0, "cannot enter the caller's network namespace"
+    os.close(namespace)
 
 
 def _renumber(descriptors: list[int], numbers: list[int]) -> None:
@@ -293,7 +302,7 @@ def _keep_at_exit() -> None:
 if __name__ == "__main__":
     gc.disable()  # torch is a million objects, none of them garbage
     for name in sys.argv[2:-1]:
-        importlib.import_module(name)
+        sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
     _keep_at_exit()
     gc.freeze()
     gc.enable()

@@ -41,6 +41,11 @@ def train(round: perdure.Round, layers: int = 4, width: int = 1000) -> None:
         since = perf_counter()
     for name, times in (("before the update", gates[WARM_UP:]), ("at the step boundary", boundaries[WARM_UP:])):
         print(f"rank {round.rank}, {name}: median {1e3 * median(times):.2f} ms, mean {1e3 * mean(times):.2f} ms")
+    # The other ranks' times include their wait for the slowest one, which the next backward pass would have had anyway.
+    shortest = torch.tensor(gates[WARM_UP:])
+    dist.all_reduce(shortest, dist.ReduceOp.MIN)
+    if round.rank == 0:
+        print(f"the last rank to arrive, before the update: mean {1e3 * shortest.mean():.2f} ms")
     dist.destroy_process_group()
 
 

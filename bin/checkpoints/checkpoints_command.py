@@ -1,4 +1,4 @@
-"""`perdure checkpoints`: lists, verifies, deletes and copies checkpoints.
+"""`perdure checkpoints`: lists, verifies, deletes, copies and exports checkpoints.
 
 It needs only the directories, no controller. Reading is always allowed. Without --force it does not change a directory
 that a running job owns. An unfinished checkpoint that has changed within the last hour is never deleted.
@@ -9,22 +9,27 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import msgspec
 from tqdm import tqdm
 
 from ...checkpoint_io.directory.claim import live_owner
-from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.directory.layout import files_of
+from ...checkpoint_io.format.names import DCP_METADATA, committed_name
+from ...checkpoint_io.format.sidecar import BadFormat
+from ...checkpoint_io.storage.location import Location, location_of
+from ...protocol.checkpoints import Resume
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.signals import ENDING
 from ...protocol.host.text import printable
 from ...protocol.host.urls import local_path
 from .. import configuration
+from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
 from .listing import Row, encode, read_rows, size, span, table
 from .pruning import chosen_for_step, delete, outdated
@@ -35,7 +40,10 @@ ACTIONS = {
     "verify": "check every byte against its digest, and exit with code 1 if anything is damaged, or nothing is there",
     "prune": "delete old checkpoints, and the remains of unfinished ones",
     "copy": "copy a committed checkpoint to another directory, verifying it on the way",
+    "export": "write the model of a checkpoint as safetensors files",
 }
+
+_Place = TypeVar("_Place", bound=Location)
 
 
 class Failure(Exception):
@@ -53,7 +61,7 @@ class Stopped(BaseException):
 class TierDirectories(msgspec.Struct, frozen=True):
     """The checkpoint directories of the durable and the local tier; None for a tier that is not used."""
 
-    save: Path | None
+    save: Location | None
     local: Path | None
 
     def __str__(self) -> str:
@@ -79,7 +87,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     which.add_argument("--step", type=int, metavar="N", help="Delete only the checkpoints of step N.")
     parsers["prune"].add_argument("--yes", action="store_true", help="Delete the checkpoints. (default: a dry run)")
     parsers["copy"].add_argument("--step", type=int, metavar="N", required=True, help="Copy the checkpoint of step N.")
-    parsers["copy"].add_argument("to", metavar="TO", help="The directory to copy the checkpoint into.")
+    parsers["copy"].add_argument("to", metavar="TO", help="The directory or URL to copy the checkpoint into.")
+    exporting.add_arguments(parsers["export"])
     for name in ("prune", "copy"):
         parsers[name].add_argument(
             "--force", action="store_true", help="Change a checkpoint directory even if a running job owns it."
@@ -91,7 +100,10 @@ def add_folders(parser: argparse.ArgumentParser) -> None:
     # other's value.
     missing = argparse.SUPPRESS
     parser.add_argument(
-        "--save", metavar="DIR", default=missing, help="Directory of durable checkpoints. (default: the save setting)"
+        "--save",
+        metavar="DIR",
+        default=missing,
+        help="Directory or URL of durable checkpoints. (default: the save setting)",
     )
     parser.add_argument(
         "--local",
@@ -119,7 +131,7 @@ def whole_number(text: str) -> int:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Run `perdure checkpoints`: list, verify, prune or copy checkpoints.
+    """Run `perdure checkpoints`: list, verify, prune, copy or export checkpoints.
 
     Returns:
         0 on success, 1 if a checkpoint is bad or an error occurred, 78 for a wrong or missing directory, and 96 if a
@@ -131,7 +143,7 @@ def main(args: argparse.Namespace) -> int:
     except ConfigurationError as error:
         print(f"perdure checkpoints: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
-    except (Failure, CopyError, OSError) as error:
+    except (Failure, CopyError, BadFormat, OSError) as error:
         print(printable(f"perdure checkpoints: {error}"), file=sys.stderr)
         return int(error.code if isinstance(error, Failure) else ExitCode.FAILED)
     except Stopped as stopped:
@@ -148,7 +160,10 @@ def find_folders(args: argparse.Namespace) -> TierDirectories:
     if save is None and local is None:
         fix = "pass --save or --local, or run this command in the directory of perdure.toml"
         raise Failure(f"no checkpoint directory is configured; {fix}", ExitCode.USAGE)
-    folders = TierDirectories(existing_directory(save, named), existing_directory(local, named))
+    folders = TierDirectories(
+        None if save is None else existing(location(save), named),
+        None if local is None else existing(directory(local), named),
+    )
     if folders == TierDirectories(None, None):
         raise Failure("no checkpoint directory exists yet; the job's first checkpoint creates them")
     return folders
@@ -162,20 +177,29 @@ def directory(given: str) -> Path:
         raise Failure(str(error), ExitCode.USAGE) from None
 
 
-def existing_directory(folder: str | None, named: bool) -> Path | None:
-    """Return `folder` as a path, or None if it is unset or missing on this host.
+def location(given: str) -> Location:
+    """Like `directory`, but also accept the URL of an object store."""
+    try:
+        found = location_of(os.path.expanduser(given), "the directory")
+    except ValueError as error:
+        raise Failure(str(error), ExitCode.USAGE) from None
+    return found.absolute() if isinstance(found, Path) else found
+
+
+def existing(path: _Place, named: bool) -> _Place | None:
+    """Return a directory, or None if it is missing on this host.
 
     A configured directory may be missing because the job runs on other hosts. If the user `named` it on the command
     line, a missing directory raises Failure.
     """
-    if folder is None:
-        return None
-    path = directory(folder)
-    if path.is_dir():
+    is_path = isinstance(path, Path)
+    if path.is_dir() if isinstance(path, Path) else path.exists():
         return path
     if named:
-        raise Failure(f"{path} is not a directory on this machine; correct the path", ExitCode.USAGE)
-    print(f"perdure checkpoints: {path} is configured, but does not exist on this machine", file=sys.stderr)
+        problem = "is not a directory on this machine" if is_path else "has no objects"
+        raise Failure(f"{path} {problem}; correct the path", ExitCode.USAGE)
+    problem = "does not exist on this machine" if is_path else "has no objects"
+    print(f"perdure checkpoints: {path} is configured, but {problem}", file=sys.stderr)
     return None
 
 
@@ -211,7 +235,7 @@ def do_prune(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
         if not to_delete:
             raise Failure(why)
     if args.yes and not args.force:
-        refuse_owned({folder.parent for row in to_delete for folder in row.folders}, "stop the job first")
+        refuse_owned({root for row in to_delete for root in row.roots}, "stop the job first")
     problems: list[str] = []
     for row in tqdm(to_delete, unit="checkpoint", disable=None if args.yes else True, leave=False):
         verb = "deleting" if args.yes else "would delete"
@@ -227,7 +251,7 @@ def do_prune(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
 
 
 def do_copy(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
-    to = directory(args.to)
+    to = location(args.to)
     if folders.save is None:
         raise Failure("only durable checkpoints can be copied; pass their directory with --save")
     folder = folders.save / committed_name(args.step)
@@ -246,9 +270,65 @@ def do_copy(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     return ExitCode.COMPLETED
 
 
-def refuse_owned(directories: Iterable[Path], fix: str) -> None:
+def do_export(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
+    to = location(args.to)
+    if not exporting.is_free(to):
+        raise Failure(f"{to} exists and is not an empty directory; an export never overwrites, so choose another one")
+    with signals_raise(), checkpoint_to_export(args.step, folders) as (folder, resume):
+        if resume is None and args.rank is not None:
+            raise Failure(f"{folder} was written by torch, which keeps no data per rank; leave out --rank")
+        if resume is None and not args.trust:
+            raise Failure(
+                f"{folder} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code chosen "
+                "by its writer. If you trust the writer, add --trust"
+            )
+        export(args, folder, resume, to)
+    return ExitCode.COMPLETED
+
+
+def checkpoint_to_export(
+    step: int | None, folders: TierDirectories
+) -> AbstractContextManager[tuple[Location, Resume | None]]:
+    if folders.save is not None and ((folder := files_of(folders.save)) / DCP_METADATA).exists():
+        if step is not None and folders.save.name != committed_name(step):
+            raise Failure(f"{folders.save} is a single checkpoint, and is not that of step {step}; leave out --step")
+        return nullcontext(exporting.committed(folder))
+    rows = select_rows(folders, step)
+    if (row := exporting.newest_row(rows)) is None:
+        reasons = "".join(f"; {each.name}: {each.why}" for each in rows[-3:] if each.why)
+        raise Failure(f"no complete checkpoint{'' if step is None else f' of step {step}'} is in {folders}{reasons}")
+    for newer in (each for each in rows if each.damaged and each.step > row.step):
+        advice = f"export the newest complete checkpoint with --step {row.step}"
+        raise Failure(f"the newer checkpoint {newer.name} is not usable ({newer.why}); {advice}")
+    print_lines(f"exporting step {row.step} from {row.name}")
+    return exporting.opened(row)
+
+
+def export(args: argparse.Namespace, folder: Location, resume: Resume | None, to: Location) -> None:
+    from ...checkpoint_io.export.model_files import plan_export
+    from ...checkpoint_io.export.selection import ExportError
+    from ...checkpoint_io.export.sources import TorchSource, VerifiedSource
+
+    try:
+        source = TorchSource(folder) if resume is None else VerifiedSource(folder, resume, args.rank)
+        files, summary, notes = plan_export(source, args.entry, args.dtype, args.max_shard_size)
+        total = sum(file.size for file in files)
+        with (
+            exporting.output(to) as write,
+            tqdm(total=total, unit="B", unit_scale=True, disable=None, leave=False) as bar,
+        ):
+            for number, file in enumerate(files, 1):
+                write(file.name, file.size, exporting.counting(file.contents, bar.update))
+                print_lines(f"[{number}/{len(files)}] {file.name}, {size(file.size)}")
+    except (ExportError, OSError) as error:
+        raise Failure(f"nothing was exported: {error}") from error
+    checked = "not verified, because torch stores no digests" if resume is None else "every byte verified"
+    print_lines(*map(printable, notes), f"exported {summary}, {size(total)}, {checked}: {to}")
+
+
+def refuse_owned(directories: Iterable[Location], fix: str) -> None:
     """Raise Failure if a running job owns one of these checkpoint directories."""
-    for path in sorted(directories):
+    for path in sorted(directories, key=str):
         if owner := live_owner(path):
             text = f"{path} is in use by {owner}, which would not notice the change; nothing was changed"
             raise Failure(f"{text}: {fix}, or add --force", ExitCode.DIRECTORY_IN_USE)
@@ -259,12 +339,13 @@ HANDLERS: dict[str, Callable[[argparse.Namespace, TierDirectories], ExitCode]] =
     "verify": do_verify,
     "prune": do_prune,
     "copy": do_copy,
+    "export": do_export,
 }
 
 
 @contextmanager
 def signals_raise() -> Generator[None]:
-    """Make termination signals raise Stopped within the block, so that an unfinished copy is cleaned up."""
+    """Make termination signals raise Stopped within the block, so that an unfinished copy or export is deleted."""
     before = {
         number: signal.signal(number, stop) for number in ENDING if signal.getsignal(number) is not signal.SIG_IGN
     }

@@ -15,7 +15,10 @@ import msgspec
 
 from ...checkpoint_io.directory.catalog import FoundKind, FoundSave, scan_durable, scan_local
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training
+from ...checkpoint_io.format.names import committed_name
 from ...checkpoint_io.format.sidecar import BadFormat
+from ...checkpoint_io.storage.location import Location
+from ...checkpoint_io.storage.objects import ObjectPath
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.text import counted, size
 from ...protocol.training import NO_ID, training_id_of
@@ -34,7 +37,7 @@ class Row(msgspec.Struct, kw_only=True):
     kind: FoundKind
     found: tuple[FoundSave, ...]
     """Catalog entries: one on the durable tier, one per shard on the local tier."""
-    folders: tuple[Path, ...]
+    folders: tuple[Location, ...]
     """Directories: one on the durable tier, one per node on the local tier."""
     nbytes: int
     complete: bool
@@ -65,11 +68,21 @@ class Row(msgspec.Struct, kw_only=True):
 
     @property
     def name(self) -> str:
+        if isinstance(self.folder, ObjectPath):
+            name = self.roots[0] / committed_name(self.step)
+            has_name = self.kind is FoundKind.PUBLISHED and not self.found[0].set_aside
+            return name.name if has_name or self.folder == name else f"{name.name}/{self.folder.name}"
         more = f" (+{len(self.folders) - 1})" if len(self.folders) > 1 else ""
         return (f"{self.folder.parent.name}/{self.folder.name}" if self.tier is Tier.LOCAL else self.folder.name) + more
 
     @property
-    def folder(self) -> Path:
+    def roots(self) -> list[Location]:
+        """The directories that contain the checkpoint's name, and that a job may own."""
+        is_data_folder = isinstance(self.folder, ObjectPath) and self.folder.name != committed_name(self.step)
+        return [each.parent.parent if is_data_folder else each.parent for each in self.folders]
+
+    @property
+    def folder(self) -> Location:
         """The first of the checkpoint's directories; there always is one."""
         return next(iter(self.folders))
 
@@ -77,7 +90,7 @@ class Row(msgspec.Struct, kw_only=True):
 # ---- scanning -------------------------------------------------------------------------------------------------
 
 
-def read_rows(save: Path | None, local: Path | None) -> list[Row]:
+def read_rows(save: Location | None, local: Path | None) -> list[Row]:
     """Return the checkpoints in the durable directory `save` and the local directory `local`, oldest step first.
 
     A tier whose directory is None is skipped. Raises OSError if a directory cannot be read.
@@ -90,7 +103,7 @@ def read_rows(save: Path | None, local: Path | None) -> list[Row]:
     return sorted([*durable, *own], key=lambda row: (row.step, row.tier.value, row.save or SaveId(0, 0, 0)))
 
 
-def mark_unused(rows: Iterable[Row], save: Path) -> None:
+def mark_unused(rows: Iterable[Row], save: Location) -> None:
     """Mark the checkpoints that a job with the durable directory `save` would not resume from."""
     file = read_training(save / IN_HOME)
     record = file.training if file else None
@@ -177,8 +190,12 @@ def describe_missing(missing: list[int], world: int) -> list[str]:
     return [f"{len(missing)} of {counted(world, 'shard')} not here (rank {shown})"]
 
 
-def measure(folder: Path) -> tuple[int, float]:
+def measure(folder: Location) -> tuple[int, float]:
     """Return the total bytes of a directory's files, and the seconds since the latest modification."""
+    if isinstance(folder, ObjectPath):
+        files = folder.files().values()
+        newest = max((each.modified for each in files), default=time.time())
+        return sum(each.size for each in files), max(0.0, time.time() - newest)
     nbytes, newest = 0, 0.0
     try:
         newest = folder.stat().st_mtime

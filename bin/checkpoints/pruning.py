@@ -12,13 +12,13 @@ Rules:
 """
 
 from collections.abc import Sequence
-from pathlib import Path
 
-from ...checkpoint_io.directory.catalog import FoundKind, is_unsure, read_uncommitted
+from ...checkpoint_io.directory.catalog import UPLOADED, FoundKind, is_unsure, read_uncommitted
 from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.sidecar import BadFormat
+from ...checkpoint_io.storage.location import Location, storage
+from ...checkpoint_io.storage.objects import ObjectPath
 from ...protocol.checkpoints import Tier, abandoned_by_rollback
-from ...protocol.host.files import delete_tree
 from ...protocol.training import NO_ID, training_id_of
 from .listing import Row
 
@@ -90,6 +90,8 @@ def resumable(row: Row) -> bool:
 
 
 def written_by_perdure(row: Row) -> bool:
+    if row.why == UPLOADED:
+        return False
     superseded = row.tier is Tier.DURABLE and any(found.bad for found in row.found)
     return row.tier is Tier.LOCAL or row.kind in (FoundKind.PUBLISHED, FoundKind.SAVING) or superseded
 
@@ -108,9 +110,13 @@ def awaits_commit(row: Row) -> bool:
         return is_unsure(error)
 
 
-def delete(row: Row, save: Path | None) -> list[str]:
+def delete(row: Row, save: Location | None) -> list[str]:
     """Delete a checkpoint and return the error messages."""
-    if row.kind is FoundKind.PUBLISHED and row.save is not None and save is not None:
+    if (
+        (row.kind is FoundKind.PUBLISHED or isinstance(row.folder, ObjectPath))
+        and row.save is not None
+        and save is not None
+    ):
         late: list[str] = []
         return prune(save, row.save, row.tier, warn=late.append) + late
-    return [each for folder in row.folders for each in delete_tree(folder)]
+    return [each for folder in row.folders for each in storage(folder).delete()]

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from ...checkpoint_io.directory.catalog import FoundKind, read_sidecar
 from ...checkpoint_io.directory.verify import verify_replicas, verify_save, verify_shard
 from ...checkpoint_io.format.sidecar import BadFormat, Sidecar
+from ...checkpoint_io.storage.location import Location
 from .listing import Row
 
 Progress = Callable[[int], object]
@@ -29,7 +29,7 @@ def verify(row: Row, progress: Progress) -> None:
     row.verified = not row.problems
 
 
-def committed_problems(folder: Path, progress: Progress) -> Iterator[str]:
+def committed_problems(folder: Location, progress: Progress) -> Iterator[str]:
     done = 0
     for step in verify_save(folder):
         progress(step.done - done)

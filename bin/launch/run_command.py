@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import shlex
 import shutil
 import socket
 import stat
@@ -16,12 +15,11 @@ from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
 from ...worker_runtime.agent.options import FORWARDED, AgentOptions
-from ...worker_runtime.agent.recognition import calls_resilient
 from ...worker_runtime.agent.service import run_agent
 from ...worker_runtime.shared.environment_rules import check_environment, observe
 from .. import configuration, early_signals
 from ..options import Parser
-from . import cluster_defaults, joining, torchrun_options
+from . import cluster_defaults, framework_option, joining, nested_launchers, torchrun_options
 from .launch_registry import sibling_name
 from .launcher import AgentIdentity, add_job_arguments, find_place, find_run_dir
 from .peer_options import ignoring
@@ -38,6 +36,7 @@ def add_arguments(parser: Parser) -> None:
         action=argparse.BooleanOptionalAction,
         help="Treat COMMAND as an unmodified script, without @perdure.resilient. (default: detected from its source)",
     )
+    framework_option.add_argument(parser)
     add_job_arguments(parser)
     parser.add_argument(
         "--agents",
@@ -78,7 +77,11 @@ def main(args: argparse.Namespace) -> int:
         run_dir = find_run_dir(os.environ, args.run_dir, place.job)
         # A controller on another host has its own settings; the agent checks these rules once it receives them.
         effective = settings if place.alone else None
-        plain = not calls_resilient(command, Path.cwd(), os.environ) if args.plain is None else args.plain
+        gpus = torchrun_options.visible_gpus(os.environ, os.listdir("/dev"))
+        launch = nested_launchers.Launch(args.own_words, args.nproc, place.agents, gpus, args.framework)
+        nested_launchers.check(command, launch, os.environ)
+        command, plain, lines = framework_option.apply(args.framework, command, os.environ, plain=args.plain)
+        notes += lines
         torchrun_options.check_virtual_local_rank(args, os.environ, plain=plain)
         local_addr = "" if place.alone else torchrun_options.local_address(args)
         if place.alone and args.local_addr:
@@ -135,7 +138,7 @@ def main(args: argparse.Namespace) -> int:
         settings=settings,
         given=chosen.given,
         stack=stack,
-        gpus=torchrun_options.visible_gpus(os.environ, os.listdir("/dev")),
+        gpus=gpus,
         first_index=place.local_id * args.nproc if place.tasks_on_node > 1 else 0,
         controller=controller if leads else (),
         leads_step=leads_step,
@@ -168,10 +171,6 @@ def _argument_violations(nproc: int, place: AgentIdentity, command: list[str]) -
         found.append(
             Violation((), "a job needs at least one agent", "give --agents 1 or more", f"--agents {place.agents}")
         )
-    if launcher := torchrun_options.launcher_in(command):
-        rule = "perdure run starts the ranks itself, so a second launcher would start a separate job in each rank"
-        fix = f"remove {launcher} but keep its options: perdure run [options] train.py"
-        found.append(Violation((), rule, fix, shlex.join(command)))
     if not command:
         found.append(
             Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")

@@ -16,9 +16,10 @@ from ...launchers.slurm_site import JobRefused, NoSlurm, read_site, site_warning
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import printable
+from ...protocol.host.urls import is_store_url
 from ...protocol.settings import KNOBS, Settings
 from .. import configuration
-from . import job_paths
+from . import framework_option, job_paths, nested_launchers
 
 DERIVED_OPTIONS = {"--nodes": "--nodes N", "--signal": "--preempt-time TIME"}
 """sbatch options that must be set through a perdure option, because other parts of the script depend on them."""
@@ -42,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--srun", type=sbatch_option, action="append", default=[], metavar="NAME=VALUE", help=further)
     name = "Name the job. The elements of a named array continue one training. (default: Slurm's job ID)"
     parser.add_argument("--job", metavar="NAME", help=name)
+    framework_option.add_argument(parser)
     configuration.add_arguments(parser)
     parser.add_argument(
         "program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs."
@@ -90,6 +92,7 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     wrong = list(wrong_options(args, program))
     if wrong:
         raise ConfigurationError(wrong)
+    check_program(args, program)
     options = dict(args.sbatch)
     if "--container-image" in options:
         moved = {name: options.pop(name) for name in list(options) if re.match("--(no-)?container-", name)}
@@ -117,14 +120,23 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     srun = [f"{name}={value}" if value else name for name, value in args.srun]
     step = srun, host_directories(dict(args.srun), settings, os.path.abspath(run_dir or "perdure-runs"))
     notice_s = math.ceil(settings.preempt_time)
-    return JobRequest(nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step)
+    return JobRequest(nodes, args.nproc, notice_s, program, knobs, options, dict(os.environ), *step, args.framework)
+
+
+def check_program(args: argparse.Namespace, program: list[str]) -> None:
+    """Refuse now what `perdure run` would refuse after the wait in the queue, and suggest `--framework`."""
+    launch = nested_launchers.Launch(args.own_words, args.nproc, args.nodes, 0, args.framework)
+    nested_launchers.check(program, launch, os.environ)
+    if not args.framework or program[0].endswith((".sh", "bash")):  # other programs may exist only on the nodes
+        for line in framework_option.apply(args.framework, program, os.environ, plain=None)[2]:
+            print_error(line)
 
 
 def host_directories(srun: dict[str, str], settings: Settings, run_dir: str) -> list[str]:
     """Return `JobRequest.directories`, and warn of directories that a container may lack. Sites mount some in all."""
     if not any(name.startswith("--container") for name in srun):
         return []
-    saves = [job_paths.fixed_part(settings.save)] if settings.save else []
+    saves = [job_paths.fixed_part(settings.save)] if settings.save and not is_store_url(settings.save) else []
     missing = [each for each in (run_dir, *saves) if not job_paths.is_mounted(each, srun.get("--container-mounts", ""))]
     for path in missing:
         print_error(f"the job will not start unless the container has {path}: add it to --srun container-mounts")

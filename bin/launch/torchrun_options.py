@@ -12,7 +12,6 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import pairwise
 
 from ...protocol.host.gpus import count_gpus, torch_has_rocm
 from ...protocol.host.interfaces import interface_addresses
@@ -86,17 +85,6 @@ def signals(text: str) -> tuple[signal.Signals, ...]:
     if unknown := [name for name in names if name not in known]:
         raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not a signal that can stop a job, such as SIGUSR1")
     return tuple(known[name] for name in names)
-
-
-LAUNCHERS = frozenset({"torchrun", "ft_launcher", "torch.distributed.run", "torch.distributed.launch"})
-"""Commands and modules that start ranks themselves."""
-
-
-def launcher_in(command: Sequence[str]) -> str:
-    """Return the name of another launcher that `command` runs, or an empty string."""
-    words = [os.path.basename(word) for word in command[:1]]
-    words += [word for flag, word in pairwise(command) if flag == "-m"]
-    return next((word for word in words if word in LAUNCHERS), "")
 
 
 # ---- the options ----------------------------------------------------------------------------------------------

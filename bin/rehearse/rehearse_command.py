@@ -14,7 +14,7 @@ import msgspec
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...worker_runtime.agent.recognition import calls_resilient
 from .. import configuration, early_signals
-from ..launch import torchrun_options
+from ..launch import framework_option, nested_launchers, torchrun_options
 from .launching import RehearsalInterrupted, ScriptLauncher
 from .rehearsal import MIN_STEPS, rehearse
 from .report import EXIT_CODES, format_report
@@ -39,6 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--json", action="store_true", help="Print the result as one JSON object.")
     add("--no-plain", action="store_true", help="Run COMMAND even if its source shows no resilient function.")
     add("-m", "--module", action="store_true", help="Run COMMAND as a Python module.")
+    framework_option.add_argument(parser)
     configuration.add_arguments(parser)
     add("program", nargs=argparse.REMAINDER, metavar="-- COMMAND", help="The command that each rank runs.")
 
@@ -48,6 +49,8 @@ def main(args: argparse.Namespace) -> int:
     words = ["--", *args.program[args.program[:1] == ["--"] :]]
     program = argparse.Namespace(program=words, module=args.module, no_python=False, run_path=False)
     command = torchrun_options.command_of(program, os.environ)
+    if args.framework and not nested_launchers.find(command):
+        command = framework_option.apply(args.framework, command, os.environ, plain=None)[0]
     if wrong := list(_violations(args, command)):
         raise ConfigurationError(wrong)
     args.save = "/replaced-by-the-rehearsal"  # for the settings that need a directory
@@ -80,15 +83,15 @@ def _violations(args: argparse.Namespace, command: list[str]) -> Iterator[Violat
     script = next((word for word in command[:3] if word.endswith(".py")), None)
     if not command:
         yield Violation((), "a command is required", "end the line with `-- python train.py ...`", "nothing after --")
-    elif launcher := torchrun_options.launcher_in(command):
-        yield Violation((), "the rehearsal starts the ranks itself", f"remove {launcher}, and pass --nproc", given)
+    elif launcher := nested_launchers.find(command):
+        yield Violation((), "the rehearsal starts the ranks itself", f"remove {launcher.name}, and pass --nproc", given)
     elif args.no_plain or calls_resilient(command, Path.cwd(), os.environ):
         return
     elif script is not None and not os.path.exists(script):
         yield Violation((), f"{script} does not exist", "correct its path", given)
     else:
         rule = "no resilient function was found, and an unmodified script would use its real checkpoints"
-        yield Violation((), rule, "use perdure.resilient or an integration; if the script does, pass --no-plain", given)
+        yield Violation((), rule, "use perdure.resilient or --framework; if the script does, pass --no-plain", given)
 
 
 def _make_scratch(parent: str | None) -> Path:

@@ -23,6 +23,7 @@ from ..state.options import INITIAL, Attribute, InitialValues, KnownObjects, pos
 from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState, Wrappers
 from ..state.statefuls import without_side_effects
+from ..storage.location import location_of
 from . import interface
 from .early_check import EarlyCheck, check_savable
 
@@ -172,8 +173,9 @@ class Checkpointer(Saver):
         if resume.local:
             self._fetching = Fetching(settings, context, self._send_report)
         where = ShardLocations(
-            save=Path(settings.save) if settings.save is not None else None,
+            save=location_of(settings.save) if settings.save is not None else None,
             local=Path(settings.local) if settings.local is not None else None,
+            patience_s=settings.save_timeout,
             node=settings.node,
             fetch=self._fetching.fetch if self._fetching is not None else None,
             locate=self._fetching.locate if self._fetching is not None else None,

@@ -14,7 +14,7 @@ from torch.distributed import distributed_c10d
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 
-from ...protocol.host.urls import local_path
+from ..storage.location import Location, location_of
 
 _store_of: Any = vars(distributed_c10d)["_get_process_group_store"]
 
@@ -57,7 +57,7 @@ def group_of(process_group: Any, *, no_dist: bool) -> Group:
     return Group(_store_of(group), rank, size, () if ranks == tuple(range(dist.get_world_size())) else ranks)
 
 
-def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer: Any) -> tuple[Path, bool]:
+def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer: Any) -> tuple[Location, bool]:
     """Return the directory to save to, and whether a checkpoint there may be replaced. Raises ValueError, TypeError."""
     if storage_writer is None:
         return _folder(checkpoint_id, None, "storage_writer=FileSystemWriter(path)"), True
@@ -69,7 +69,7 @@ def folder_to_save(checkpoint_id: str | os.PathLike[str] | None, storage_writer:
     return _folder(checkpoint_id, storage_writer, ""), bool(getattr(storage_writer, "overwrite", True))
 
 
-def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader: Any) -> Path:
+def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader: Any) -> Location:
     """Return the checkpoint directory that the arguments of torch's `load` name. Raises ValueError, TypeError."""
     if storage_reader is not None and type(storage_reader) is not FileSystemReader:
         raise TypeError(
@@ -79,13 +79,15 @@ def folder_to_load(checkpoint_id: str | os.PathLike[str] | None, storage_reader:
     return _folder(checkpoint_id, storage_reader, "storage_reader=FileSystemReader(path)")
 
 
-def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: str) -> Path:
+def _folder(checkpoint_id: str | os.PathLike[str] | None, storage: Any, else_: str) -> Location:
     if checkpoint_id is None and storage is None:
         raise ValueError(f"no checkpoint directory was given: pass checkpoint_id=PATH, or {else_}")
     # As in torch, checkpoint_id overrides the path of the storage.
     if checkpoint_id is None:
-        return Path(os.path.abspath(local_path(storage.path, f"the path of {type(storage).__name__}")))
-    return Path(os.path.abspath(local_path(checkpoint_id, "checkpoint_id")))
+        found = location_of(storage.path, f"the path of {type(storage).__name__}")
+    else:
+        found = location_of(checkpoint_id, "checkpoint_id")
+    return Path(os.path.abspath(found)) if isinstance(found, Path) else found
 
 
 def check_save_planner(planner: Any) -> None:

@@ -34,6 +34,9 @@ from ..saving.saver import Saver
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
 from ..state.signed_store import ForgedValue, sign_from_environment
+from ..storage.location import Location
+from ..storage.objects import ObjectPath
+from . import drop_in_objects
 from . import load as published
 from .dcp_arguments import (
     Group,
@@ -84,7 +87,7 @@ class _Group:
         self.calls = 0
         self.unreported: set[SaveId] = set()
         """The pending saves whose outcome the job's controller is to receive."""
-        self.folders: dict[SaveId, Path] = {}
+        self.folders: dict[SaveId, Location] = {}
         connect = None if store is None else store.clone
         self.committer = Committer(
             rank,
@@ -114,7 +117,7 @@ class _Group:
         _ProcessState.epochs.add((self.of.ranks, epoch))
         return epoch
 
-    def report(self, save: SaveId, published: "Future[Manifest | None]") -> None:
+    def report(self, save: SaveId, published: "Future[Manifest]") -> None:
         if save in self.unreported:
             self.unreported.discard(save)
             error = published.exception()
@@ -125,6 +128,8 @@ class _Group:
     def _publish(self, order: CommitOrder) -> Manifest:
         """Commit in the temporary directory, then rename the checkpoint to the caller's path."""
         final = self.folders[order.save]
+        if isinstance(final, ObjectPath):
+            return drop_in_objects.commit_and_sweep(final, order, abandoned_s=2 * LIMIT_S)
         aside = temporary_directory(final, order.save)
         manifest = publish(aside, order, created=time())
         _replace_checkpoint(aside / committed_name(order.save.step), final)
@@ -197,7 +202,7 @@ def async_save(
     Args:
         state_dict: Tensors, DTensors, Python values and objects with `state_dict` and `load_state_dict`, nested in
             dicts and lists.
-        checkpoint_id: The directory to write. URLs are not supported.
+        checkpoint_id: The directory to write, or a URL such as `s3://bucket/run/step_100`.
         storage_writer: A `FileSystemWriter`, of which only the path and `overwrite` are used.
         planner: None or torch's default planner.
         process_group: The ranks that save. Default: all ranks.
@@ -233,7 +238,7 @@ def async_save(
             atexit.register(_at_exit)
         group = _group(group_of(process_group, no_dist=no_dist))
         save = SaveId(group.calls, group.epoch, 0)
-        aside = temporary_directory(final, save)
+        into = f"{final}/" if isinstance(final, ObjectPath) else str(temporary_directory(final, save))
         group.calls += 1
         group.folders[save] = final
         published = group.committer.expect(save)
@@ -242,13 +247,13 @@ def async_save(
         track(done)
         group.unreported.add(save)
         published.add_done_callback(partial(group.report, save))
-        published.add_done_callback(partial(_forward_result, done=done, final=final, aside=aside, rank=group.rank))
+        published.add_done_callback(partial(_forward_result, done=done, final=final, save=save, rank=group.rank))
         published.add_done_callback(lambda _: group.folders.pop(save, None))
         try:
             _refuse_folder(final, replaces)
             # A skipped checkpoint needs no handling here: it is reported to the committer as failed.
             with awaiting():
-                group.saver.save(save.step, state_dict, into=str(aside), home=str(final.parent))
+                group.saver.save(save.step, state_dict, into=into, home=str(final.parent))
         except BaseException as error:
             group.unreported.discard(save)  # the caller gets this error
             group.committer.give_up(save, f"{type(error).__name__}: {error}")
@@ -272,7 +277,7 @@ def save(
 
     Args:
         state_dict: The state to save; see `async_save`.
-        checkpoint_id: The directory to write. URLs are not supported.
+        checkpoint_id: The directory to write, or a URL such as `s3://bucket/run/step_100`.
         storage_writer: A `FileSystemWriter`, of which only the path and `overwrite` are used.
         planner: None or torch's default planner.
         process_group: The ranks that save. Default: all ranks.
@@ -340,13 +345,13 @@ def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **optio
     entries that the state lacks are not loaded.
 
     Args:
-        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
+        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints. Either may be a URL.
         state: A dict like the one that was saved.
         step: The step to load from a directory of checkpoints. Default: the newest good one.
         rank: Load what this rank of the saving job saved. Default: the caller's rank.
         trust: Unpickle whatever the checkpoint contains, which runs code chosen by its writer. Both forms accept it.
         state_dict: The state, in torch's form.
-        checkpoint_id: The checkpoint's directory, in torch's form.
+        checkpoint_id: The checkpoint's directory or URL, in torch's form.
         storage_reader: A `FileSystemReader`, of which only the path is used.
         planner: None or a `DefaultLoadPlanner`. `allow_partial_load=True` keeps entries that the checkpoint lacks.
         process_group: The group that determines the caller's rank. Default: all ranks.
@@ -391,10 +396,10 @@ def _load_as_torch(
     published.load_from(folder, state_dict, group.rank, group.world_size, trust=trust, partial=partial)
 
 
-def _refuse_folder(final: Path, replaces: bool) -> None:
+def _refuse_folder(final: Location, replaces: bool) -> None:
     """Refuse to overwrite a file, or a directory that holds something other than a checkpoint."""
     try:
-        inside = os.listdir(final)
+        inside = drop_in_objects.replaced_names(final) if isinstance(final, ObjectPath) else os.listdir(final)
     except FileNotFoundError:
         return
     except NotADirectoryError:
@@ -441,17 +446,23 @@ def _drop_groups() -> None:
         group.committer.close()
 
 
-def _forward_result(published: "Future[Manifest | None]", done: _Saved, final: Path, aside: Path, rank: int) -> None:
+def _forward_result(published: "Future[Manifest]", done: _Saved, final: Location, save: SaveId, rank: int) -> None:
     error = published.exception()
     if error is None:
         try:
-            done.set_result((final / DCP_METADATA).read_bytes())
+            if isinstance(final, ObjectPath):
+                done.set_result(drop_in_objects.verified_metadata(final, published.result()))
+            else:
+                done.set_result((final / DCP_METADATA).read_bytes())
         except OSError as unreadable:
             done.set_exception(unreadable)
         return
     # If rank 0 merely did not answer, it may still be committing, so the directory must stay.
     if rank == 0 or isinstance(error, NotPublished):
-        delete_tree(aside)
+        if isinstance(final, ObjectPath):
+            drop_in_objects.discard(final, save)
+        else:
+            delete_tree(temporary_directory(final, save))
     done.set_exception(error)
     if _ProcessState.exiting:
         # The process is exiting, so no caller will check the future.

@@ -6,12 +6,11 @@ digests, so corruption is not detected.
 
 import warnings
 from collections.abc import Mapping, MutableMapping
-from pathlib import Path
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed.checkpoint import api, default_planner, filesystem, state_dict_loader
+from torch.distributed.checkpoint import api, default_planner, state_dict_loader
 from torch.distributed.checkpoint.planner import ReadItem
 
 from ..format.names import DCP_METADATA
@@ -21,7 +20,9 @@ from ..restore.restore import Untrusted
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
 from ..state.sharded import ShardedState
+from ..storage.location import Location
 from .foreign_sharded import load_sharded
+from .torch_reader import torch_reader
 
 # Torch's annotations of these are incomplete. The last two are what its own converters to torch.save use.
 _load: Any = vars(state_dict_loader)["load"]
@@ -32,12 +33,12 @@ NotTrusted = Untrusted
 """A deprecated name."""
 
 
-def is_foreign(folder: Path) -> bool:
+def is_foreign(folder: Location) -> bool:
     """Whether `dcp.save` committed this directory. Call this only for a directory without a manifest."""
-    return (folder / DCP_METADATA).is_file()
+    return (folder / DCP_METADATA).exists()
 
 
-def _require_trust(folder: Path, trust: bool) -> None:
+def _require_trust(folder: Location, trust: bool) -> None:
     if not trust:
         raise Untrusted(
             f"{folder} was not written by perdure: its {DCP_METADATA} is a pickle, and reading it runs code chosen by "
@@ -69,7 +70,7 @@ class _ConvertingPlanner(default_planner.DefaultLoadPlanner):
             convert_into(name, super().resolve_tensor(read_item).detach(), tensor)
 
 
-def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, partial: bool = False) -> list[str]:
+def load_foreign(folder: Location, state: MutableMapping[str, Any], *, trust: bool, partial: bool = False) -> list[str]:
     """Fill `state` in place, on this rank alone, whether or not a process group exists.
 
     Returns the names of saved tensors inside the restored entries that the state lacks. torch does not record which
@@ -80,7 +81,7 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
     if (sharded := ShardedState(state)).entries:
         load_sharded(folder, sharded, partial=partial)
         return []
-    metadata = filesystem.FileSystemReader(folder).read_metadata()
+    metadata = torch_reader(folder).read_metadata()
     paths = cast("dict[str, tuple[str | int, ...]]", metadata.planner_data or {})
     root = from_paths((paths.get(name, (name,)), _leaf(each)) for name, each in metadata.state_dict_metadata.items())
     names = {prefix for name in metadata.state_dict_metadata for prefix in prefixes(name)}
@@ -92,7 +93,7 @@ def load_foreign(folder: Path, state: MutableMapping[str, Any], *, trust: bool, 
         with warnings.catch_warnings():
             # torch warns that it reads in this process alone, which is what was asked for.
             warnings.simplefilter("ignore", UserWarning)
-            _load(flat, checkpoint_id=folder, no_dist=True, planner=planner)
+            _load(flat, storage_reader=torch_reader(folder), no_dist=True, planner=planner)
     except api.CheckpointException as error:
         raise next(
             (cause for cause, _ in error.failures.values() if isinstance(cause, MismatchReasons)), error
@@ -108,12 +109,12 @@ def _leaf(described: Any) -> Node:
     return TensorNode(dtype, tuple(described.size), sharding=Sharding() if len(described.chunks) > 1 else None)
 
 
-def read_foreign(folder: Path, *, trust: bool) -> dict[str, Any]:
+def read_foreign(folder: Location, *, trust: bool) -> dict[str, Any]:
     """Return the whole checkpoint as CPU tensors and values, nested as they were saved."""
     _require_trust(folder, trust)
     state: dict[str, Any] = {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)
-        reader = filesystem.FileSystemReader(folder)
+        reader = torch_reader(folder)
         _load_into(state, storage_reader=reader, planner=_TakeAll(), no_dist=True)
     return state

@@ -4,11 +4,10 @@ Unlike Megatron's own `load`, this runs no collective. The caller must trust the
 """
 
 import io
-from pathlib import Path
 from typing import Any
 
 import torch
-from torch.distributed.checkpoint import filesystem, metadata, planner, planner_helpers
+from torch.distributed.checkpoint import metadata, planner, planner_helpers
 
 from ...protocol.checkpoints import SaveId
 from ..format.names import named
@@ -21,6 +20,8 @@ from ..state.boxes import Box, intersection
 from ..state.describe import describe
 from ..state.flatten import flatten
 from ..state.sharded import ShardedState
+from ..storage.location import Location
+from .torch_reader import torch_reader
 
 
 class _Reads:
@@ -67,12 +68,12 @@ class _Reads:
         convert_into(item.dest_index.fqn, self._needs[id(item)].target[part], tensor)
 
 
-def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
+def load_sharded(folder: Location, state: ShardedState, *, partial: bool) -> None:
     """Fill `state` in place. Raises MismatchReasons.
 
     partial: keep entries that were not saved, and leave out saved tensors that the state lacks.
     """
-    reader: Any = filesystem.FileSystemReader(folder)
+    reader: Any = torch_reader(folder)
     described = reader.read_metadata()
     saved, targets, padded = described.state_dict_metadata, state.targets(), state.padded()
     needs = needs_of(SaveId(0, 0, 0), targets)
@@ -99,9 +100,10 @@ def load_sharded(folder: Path, state: ShardedState, *, partial: bool) -> None:
     state.deliver(reads.values)
 
 
-def _load_common(file: Path, rest: dict[str, Any], *, partial: bool) -> None:
+def _load_common(file: Location, rest: dict[str, Any], *, partial: bool) -> None:
     """Fill the entries that are not sharded."""
-    common = flatten(torch.load(file, map_location="cpu", weights_only=False) if rest and file.exists() else {})
+    data = io.BytesIO(file.read_bytes()) if rest and file.exists() else None
+    common = flatten({} if data is None else torch.load(data, map_location="cpu", weights_only=False))
     is_saved = {prefix for name in common.paths for prefix in prefixes(name)}.__contains__
     target = Target(rest, SavedState(describe(common), True, is_saved, is_saved), partial=partial, keep_objects=True)
     problems = [

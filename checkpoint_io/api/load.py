@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 from ...protocol.checkpoints import Resume, SaveId
-from ...protocol.host.urls import local_path
 from ..directory.catalog import newest_usable, read_manifest
+from ..directory.layout import files_of
 from ..directory.publish import read_tracker
 from ..format.names import MANIFEST, committed_name, committed_step, named
 from ..format.pieces import COMMON, as_chunk
@@ -25,6 +25,7 @@ from ..format.sidecar import BadFormat, Item, Sidecar
 from ..restore.locate import Shards, dtype_of
 from ..restore.plan import MismatchReasons
 from ..restore.restore import RestoreError, ShardLocations, StateMismatch, read, restore
+from ..storage.location import Location, location_of
 from .dcp_arguments import is_distributed
 from .foreign import is_foreign, load_foreign, read_foreign
 
@@ -40,17 +41,18 @@ def load(
     rank: int | None = None,
 ) -> int | None:
     """The form `load(path, state)` of `drop_in.load`, which documents the arguments, the result and the errors."""
-    folder = _folder(local_path(path, "path"), step)
+    folder = _folder(location_of(path), step)
     if rank is not None:
-        return load_from(folder, state, rank, _saving_world(folder, rank), trust=trust)
+        return load_from(folder, state, rank, _saving_world(files_of(folder), rank), trust=trust)
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if is_distributed() else (0, 1)
     return load_from(folder, state, rank, world_size, trust=trust)
 
 
 def load_from(
-    folder: Path, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
+    folder: Location, state: MutableMapping[str, Any], rank: int, world_size: int, *, trust: bool, partial: bool = False
 ) -> int | None:
-    """Fill `state` from the checkpoint in `folder`, as `rank` of `world_size`. For `partial`, see `restore`."""
+    """Fill `state` from the checkpoint called `folder`, as `rank` of `world_size`. For `partial`, see `restore`."""
+    folder = files_of(folder)
     if not (folder / MANIFEST).exists() and is_foreign(folder):
         step = committed_step(folder.name)
         try:
@@ -73,7 +75,7 @@ def read_back(
     """Return the contents of a checkpoint without needing a state to fill.
 
     Args:
-        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints.
+        path: One checkpoint (`iter_0000100`), or the directory that contains the checkpoints. Either may be a URL.
         trust: Unpickle whatever the checkpoint contains, which runs code chosen by its writer.
         step: The step to read from a directory of checkpoints. Default: the newest good one.
         rank: Read what this rank saved. Default: the entries of all ranks, with rank 0's version of the values and
@@ -92,7 +94,7 @@ def read_back(
     Example:
         weights = perdure.checkpoint_io.read_back("/shared/run", step=100)["model"]
     """
-    folder = _folder(local_path(path, "path"), step)
+    folder = files_of(_folder(location_of(path), step))
     where = ShardLocations(named=folder)
     if rank is not None:
         where = ShardLocations(rank=rank, world_size=_saving_world(folder, rank), named=folder)
@@ -137,7 +139,7 @@ def _items(resume: Resume, where: ShardLocations) -> dict[str, Item]:
     return items
 
 
-def _saving_world(folder: Path, rank: int) -> int:
+def _saving_world(folder: Location, rank: int) -> int:
     if not (folder / MANIFEST).exists():
         raise ValueError(f"rank={rank}: {folder} was written by torch, which keeps no data per rank; leave rank out")
     world_size = _resume_from(folder).world_size
@@ -146,14 +148,19 @@ def _saving_world(folder: Path, rank: int) -> int:
     return world_size
 
 
-def _folder(path: Path, step: int | None) -> Path:
+def _folder(path: Location, step: int | None) -> Location:
+    """Return the name of the checkpoint that `path` and `step` select."""
     if (path / MANIFEST).exists() or is_foreign(path):
         if step is not None and path.name != committed_name(step):
             raise FileNotFoundError(f"{path} is a single checkpoint, and is not {committed_name(step)}")
         return path
     if step is None:
         step = newest_usable(path)
-    if step is None and path.is_dir() and (named_step := read_tracker(path)) is not None:
+    if (
+        step is None
+        and (not isinstance(path, Path) or path.is_dir())
+        and (named_step := read_tracker(path)) is not None
+    ):
         folder = path / committed_name(named_step)  # Megatron's own directory of checkpoints
         step = named_step if is_foreign(folder) and not (folder / MANIFEST).exists() else None
     if step is None:
@@ -164,7 +171,7 @@ def _folder(path: Path, step: int | None) -> Path:
     return folder
 
 
-def _resume_from(folder: Path) -> Resume:
+def _resume_from(folder: Location) -> Resume:
     """Return a `Resume` that names the committed checkpoint in `folder`, from its manifest. Raises BadFormat."""
     try:
         manifest = read_manifest(folder)

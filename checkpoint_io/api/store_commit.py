@@ -22,7 +22,7 @@ from ...protocol.checkpoints import CommitOrder, SaveEvent, SaveId, SaveReport, 
 from ...protocol.errors import PerdureError
 from ...protocol.host.forking import ForkSafeProxy
 from ...protocol.progress import report_interval_s
-from ..format.sidecar import Manifest, checkpoint_digest
+from ..format.sidecar import Manifest, checkpoint_digest, decode_manifest, encode_manifest
 from ..state.signed_store import ForgedValue
 from ..state.store_threads import FIRST_PAUSE_S, LONGEST_PAUSE_S
 
@@ -75,12 +75,12 @@ class Committer:
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._changed = threading.Condition()
-        self._futures: dict[SaveId, Future[Manifest | None]] = {}
+        self._futures: dict[SaveId, Future[Manifest]] = {}
         """Pending checkpoints, from `expect` until the protocol has finished."""
 
-    def expect(self, save: SaveId) -> "Future[Manifest | None]":
+    def expect(self, save: SaveId) -> "Future[Manifest]":
         """Register a checkpoint before it is written. The future completes when the checkpoint is committed."""
-        future: Future[Manifest | None] = Future()
+        future: Future[Manifest] = Future()
         future.set_running_or_notify_cancel()
         with self._changed:
             if not self._futures:
@@ -162,7 +162,7 @@ class Committer:
         with self._changed:
             return next(iter(self._futures), None)
 
-    def _commit(self, report: SaveReport, future: "Future[Manifest | None]") -> None:
+    def _commit(self, report: SaveReport, future: "Future[Manifest]") -> None:
         try:
             _settle(future, self._agree(report))
         except Exception as error:
@@ -184,7 +184,7 @@ class Committer:
         everyone = [f"{heard}/{rank}" for rank in range(1, self._world_size)]
         self._wait(everyone, monotonic() + ACK_S, "all ranks to have read it", is_total=True)
 
-    def _agree(self, report: SaveReport) -> Manifest | None:
+    def _agree(self, report: SaveReport) -> Manifest:
         mine = (
             FAILED + report.why
             if report.event is SaveEvent.FAILED
@@ -200,13 +200,14 @@ class Committer:
             answer = self._call_store("get", f"{key}/published").decode()
             if answer:
                 raise NotPublished(answer)
-            return None
+            return decode_manifest(self._call_store("get", f"{key}/manifest"))
         try:
             manifest = self._publish(report.save, self._collect(key, deadline))
         except Exception as error:
             why = str(error) if isinstance(error, NotPublished) else f"{type(error).__name__}: {error}"
             self._call_store("set", f"{key}/published", why)
             raise
+        self._call_store("set", f"{key}/manifest", encode_manifest(manifest))
         self._call_store("set", f"{key}/published", "")
         return manifest
 
@@ -257,7 +258,7 @@ class Committer:
         return self._publisher(CommitOrder(save, self._world_size, digest))
 
 
-def _settle(future: "Future[Manifest | None]", outcome: Manifest | Exception | None) -> None:
+def _settle(future: "Future[Manifest]", outcome: Manifest | Exception) -> None:
     with suppress(InvalidStateError):  # closed meanwhile
         if isinstance(outcome, Exception):
             future.set_exception(outcome)

@@ -60,15 +60,19 @@ from ..directory.catalog import (
     scan_local,
 )
 from ..directory.claim import DirectoryInUse
+from ..directory.commit_files import unguarded
 from ..directory.fence import Fenced
+from ..directory.object_commit import delete_uncommitted
 from ..directory.prune import prune, sweep
-from ..directory.publish import CommitFailed, publish, unguarded
+from ..directory.publish import CommitFailed, publish
 from ..directory.training_file import trainings_on_node
 from ..directory.unconfirmed import is_unconfirmed
 from ..fetch.process import FetchError, fetch_shard
 from ..fetch.process import sweep as sweep_fetches
 from ..format.names import local_name, local_save, named, saving_save
 from ..format.sidecar import BadFormat
+from ..storage.location import Location, location_of
+from ..storage.objects import ObjectPath
 from .training import scan_home, scan_node
 
 REPLICAS_AT_ONCE = 2
@@ -410,6 +414,10 @@ def carry_out_sweep(order: Sweep, begin: Begin, guard: Callable[[], None] = ungu
     root = begin.local if local else begin.save
     if root is None:
         return
+    if isinstance(store := location_of(root), ObjectPath):
+        with suppress(OSError):
+            delete_uncommitted(store, lambda save: save.epoch == order.epoch and save not in order.keep, guard)
+        return
     folder, save_of = (Path(root) / begin.node, local_save) if local else (Path(root), saving_save)
     with suppress(OSError):
         for name in os.listdir(folder):
@@ -423,7 +431,7 @@ def _replicate(
     order: Replicate, begin: Begin, over: int | None, on_progress: Callable[[int], None] | None
 ) -> tuple[SaveReport, ...]:
     started = time.monotonic()
-    home = _folder(begin.local, "non_persistent_local_ckpt_dir") / begin.node
+    home = Path(str(_folder(begin.local, "non_persistent_local_ckpt_dir")), begin.node)
     folder, rank = home / local_name(order.save), order.place.rank
     # Time out before the thread is abandoned, so that the error names the address that did not answer.
     nbytes = fetch_shard(
@@ -446,10 +454,10 @@ def _replicate(
     return (written,)
 
 
-def _folder(setting: str | None, name: str) -> Path:
+def _folder(setting: str | None, name: str) -> Location:
     if setting is None:
         raise OrderFailed(f"the job has no such tier: its setting {name} is off")
-    return Path(setting)
+    return location_of(setting)
 
 
 # ---- scanning, in threads -------------------------------------------------------------------------------------
@@ -493,8 +501,8 @@ def durable_inventory(begin: Begin) -> Inventory:
     training = scan_home(begin)
     if begin.save is None:
         return Inventory(training=training)
-    sweep(Path(begin.save))
-    founds = scan_durable(Path(begin.save))
+    sweep(location_of(begin.save))
+    founds = scan_durable(location_of(begin.save))
     published = (each.save for each in founds if each.kind is FoundKind.PUBLISHED and each.usable)
     taken = {save.step: save for save in published if save is not None}
     saving = {each.save: each.path for each in founds if each.kind is FoundKind.SAVING and each.save is not None}
@@ -529,7 +537,7 @@ def _without_old_commits(
     return [each for each in founds if each.save not in old]
 
 
-def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
+def _unpublished(folder: Location, save: SaveId) -> list[SaveReport]:
     """Report an uncommitted checkpoint: as written shards if all exist, so that it is committed, or as unfinished.
 
     Report nothing if in doubt, because unfinished checkpoints are deleted.
@@ -537,7 +545,11 @@ def _unpublished(folder: Path, save: SaveId) -> list[SaveReport]:
     try:
         return read_uncommitted(folder, save)
     except (OSError, BadFormat) as error:
-        if is_unsure(error) or not os.path.exists(folder):  # it may have been committed meanwhile
+        if is_unsure(error) and isinstance(folder, ObjectPath):
+            raise  # the scan is repeated, because this may be the newest checkpoint
+        if is_unsure(error) or (
+            isinstance(folder, Path) and not os.path.exists(folder)
+        ):  # it may have been committed meanwhile
             return []
         return [SaveReport(save, SaveEvent.UNPUBLISHED, Tier.DURABLE, why=f"unfinished: {error}")]
 

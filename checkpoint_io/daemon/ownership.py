@@ -19,11 +19,14 @@ from ...protocol.checkpoints import ControllerTerm, Tier, UnusableDirectory
 from ...protocol.messages.agent_daemon import Begin
 from ..directory.claim import EXPIRY_S, REFRESH_S, DirectoryClaim, DirectoryInUse
 from ..directory.fence import Fence, Fenced
+from ..storage.location import location_of
+from ..storage.objects import ObjectPath
 
 ACQUIRE_S = EXPIRY_S + 5.0
 """How long the start waits for the local directory, whose disk may hang. The durable one has no such limit."""
 RETRY_S = 2.0
 RELEASE_S = 0.5
+STORE_RELEASE_S = 3.0
 FENCE_S = 5.0
 """How often a daemon that works on the durable tier checks whether its controller has been replaced."""
 
@@ -52,7 +55,7 @@ class Ownership:
         self._claims: dict[Tier, DirectoryClaim] = {}
         if begin.job is not None and begin.agent is not None:
             if begin.save is not None:
-                self._claims[Tier.DURABLE] = DirectoryClaim(Path(begin.save), begin.job, begin.agent)
+                self._claims[Tier.DURABLE] = DirectoryClaim(location_of(begin.save), begin.job, begin.agent)
             if begin.local is not None:
                 self._claims[Tier.LOCAL] = DirectoryClaim(Path(begin.local) / begin.node, begin.job, begin.agent)
 
@@ -89,7 +92,7 @@ class Ownership:
 
     def _fence(self, term: ControllerTerm | None) -> Fence | None:
         save, job = self._begin.save, self._begin.job
-        return None if term is None or save is None or job is None else Fence(Path(save), job.token, term)
+        return None if term is None or save is None or job is None else Fence(location_of(save), job.token, term)
 
     def _note_fenced(self, term: ControllerTerm, error: Fenced) -> None:
         if term == self.term != self._fenced:
@@ -171,7 +174,8 @@ class Ownership:
 
     async def release(self) -> None:
         """Remove this daemon's claim files from the checkpoint directories. One that is left behind expires."""
-        with trio.move_on_after(RELEASE_S):
+        has_store = any(isinstance(claim.directory, ObjectPath) for claim in self._claims.values())
+        with trio.move_on_after(STORE_RELEASE_S if has_store else RELEASE_S):
             async with trio.open_nursery() as nursery:
                 for claim in self._claims.values():
                     if claim.is_wanted:

@@ -27,7 +27,7 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, SaveReports, Tier, UnusableDirectory
-from ...protocol.host.directory_trial import TRIAL_S, check_writable
+from ...protocol.host.directory_trial import TRIAL_S
 from ...protocol.log_events.checkpoints import DaemonEvent
 from ...protocol.messages.agent_daemon import (
     BadFrame,
@@ -45,6 +45,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.training import TrainingScan
 from ...protocol.transport.wire import WireError
 from ..directory.unconfirmed import UnconfirmedMarker
+from ..storage.location import location_of, storage
 from .orders import Inventory, Work, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
 from .server import DaemonServer
@@ -216,7 +217,7 @@ class CheckpointDaemon:
             why = f"{where} has not answered for {TRIAL_S:g} s"
             with trio.move_on_after(TRIAL_S):
                 why = await trio.to_thread.run_sync(
-                    check_writable, Path(where), abandon_on_cancel=True, limiter=self._scan_limiter
+                    storage(location_of(where)).check, abandon_on_cancel=True, limiter=self._scan_limiter
                 )
             if why:
                 bad.append(UnusableDirectory(tier, why))

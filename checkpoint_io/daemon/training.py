@@ -5,7 +5,6 @@ the home, and so does any daemon before it changes that tier. A failed write is 
 local records show what has reached the home, which distinguishes a failed write from a restored backup.
 """
 
-import os
 import secrets
 import threading
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from ..directory.eviction import evict
 from ..directory.training_file import IN_HOME, name_on_node, read_training, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
+from ..storage.location import Location, location_of, storage
 
 RETRY_S = 2.0
 FINISH_S = 2.0
@@ -41,14 +41,14 @@ def scan_home(begin: Begin) -> TrainingScan:
     """Read the record in the job's home. Blocks, and raises OSError."""
     if begin.home is None:
         return _empty_scan(begin)
-    home = Path(begin.home)
+    home = location_of(begin.home)
     scan = replace(_empty_scan(begin), home=begin.home, directory=training_file.real_path(home))
     try:
         file = read_training(home / IN_HOME)
     except BadFormat as error:
         return replace(scan, problem=clean(str(error)))
     if file is None:
-        if begin.local is not None and begin.job is not None:
+        if begin.local is not None and begin.job is not None and isinstance(home, Path):
             here, elsewhere = attribute_epochs(home, Path(begin.local, begin.node), Path(begin.job.run_dir))
             scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
         return replace(scan, lacks_tracker=not (home / TRACKER).exists())
@@ -92,9 +92,9 @@ class TrainingKeeper:
         self._begin, self._nursery, self._check_owner, self._log = begin, nursery, check_owner, log
         self._record: TrainingRecord | None = None
         self._is_confirmed = False
-        self._directories: dict[Tier, Path] = {}
+        self._directories: dict[Tier, Location] = {}
         if begin.home is not None:
-            self._directories[Tier.DURABLE] = Path(begin.home)
+            self._directories[Tier.DURABLE] = location_of(begin.home)
         if begin.local is not None:
             self._directories[Tier.LOCAL] = Path(begin.local) / begin.node
         self._tiers = {tier for tier in self._directories if tier is Tier.LOCAL or begin.durable}
@@ -172,7 +172,7 @@ class TrainingKeeper:
             else:
                 path, had_checkpoint = directory / IN_HOME, (directory / TRACKER).exists()
                 if self._begin.save is None and tier not in self._stored:
-                    os.makedirs(directory, exist_ok=True)  # the trainer creates it only for its first checkpoint
+                    storage(directory).make()  # the trainer creates it only for its first checkpoint
             home_age = None
             if tier is Tier.LOCAL and Tier.DURABLE in self._tiers:
                 home_age = self._stored[Tier.DURABLE][0].age if Tier.DURABLE in self._stored else NEVER_STORED
@@ -180,7 +180,7 @@ class TrainingKeeper:
             self._stored[tier] = record, had_checkpoint
 
     async def _evict(self, record: TrainingRecord) -> None:
-        if (directory := self._directories.get(Tier.LOCAL)) is not None:
+        if isinstance(directory := self._directories.get(Tier.LOCAL), Path):
             with suppress(OSError, DirectoryInUse):  # the scan and the claim report these
                 guard = partial(self._check_owner, Tier.LOCAL)
                 result = await trio.to_thread.run_sync(evict, directory, record, guard, abandon_on_cancel=True)

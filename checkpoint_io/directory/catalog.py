@@ -7,14 +7,14 @@ text file `BAD` (or `BAD-<rank>` for one shard) marks a checkpoint as bad and gi
 
 Other processes change these directories concurrently, so entries that vanish are left out. A file system error is no
 evidence against a checkpoint: it is listed as `unsure` and is not reported as bad. OSError is raised only if the root
-directory cannot be listed.
+directory cannot be listed, or if an object store fails during a scan.
 """
 
 import errno
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, abandoned_by_rollback
-from ...protocol.host.files import TRASH, sync_directory, write_atomic
+from ...protocol.host.files import TRASH
 from ...protocol.host.threads import InlineFallbackExecutor
 from ..format.checksums import Checksums
 from ..format.names import (
@@ -50,14 +50,21 @@ from ..format.sidecar import (
     decode_manifest,
     decode_with_digest,
 )
+from ..storage.interface import FileInfo
+from ..storage.location import Location, storage
+from ..storage.objects import ObjectPath
+from .layout import KEPT, REPLACED, REQUESTS, CommitRecord, data_folder, data_folder_save, read_commit, saving_folder
 
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
 """The marker file of a certified checkpoint."""
+UPLOADED = "it was uploaded as a directory; move it away, and bring it here with `perdure checkpoints copy`"
 THREADS = 8
 """Threads that hide the latency of reading many small files from a shared file system."""
 _BATCH = 128
 """Sidecars that are read before the first of them is decoded."""
+
+_UNCOMMITTED = "not committed: it is being written, or was left unfinished"
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -80,7 +87,7 @@ class FoundKind(str, Enum):
 class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     """A checkpoint, shard or other entry that a scan of a checkpoint directory found.
 
-    path: the sidecar of a shard; otherwise the directory.
+    path: the sidecar of a shard; otherwise the directory, which in an object store is the data folder.
     save: the checkpoint's id, or None if it is unknown.
     step, rank: -1 if not applicable.
     node: the node that has the shard.
@@ -89,13 +96,14 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     digest: the digest of the shard's sidecar, or of all the checkpoint's sidecars.
     complete: no file is missing.
     bad, certified: it has that marker; see `controller/core/saves/certified.py`.
+    set_aside: it is committed, and another resilient function's checkpoint has taken its name.
     unsure: it counts as incomplete only because something could not be read.
     why: why it is incomplete or marked as bad.
     age: wall-clock seconds since its last change, for display.
     """
 
     kind: FoundKind
-    path: Path
+    path: Location
     save: SaveId | None = None
     step: int = -1
     node: str = ""
@@ -107,6 +115,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = False
     bad: bool = False
     certified: bool = False
+    set_aside: bool = False
     unsure: bool = False
     why: str = ""
     age: float = 0.0
@@ -127,7 +136,7 @@ class ReadSidecar(NamedTuple, Generic[SidecarT]):
     digest: bytes
 
 
-def read_sidecar(folder: Path, rank: int) -> ReadSidecar[Sidecar]:
+def read_sidecar(folder: Location, rank: int) -> ReadSidecar[Sidecar]:
     """Read and verify the sidecar of a rank's shard in `folder`. Raises OSError, BadFormat."""
     return _decode_verified((folder / sidecar_name(rank)).read_bytes(), rank, Sidecar)
 
@@ -139,12 +148,17 @@ def _decode_verified(data: bytes, rank: int, kind: type[SidecarT]) -> ReadSideca
     return ReadSidecar(sidecar, data, digest)
 
 
-def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
-    """Describe a shard's data file that is missing or has the wrong size; empty if none. Other errors raise OSError."""
+def check_sizes(
+    folder: Location, sidecar: Sidecar | PackedSidecar, listed: Mapping[str, FileInfo] | None = None
+) -> str:
+    """Describe a shard's data file that is missing or has the wrong size; empty if none. Other errors raise OSError.
+
+    listed: the objects in `folder`, which saves a request for each.
+    """
     for number, file in enumerate(sidecar.files):
         name = data_name(sidecar.rank, number)
         try:
-            size = os.stat(f"{folder}/{name}").st_size
+            size = os.stat(f"{folder}/{name}").st_size if isinstance(folder, Path) else _size(folder, name, listed)
         except FileNotFoundError:
             return f"{name} is missing"
         if size != file.size:
@@ -152,37 +166,44 @@ def check_sizes(folder: Path, sidecar: Sidecar | PackedSidecar) -> str:
     return ""
 
 
-def read_all(folder: Path, save: SaveId, world_size: int) -> Iterator[ReadSidecar[PackedSidecar]]:
+def _size(folder: ObjectPath, name: str, listed: Mapping[str, FileInfo] | None) -> int:
+    return (listed[name] if listed and name in listed else (folder / name).stat()).size
+
+
+def read_all(folder: Location, save: SaveId, world_size: int) -> Iterator[ReadSidecar[PackedSidecar]]:
     """Yield the sidecars of all ranks in order, one at a time, because those of 10,000 ranks take gigabytes.
 
     Raises OSError or BadFormat for a bad shard, possibly after yielding its sidecar, so exhaust the iterator.
     """
     # The threads only do IO, and never while sidecars are decoded or used: contention for the GIL took a third of the
     # commit time.
-    with InlineFallbackExecutor(THREADS) as threads:
+    listed, width = (folder.files(), REQUESTS) if isinstance(folder, ObjectPath) else (None, THREADS)
+    with InlineFallbackExecutor(width) as threads:
 
         def for_each(ask: Callable[[_T], _R], about: list[_T]) -> list[_R]:
-            if world_size <= THREADS:
+            if world_size <= THREADS and listed is None:
                 return [*map(ask, about)]
-            share = -(-len(about) // THREADS)  # a task costs more than reading a cached file
+            share = -(-len(about) // width)  # a task costs more than reading a cached file
             tasks = [threads.submit(list[_R], map(ask, about[at : at + share])) for at in range(0, len(about), share)]
             return [answer for task in tasks for answer in task.result()]
 
         for first in range(0, world_size, _BATCH):
             ranks = range(first, min(first + _BATCH, world_size))
-            files = for_each(_read_whole, [f"{folder}/{sidecar_name(rank)}" for rank in ranks])
+            files = for_each(partial(_read_whole, folder), [*map(sidecar_name, ranks)])
             shards: list[PackedSidecar] = []
             for rank, data in zip(ranks, files, strict=True):
                 found = _of_save(data, rank, save, world_size)
                 shards.append(msgspec.structs.replace(found.sidecar, items=(), held=(), checks={}))
                 yield found
-            for rank, why in zip(ranks, for_each(partial(check_sizes, folder), shards), strict=True):
+            for rank, why in zip(ranks, for_each(partial(check_sizes, folder, listed=listed), shards), strict=True):
                 if why:
                     raise BadFormat(f"rank {rank}: {why}")
 
 
-def _read_whole(path: str) -> bytes:
-    with open(path, "rb", buffering=0) as file:  # fewer system calls, each of which releases the GIL
+def _read_whole(folder: Location, name: str) -> bytes:
+    if isinstance(folder, ObjectPath):
+        return (folder / name).read_bytes()
+    with open(f"{folder}/{name}", "rb", buffering=0) as file:  # fewer system calls, each of which releases the GIL
         return file.readall()
 
 
@@ -201,7 +222,7 @@ def _of_save(data: bytes, rank: int, save: SaveId, world_size: int) -> ReadSidec
     return found
 
 
-def read_uncommitted(folder: Path, save: SaveId) -> list[SaveReport]:
+def read_uncommitted(folder: Location, save: SaveId) -> list[SaveReport]:
     """Return a WRITTEN report for each shard of a checkpoint that is fully written but not committed.
 
     Raises OSError or BadFormat if a shard is missing or bad.
@@ -230,30 +251,30 @@ def read_uncommitted(folder: Path, save: SaveId) -> list[SaveReport]:
 # ---- marks ----------------------------------------------------------------------------------------------------
 
 
-def mark_bad(folder: Path, why: str, rank: int = -1) -> None:
+def mark_bad(folder: Location, why: str, rank: int = -1) -> None:
     """Mark a checkpoint, or one rank's shard in it, as bad. An existing mark is kept. Raises OSError."""
     mark = folder / (BAD if rank < 0 else f"{BAD}-{rank}")
     if not mark.exists():
-        write_atomic(mark, why.encode("utf-8", "replace") + b"\n")
-        sync_directory(folder)
+        storage(mark).write(why.encode("utf-8", "replace") + b"\n")
+        storage(folder).sync()
 
 
-def mark_certified(root: Path, save: SaveId) -> None:
+def mark_certified(root: Location, save: SaveId) -> None:
     """Mark a committed checkpoint in `root` as certified. Raises OSError, BadFormat."""
     folder = committed_folder(root, save)
     there = read_manifest(folder).save
     if there != save:
         raise BadFormat(f"{folder.name} has been replaced by {there}")
-    write_atomic(folder / CERTIFIED, b"")
-    sync_directory(folder)
+    storage(folder / CERTIFIED).write(b"")
+    storage(folder).sync()
 
 
-def bad_mark(folder: Path, rank: int = -1) -> str | None:
+def bad_mark(folder: Location, rank: int = -1) -> str | None:
     """Return why the checkpoint or the rank's shard is marked as bad, or None. One bad shard makes a checkpoint bad."""
     names = [BAD, f"{BAD}-{rank}"] if rank >= 0 else _bad_marks(folder)
     for name in names:
         try:
-            return (folder / name).read_text(errors="replace").strip()[:1000] or "no reason given"
+            return (folder / name).read_bytes().decode(errors="replace").strip()[:1000] or "no reason given"
         except FileNotFoundError:
             continue
         except OSError as error:
@@ -261,26 +282,27 @@ def bad_mark(folder: Path, rank: int = -1) -> str | None:
     return None
 
 
-def _bad_marks(folder: Path) -> list[str]:
+def _bad_marks(folder: Location) -> list[str]:
     return [name for name in _names(folder) if name == BAD or re.fullmatch(BAD + r"-\d{1,9}", name)]
 
 
-def _names(folder: Path) -> list[str]:
+def _names(folder: Location) -> list[str]:
     """Return the directory's entries, sorted. Raises OSError."""
-    with os.scandir(folder) as entries:
-        return sorted(entry.name for entry in entries)
+    return storage(folder).names()
 
 
 # ---- the durable tier -----------------------------------------------------------------------------------------
 
 
-def committed_folder(root: Path, save: SaveId) -> Path:
+def committed_folder(root: Location, save: SaveId) -> Location:
     """Return the directory of a committed checkpoint, which may have been set aside; see `publish.py`."""
+    if isinstance(root, ObjectPath):
+        return saving_folder(root, save)
     kept = root / kept_name(save)
     return kept if os.path.exists(kept) else root / committed_name(save.step)
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(folder: Location) -> Manifest:
     """Read the manifest of the committed checkpoint in `folder`. Raises OSError, BadFormat."""
     return decode_manifest((folder / MANIFEST).read_bytes())
 
@@ -290,10 +312,15 @@ def is_unsure(error: Exception) -> bool:
     return isinstance(error, OSError) and not isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
-def inspect_committed(folder: Path) -> FoundSave | None:
+def inspect_committed(folder: Location) -> FoundSave | None:
     """Inspect the committed checkpoint in a directory `iter_N`; None if it does not exist. Never raises OSError."""
+    if isinstance(folder, ObjectPath):
+        try:
+            return inspect_objects(folder, read_commit(folder))
+        except OSError as error:
+            return _unreadable(folder, error)
     step = kept.step if (kept := kept_save(folder.name)) else committed_step(folder.name)
-    found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step)
+    found = FoundSave(kind=FoundKind.OTHER, path=folder, step=-1 if step is None else step, set_aside=kept is not None)
     try:
         names = _names(folder)
         mark = bad_mark(folder)
@@ -330,7 +357,7 @@ def _checked(found: FoundSave) -> FoundSave:
         nbytes=manifest.nbytes,
         digest=digest,
     )
-    if manifest.step != found.step:
+    if manifest.step != found.step and (found.step >= 0 or isinstance(folder, Path)):
         return msgspec.structs.replace(found, why=f"its {MANIFEST} belongs to step {manifest.step}")
     digests: list[bytes] = []
     checksums = Checksums()
@@ -339,7 +366,7 @@ def _checked(found: FoundSave) -> FoundSave:
             digests.append(each.digest)
             if manifest.version == 1:  # later formats are checked before the commit
                 checksums.add(each.sidecar)
-        (folder / DCP_METADATA).stat()
+        storage(folder / DCP_METADATA).stat()
     except (OSError, BadFormat) as error:
         return msgspec.structs.replace(found, why=str(error), unsure=is_unsure(error))
     if checkpoint_digest(digests) != digest:
@@ -348,7 +375,7 @@ def _checked(found: FoundSave) -> FoundSave:
     return msgspec.structs.replace(found, complete=not why, why=why)
 
 
-def save_id_in(folder: Path) -> SaveId | None:
+def save_id_in(folder: Location) -> SaveId | None:
     """Return the id of the checkpoint in a directory, from its manifest or else its first readable sidecar."""
     try:
         return read_manifest(folder).save
@@ -377,11 +404,18 @@ def _scan(root: Path, look: Callable[[Path], Iterable[FoundSave]]) -> list[Found
         names = _names(root)
     except FileNotFoundError:
         return []
-    found = [each for name in names for each in look(root / name)]
+    return _sorted(each for name in names for each in look(root / name))
+
+
+def _sorted(found: Iterable[FoundSave]) -> list[FoundSave]:
     return sorted(found, key=lambda each: (-each.step, each.save or SaveId(0, 0, 0), each.rank, each.path.name))
 
 
-def scan_durable(save_dir: Path) -> list[FoundSave]:
+def scan_durable(save_dir: Location) -> list[FoundSave]:
+    if isinstance(save_dir, ObjectPath):
+        names = [save_dir / committed_name(step) for step in committed_steps(save_dir.names())]
+        with InlineFallbackExecutor(THREADS) as threads:
+            return _sorted(each for found in threads.map(_scan_objects, names) for each in found)
     return _scan(save_dir, _inspect_durable)
 
 
@@ -396,8 +430,7 @@ def _inspect_durable(path: Path) -> list[FoundSave]:
     except OSError:
         return []
     if (save := saving_save(path.name)) is not None:
-        why = "not committed: it is being written, or was left unfinished"
-        return [FoundSave(kind=FoundKind.SAVING, path=path, save=save, step=save.step, age=age, why=why)]
+        return [FoundSave(kind=FoundKind.SAVING, path=path, save=save, step=save.step, age=age, why=_UNCOMMITTED)]
     if (save := bad_save(path.name)) is not None:
         why = bad_mark(path) or "found bad, and replaced"
         return [FoundSave(kind=FoundKind.OTHER, path=path, save=save, step=save.step, age=age, bad=True, why=why)]
@@ -405,7 +438,7 @@ def _inspect_durable(path: Path) -> list[FoundSave]:
     return [FoundSave(kind=FoundKind.OTHER, path=path, age=age, why=why)]
 
 
-def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | None = None) -> int | None:
+def newest_usable(save_dir: Location, *, good: SaveId | None = None, named: int | None = None) -> int | None:
     """Return the highest usable committed step, passing over checkpoints that a later job has rolled back from.
 
     Checkpoints of `dcp.save` count. Only as many checkpoints as necessary are inspected.
@@ -432,6 +465,85 @@ def newest_usable(save_dir: Path, *, good: SaveId | None = None, named: int | No
         if found is not None and found.usable:
             return step
     return None
+
+
+# ---- the durable tier in an object store (see `layout.py`) ----------------------------------------------------
+
+
+def inspect_objects(
+    name: ObjectPath, record: CommitRecord, files: Mapping[str, FileInfo] | None = None
+) -> FoundSave | None:
+    """Inspect what has the name of a checkpoint, given its commit record. None if the name is free. Raises OSError.
+
+    files: the objects below `name`, listed after the record was read.
+    """
+    files, step = name.files() if files is None else files, committed_step(name.name)
+    found = FoundSave(kind=FoundKind.PUBLISHED, path=name, step=-1 if step is None else step)
+    if sidecar_name(0) in files:
+        return msgspec.structs.replace(found, save=save_id_in(name), why=UPLOADED)
+    if (manifest := record.manifest) is not None:
+        found = _inspect_data_folder(data_folder(name, manifest.save), found.step, files)
+        if found.complete and found.digest.hex() != manifest.digest:
+            return msgspec.structs.replace(found, complete=False, why=f"its sidecars do not match {name / MANIFEST}")
+        if not found.complete and read_commit(name) != record:
+            return inspect_objects(name, read_commit(name))  # it was deleted or replaced meanwhile
+        return msgspec.structs.replace(found, save=manifest.save)
+    if record.is_damaged:
+        folders = [each for each in _data_folders(files, found.step) if f"{each[0]}/{MANIFEST}" in files]
+        save = max((save for _, save in folders), default=None)
+        path = name if save is None else data_folder(name, save)
+        kind = FoundKind.OTHER if save is None else found.kind
+        return msgspec.structs.replace(found, kind=kind, path=path, save=save, why=f"{name / MANIFEST} is damaged")
+    if not {key for key in files if "/" not in key} - {MANIFEST, DCP_METADATA}:
+        return None
+    if DCP_METADATA in files:
+        return msgspec.structs.replace(found, kind=FoundKind.FOREIGN, complete=True, why="not written by perdure")
+    return msgspec.structs.replace(found, kind=FoundKind.OTHER, why="it has neither a manifest nor DCP's .metadata")
+
+
+def _data_folders(files: Iterable[str], step: int) -> list[tuple[str, SaveId]]:
+    names = sorted({key.partition("/")[0] for key in files if "/" in key})
+    return [(name, save) for name in names if (save := data_folder_save(name, step)) is not None]
+
+
+def _listed(folder: ObjectPath, step: int, files: Mapping[str, FileInfo]) -> FoundSave:
+    times = [info.modified for key, info in files.items() if key.startswith(f"{folder.name}/")]
+    age = max(0.0, time.time() - max(times, default=time.time()))
+    save, certified = data_folder_save(folder.name, step), f"{folder.name}/{CERTIFIED}" in files
+    return FoundSave(kind=FoundKind.PUBLISHED, path=folder, save=save, step=step, age=age, certified=certified)
+
+
+def _inspect_data_folder(folder: ObjectPath, step: int, files: Mapping[str, FileInfo]) -> FoundSave:
+    found = _checked(_listed(folder, step, files))
+    mark = bad_mark(folder) if any(key.startswith(f"{folder.name}/{BAD}") for key in files) else None
+    return found if mark is None else msgspec.structs.replace(found, bad=True, why=mark)
+
+
+def _unreadable(name: ObjectPath, error: OSError) -> FoundSave:
+    step, why = committed_step(name.name), f"cannot be read: {error}"
+    return FoundSave(kind=FoundKind.OTHER, path=name, step=-1 if step is None else step, why=why, unsure=True)
+
+
+def _scan_objects(name: ObjectPath) -> list[FoundSave]:
+    """Return all checkpoints of one step. Raises OSError if the store fails, because that would hide the newest."""
+    record, files, step = read_commit(name), name.files(), committed_step(name.name) or 0
+    if MANIFEST in files and record.version is None:
+        record, files = read_commit(name), name.files()
+    founds = [found] if (found := inspect_objects(name, record, files)) is not None else []
+    for folder, save in _data_folders(files, step):
+        if found is not None and save == found.save:
+            continue
+        listed = _listed(name / folder, step, files)
+        if f"{folder}/{REPLACED}" in files:
+            why = bad_mark(name / folder) or "found bad, and replaced"
+            founds.append(msgspec.structs.replace(listed, kind=FoundKind.OTHER, bad=True, why=why))
+        elif f"{folder}/{KEPT}" in files:
+            founds.append(msgspec.structs.replace(_inspect_data_folder(name / folder, step, files), set_aside=True))
+        else:
+            founds.append(msgspec.structs.replace(listed, kind=FoundKind.SAVING, why=_UNCOMMITTED))
+    if unsure := next((each for each in founds if each.unsure), None):
+        raise OSError(errno.EIO, f"{unsure.path} cannot be read now: {unsure.why}")
+    return founds
 
 
 # ---- the local tier -------------------------------------------------------------------------------------------
@@ -514,7 +626,7 @@ def reports_of(founds: Iterable[FoundSave]) -> tuple[SaveReport, ...]:
             digest=each.digest,
             why=each.why,
             function=each.function,
-            set_aside=kept_save(each.path.name) is not None,
+            set_aside=each.set_aside,
         )
         if each.usable:
             good = SaveEvent.WRITTEN if each.kind is FoundKind.SHARD else SaveEvent.PUBLISHED

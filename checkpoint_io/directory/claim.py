@@ -12,7 +12,7 @@ Rules:
 4. An expired holder may only be suspended. The new owner leaves it an eviction notice, `<claim>.evicted`, so that it
    stops when it wakes up, even if the new owner has finished by then.
 
-All functions block on the file system.
+In an object store, a claim is refreshed by writing it again. All functions block on the storage.
 """
 
 import errno
@@ -27,13 +27,14 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
-from pathlib import Path
 
 import msgspec
 
 from ...protocol.checkpoints import JobIdentity
-from ...protocol.host.files import FULL, remove_file
+from ...protocol.host.files import FULL
 from ...protocol.host.process_id import ProcessId, boot_id, is_alive, this_process
+from ..storage.location import Location, storage
+from ..storage.objects import ObjectPath
 
 VERSION = 1
 CLAIM = ".perdure-owner-"
@@ -110,7 +111,7 @@ class Liveness(Enum):
 class FoundClaim:
     """A claim file. `record` is None if the file is empty, unreadable or of another version."""
 
-    path: Path
+    path: Location
     record: ClaimRecord | None
     refreshed: float
     liveness: Liveness
@@ -127,7 +128,7 @@ class ClaimWatch:
     """Decides from repeated observations whether other jobs' claims on a checkpoint directory are alive or expired."""
 
     def __init__(self) -> None:
-        self._first: dict[Path, tuple[FoundClaim, float]] = {}
+        self._first: dict[Location, tuple[FoundClaim, float]] = {}
 
     def update(self, claims: list[FoundClaim]) -> None:
         now = time.monotonic()
@@ -155,7 +156,7 @@ class DirectoryClaim:
         awaited: The claim of another job that `hold` is watching, if any.
     """
 
-    def __init__(self, directory: Path, job: JobIdentity, agent: ProcessId) -> None:
+    def __init__(self, directory: Location, job: JobIdentity, agent: ProcessId) -> None:
         self.directory = directory
         self.is_wanted = False
         self.awaited: FoundClaim | None = None
@@ -166,6 +167,8 @@ class DirectoryClaim:
         # Named after the agent, so that a restarted daemon finds the claim or the eviction notice of its predecessor.
         self._path = directory / (self._prefix + hashlib.blake2b(msgspec.json.encode(agent), digest_size=6).hexdigest())
         self._descriptor = -1
+        self._written_at: float | None = None
+        """When the claim was last written to an object store, if this daemon holds it."""
         self._conflict = ""
         self._released = False
         self._mutex = threading.Lock()
@@ -195,10 +198,12 @@ class DirectoryClaim:
         self._released = True
         with self._mutex:
             self._withdraw()
-            remove_file(_notice_of(self._path))
+            storage(_notice_of(self._path)).remove()
 
     def _refresh(self) -> bool:
         """Update the modification time of this daemon's claim file. Return False if the file does not exist."""
+        if isinstance(self._path, ObjectPath):
+            return self._refresh_object(self._path)
         if self._descriptor < 0:
             return False
         try:
@@ -207,6 +212,21 @@ class DirectoryClaim:
             if error.errno in _MISSING:
                 return False
             raise
+        return True
+
+    def _refresh_object(self, path: ObjectPath) -> bool:
+        if self._written_at is None:
+            return False
+        if time.monotonic() < self._written_at + REFRESH_S / 2:
+            return True  # it cannot have expired, and Google allows one write per second to an object
+        began = time.monotonic()
+        if _read_claim(path) is None:
+            return False
+        _write(path, self._record)
+        if self._eviction():  # the write has recreated a claim that was evicted a moment earlier
+            path.remove()
+            return False
+        self._written_at = began
         return True
 
     def _eviction(self) -> str:
@@ -218,7 +238,7 @@ class DirectoryClaim:
     def _acquire(self) -> str:
         """Claim the checkpoint directory. Return a message that names the job that owns it instead, or else ""."""
         watch = ClaimWatch()
-        while not self._released and self.directory.is_dir():
+        while not self._released and _exists(self.directory):
             rivals = self._rivals()
             watch.update(rivals)
             self.awaited = next((rival for rival in rivals if not watch.is_alive(rival)), None)
@@ -231,6 +251,7 @@ class DirectoryClaim:
                     self._evict(rival)
                 self._create()
                 if all(rival.liveness is Liveness.DEAD for rival in self._rivals()):
+                    self._written_at = time.monotonic() - REFRESH_S
                     self._remove_leftovers()
                     break
                 self._withdraw()
@@ -253,13 +274,15 @@ class DirectoryClaim:
 
     def _evict(self, rival: FoundClaim) -> None:
         if rival.liveness is Liveness.DEAD:
-            remove_file(rival.path)
+            storage(rival.path).remove()
             return
         _write(_notice_of(rival.path), self._record)
         rival.path.unlink(missing_ok=True)
 
     def _create(self) -> None:
         _write(self._path, self._record)
+        if isinstance(self._path, ObjectPath):
+            return
         # Read-only, because a file that is open for writing would prevent a read-only remount.
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         with suppress(OSError):  # the lock only saves other containers on this machine from waiting for the expiry
@@ -271,17 +294,17 @@ class DirectoryClaim:
 
     def _withdraw(self) -> None:
         self._close()  # first, because NFS renames a file that is deleted while it is open
-        remove_file(self._path)
+        storage(self._path).remove()
 
     def _close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor, self._descriptor, self._written_at = self._descriptor, -1, None
         if descriptor >= 0:
             with suppress(OSError):
                 os.close(descriptor)
 
     def _remove_leftovers(self) -> None:
         """Remove old eviction notices, and the claims of this job's earlier attempts."""
-        for name in os.listdir(self.directory):
+        for name in storage(self.directory).names():
             is_notice = name.startswith(CLAIM) and name.endswith(EVICTED)
             if not (is_notice or name.startswith(self._prefix)) or name == self._path.name:
                 continue
@@ -290,16 +313,16 @@ class DirectoryClaim:
                 continue
             is_dead = not is_notice and found.liveness is Liveness.DEAD
             if is_dead or found.age_s >= (NOTICE_KEPT_S if is_notice else EXPIRY_S):
-                remove_file(found.path)  # a live holder whose clock is behind creates its claim again
+                storage(found.path).remove()  # a live holder whose clock is behind creates its claim again
 
 
-def live_owner(directory: Path) -> str:
+def live_owner(directory: Location) -> str:
     """Describe the running job that owns `directory`, or return an empty string if there is none.
 
     Changes nothing. Takes up to EXPIRY_S if a job on another host has left a claim.
     """
     watch = ClaimWatch()
-    while directory.is_dir():
+    while _exists(directory):
         claims = [claim for name in _claim_names(directory) if (claim := _read_claim(directory / name))]
         watch.update(claims)
         if alive := next(filter(watch.is_alive, claims), None):
@@ -310,16 +333,23 @@ def live_owner(directory: Path) -> str:
     return ""
 
 
-def _claim_names(directory: Path) -> list[str]:
-    return sorted(name for name in os.listdir(directory) if name.startswith(CLAIM) and not name.endswith(EVICTED))
+def _claim_names(directory: Location) -> list[str]:
+    return [name for name in storage(directory).names() if name.startswith(CLAIM) and not name.endswith(EVICTED)]
 
 
-def _notice_of(claim: Path) -> Path:
+def _exists(directory: Location) -> bool:
+    return isinstance(directory, ObjectPath) or directory.is_dir()
+
+
+def _notice_of(claim: Location) -> Location:
     return claim.with_name(claim.name + EVICTED)
 
 
-def _write(path: Path, record: ClaimRecord) -> None:
+def _write(path: Location, record: ClaimRecord) -> None:
     """Write a claim file in place, which keeps its lock. On a full disk it stays empty, and is still a valid claim."""
+    if isinstance(path, ObjectPath):
+        path.write(msgspec.json.encode(record) + b"\n")
+        return
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
     try:
         descriptor = os.open(path, flags, 0o644)
@@ -333,9 +363,12 @@ def _write(path: Path, record: ClaimRecord) -> None:
             raise
 
 
-def _read_claim(path: Path) -> FoundClaim | None:
+def _read_claim(path: Location) -> FoundClaim | None:
     """Read a claim file. Return None if it does not exist."""
     try:
+        if isinstance(path, ObjectPath):
+            refreshed, record = path.stat().modified, _decode(path.read_bytes())
+            return FoundClaim(path, record, refreshed, _liveness(record, -1, -1))
         try:
             # Opening the file makes NFS revalidate its cached modification time.
             with open(path, "rb") as file:

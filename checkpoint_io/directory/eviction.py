@@ -14,10 +14,11 @@ from typing import NamedTuple
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import delete_tree, remove_file
 from ...protocol.training import TrainingRecord, may_evict
-from ..format.names import MANIFEST, committed_name, data_name, local_name, local_save, sidecar_name
-from ..format.sidecar import BadFormat
+from ..format.names import MANIFEST, TRACKER, committed_name, data_name, local_name, local_save, sidecar_name
+from ..storage.location import Location, location_of, storage
 from .catalog import FoundSave, bad_mark, inspect_committed, read_manifest, scan_local
 from .claim import live_owner
+from .layout import files_of
 from .publish import read_tracker
 from .training_file import IN_HOME, name_on_node, read_training, trainings_on_node
 
@@ -40,8 +41,8 @@ def evict(directory: Path, own: TrainingRecord, guard: Callable[[], None]) -> Ev
     left = set(foreign)
     for other in (file.training for file in trainings_on_node(directory) if file.training.id != own.id):
         theirs = [each for each in shards if each.save is not None and other.owns(each.save.epoch)]
-        with suppress(OSError, BadFormat):
-            for save in _evictable(Path(other.directory), theirs) if other.directory and theirs else ():
+        with suppress(OSError, ValueError):
+            for save in _evictable(location_of(other.directory), theirs) if other.directory and theirs else ():
                 guard()
                 if not delete_tree(directory / local_name(save)):
                     left.discard(save)
@@ -51,22 +52,23 @@ def evict(directory: Path, own: TrainingRecord, guard: Callable[[], None]) -> Ev
     return EvictionResult(len(foreign - left), len(left), sum(each.nbytes for each in shards if each.save in left))
 
 
-def _evictable(home: Path, shards: list[FoundSave]) -> set[SaveId]:
+def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
     file, step = read_training(home / IN_HOME), read_tracker(home)
     if file is None or step is None or not _is_usable(folder := home / committed_name(step)) or live_owner(home):
         return set()
     manifest = read_manifest(folder) if (folder / MANIFEST).exists() else None
     epoch, function = (manifest.epoch, manifest.function or 0) if manifest else (None, 0)
-    idle_s = time.time() - home.stat().st_mtime
+    idle_s = time.time() - storage(home if isinstance(home, Path) else home / TRACKER).stat().modified
     saves = {each.save for each in shards if each.save is not None}
     saves -= {each.save for each in shards if each.unsure or each.function != function}
     return {save for save in saves if may_evict(save.step, save.epoch, file.training, step, epoch, idle_s=idle_s)}
 
 
-def _is_usable(folder: Path) -> bool:
-    names = set(os.listdir(folder))
+def _is_usable(folder: Location) -> bool:
+    files = files_of(folder)
+    names = set(storage(files).names())
     if MANIFEST in names and (ranks := read_manifest(folder).world_size) > INSPECTED_RANKS:
         has_files = all({sidecar_name(rank), data_name(rank, 0)} <= names for rank in range(ranks))
-        return has_files and bad_mark(folder) is None
+        return has_files and bad_mark(files) is None
     found = inspect_committed(folder)
     return found is not None and found.usable

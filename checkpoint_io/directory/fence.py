@@ -13,10 +13,10 @@ The newest fence file stays after the job, because an old controller may wake up
 import os
 import re
 from contextlib import suppress
-from pathlib import Path
 
 from ...protocol.checkpoints import ControllerTerm
-from ...protocol.host.files import remove_file
+from ..storage.location import Location, storage
+from ..storage.objects import ObjectPath
 
 FENCE = ".perdure-fence-v1-"
 
@@ -28,7 +28,7 @@ class Fenced(Exception):
 class Fence:
     """One controller's right to change a checkpoint directory. `token` identifies the job. All methods block."""
 
-    def __init__(self, directory: Path, token: str, term: ControllerTerm) -> None:
+    def __init__(self, directory: Location, token: str, term: ControllerTerm) -> None:
         self.term = term
         self._directory = directory
         self._pattern = re.compile(rf"{re.escape(FENCE + token)}-(\d+)-(\d+)-(\d+)")
@@ -36,7 +36,11 @@ class Fence:
 
     def put_up(self) -> None:
         """Create this controller's fence file, which the job's first controller does not need. Raises OSError."""
-        if not self.term.is_first:
+        if self.term.is_first:
+            return
+        if isinstance(self._path, ObjectPath):
+            self._path.write(b"")
+        else:
             with suppress(FileExistsError):
                 os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644))
 
@@ -60,8 +64,8 @@ class Fence:
                 raise Fenced(f"{term} has taken over {self._directory} (see the file {name})")
         for name, term in terms.items():
             if self.term.supersedes(term):
-                remove_file(self._directory / name)
+                storage(self._directory / name).remove()
 
     def _terms(self) -> dict[str, ControllerTerm]:
-        matches = filter(None, map(self._pattern.fullmatch, os.listdir(self._directory)))
+        matches = filter(None, map(self._pattern.fullmatch, storage(self._directory).names()))
         return {match[0]: ControllerTerm(*map(int, match.groups())) for match in matches}

@@ -1,7 +1,8 @@
 """Deletes checkpoints and the leftovers of crashes.
 
-A failed deletion is returned as a message, and is left for the next sweep. Only the caller's guard raises. The caller
-decides what to delete; this module only checks that a directory holds the checkpoint that was named.
+A failed deletion is returned as a message, and is left for the next sweep. Only the caller's guard raises, and an
+object store, whose OSError lets the caller retry. The caller decides what to delete; this module
+only checks that a directory holds the checkpoint that was named.
 """
 
 import os
@@ -11,12 +12,16 @@ from pathlib import Path
 from ...protocol.checkpoints import SaveId, Tier
 from ...protocol.host.files import NEW, TRASH, delete_tree
 from ..format.names import bad_name, committed_name, kept_name, local_name, saving_name
+from ..storage.location import Location
+from ..storage.objects import ObjectPath
 from .catalog import FoundKind, inspect_committed, save_id_in
-from .publish import point_tracker, read_tracker, unguarded
+from .commit_files import unguarded
+from .object_commit import delete, sweep_objects
+from .publish import point_tracker, read_tracker
 
 
 def prune(
-    root: Path,
+    root: Location,
     save: SaveId,
     tier: Tier,
     node: str = "",
@@ -30,6 +35,10 @@ def prune(
     warn: called if the tracker file could not be updated. The checkpoint is deleted regardless.
     guard: called immediately before each change to the durable tier, which it prevents by raising.
     """
+    if isinstance(root, ObjectPath):
+        delete(root / committed_name(save.step), save, guard)
+        _move_tracker_from(root, save, warn, guard)
+        return []
     if tier is Tier.LOCAL:
         return _finish(root / node, local_name(save)) + delete_tree(root / node / local_name(save))
     own_names = saving_name(save), bad_name(save), kept_name(save)
@@ -46,12 +55,16 @@ def prune(
     elif owner == save:
         guard()
         problems += delete_tree(published)
-        try:
-            if read_tracker(root) == save.step:
-                point_tracker(root, guard=guard)
-        except OSError as error:
-            warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
+        _move_tracker_from(root, save, warn, guard)
     return problems
+
+
+def _move_tracker_from(root: Location, save: SaveId, warn: Callable[[str], None], guard: Callable[[], None]) -> None:
+    try:
+        if read_tracker(root) == save.step:
+            point_tracker(root, guard=guard)
+    except OSError as error:
+        warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")
 
 
 def _finish(folder: Path, *names: str) -> list[str]:
@@ -66,7 +79,7 @@ def _finish(folder: Path, *names: str) -> list[str]:
     return [problem for path in left for problem in delete_tree(path)]
 
 
-def sweep(folder: Path) -> list[str]:
+def sweep(folder: Location) -> list[str]:
     """Delete half-deleted directories and temporary files, and return the errors.
 
     Unfinished checkpoints are kept, because they may have just been started.
@@ -75,6 +88,9 @@ def sweep(folder: Path) -> list[str]:
     """
     problems: list[str] = []
     try:
+        if isinstance(folder, ObjectPath):
+            sweep_objects(folder)
+            return []
         for path in _leftovers(folder):
             problems += delete_tree(path)
     except FileNotFoundError:

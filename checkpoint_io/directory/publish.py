@@ -10,6 +10,8 @@ The first checkpoint of a step wins, unless it is unusable or the order says to 
 `iter_N.bad-<epoch>-<round>`. But each resilient function counts its own steps, and a resubmitted job needs the
 checkpoints of all of them. So that of another function stays usable: it is *set aside* as
 `iter_N.kept-<epoch>-<round>`.
+
+In an object store, `object_commit.py` replaces the renames.
 """
 
 import errno
@@ -18,69 +20,45 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from msgspec import UNSET
-
 from ...protocol.checkpoints import CommitOrder, SaveId
-from ...protocol.errors import PerdureError
-from ...protocol.host.files import NEW, delete_tree, new_file, remove_file, sync_directory, write_atomic
-from ..format.bundle import new_bundle
-from ..format.dcp_metadata import write_metadata
-from ..format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER, read_extra_files, write_extra_files
+from ...protocol.host.files import NEW, delete_tree, remove_file, sync_directory
+from ..format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
 from ..format.names import (
-    DCP_METADATA,
-    MANIFEST,
-    MCORE_METADATA,
     TRACKER,
     bad_name,
     committed_name,
     kept_name,
     saving_name,
 )
-from ..format.pieces import COMMON, is_sharded_object
-from ..format.save_index import BadSave, IndexEntry, SaveIndex
-from ..format.sidecar import VERSION, BadFormat, Manifest, checkpoint_digest, digest_of, new_digest, seal_manifest
-from ..format.write_behind import WriteBehind
+from ..format.save_index import BadSave
+from ..format.sidecar import BadFormat, Manifest
+from ..storage.location import Location, storage
+from ..storage.objects import ObjectPath
 from .catalog import (
     FoundKind,
     FoundSave,
     inspect_committed,
     mark_bad,
     newest_usable,
-    read_all,
     read_manifest,
     save_id_in,
 )
+from .commit_files import CommitFailed as CommitFailed
+from .commit_files import complete, ignore, unguarded
+from .object_commit import commit
 from .quarantined import limit_quarantined
-
-MCORE = (
-    b'{"sharded_backend": "torch_dist", "sharded_backend_version": 1, '
-    b'"common_backend": "torch", "common_backend_version": 1}'
-)
-"""Megatron-Core reads a checkpoint's format from `metadata.json`."""
 
 _ATTEMPTS = 5
 """Attempts per commit. A concurrent commit renames the directory at most once; a sweep may delete a temporary file."""
 
 
-class CommitFailed(PerdureError):
-    """The checkpoint cannot be committed, and a retry would not help. The message says why."""
-
-
-def _ignore(_: object) -> None:
-    """Discard the argument."""
-
-
-def unguarded() -> None:
-    """Allow every change: the default `guard`, for callers that no controller can replace."""
-
-
 def publish(
-    save_dir: Path,
+    save_dir: Location,
     order: CommitOrder,
     *,
     created: float,
-    on_report: Callable[[tuple[str, ...]], None] = _ignore,
-    warn: Callable[[str], None] = _ignore,
+    on_report: Callable[[tuple[str, ...]], None] = ignore,
+    warn: Callable[[str], None] = ignore,
     guard: Callable[[], None] = unguarded,
 ) -> Manifest:
     """Commit a checkpoint whose shards are all written.
@@ -93,16 +71,25 @@ def publish(
     Returns the manifest of the step, which is that of another checkpoint if that one was committed first. Raises
     CommitFailed if a retry would not help, and OSError for file system errors.
     """
-    ours, final = save_dir / saving_name(order.save), save_dir / committed_name(order.save.step)
-    publishing = _Committing(order, ours, final, created, on_report, guard)
+    if isinstance(save_dir, ObjectPath):
+        name = save_dir / committed_name(order.save.step)
+        manifest = commit(name, order, created=created, on_report=on_report, guard=guard)
+    else:
+        ours, final = save_dir / saving_name(order.save), save_dir / committed_name(order.save.step)
+        manifest = _rename_into_place(_Committing(order, ours, final, created, on_report, guard))
+    try:
+        point_tracker(save_dir, good=manifest.save, guard=guard)
+    except OSError as error:
+        warn(f"{save_dir / TRACKER} may name an older step than {manifest.step}: {error}")
+    return manifest
+
+
+def _rename_into_place(publishing: "_Committing") -> Manifest:
+    order, ours, final = publishing.order, publishing.ours, publishing.final
     for attempt in range(_ATTEMPTS):
         try:
             if (manifest := _publish(publishing)) is not None:
-                sync_directory(save_dir)
-                try:
-                    point_tracker(save_dir, good=manifest.save, guard=guard)
-                except OSError as error:
-                    warn(f"{save_dir / TRACKER} may name an older step than {manifest.step}: {error}")
+                sync_directory(final.parent)
                 return manifest
         except FileNotFoundError:
             if attempt == _ATTEMPTS - 1:
@@ -145,7 +132,7 @@ def _publish(publishing: _Committing) -> Manifest | None:
         raise CommitFailed(f"{order.save} cannot be committed: there is no {ours}, and {what}")
     manifest = _complete(publishing)
     is_taken = there is not None and (there.kind is FoundKind.PUBLISHED or there.bad)
-    if there is not None and is_taken and not _move_away(there, manifest, publishing.guard):
+    if there is not None and is_taken and not _move_away(final, there, manifest, publishing.guard):
         return None
     publishing.guard()
     if not _rename(ours, final):
@@ -172,7 +159,7 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
         raise OSError(errno.EIO, f"{save} cannot be committed: {there.path} cannot be read now: {there.why}")
     if there.kind is FoundKind.PUBLISHED or there.bad:
         return
-    if there.path.is_dir() and not os.listdir(there.path):
+    if isinstance(there.path, Path) and there.path.is_dir() and not os.listdir(there.path):
         return
     raise CommitFailed(
         f"{save} cannot be committed: {there.path} exists and is not perdure's ({there.why}); move it away, or save "
@@ -181,47 +168,8 @@ def _check_replaceable(there: FoundSave, save: SaveId) -> None:
 
 
 def _complete(publishing: _Committing) -> Manifest:
-    """Write a checkpoint's sidecar bundle, `.metadata` and manifest. Each sidecar is verified once, and not kept."""
-    order, ours = publishing.order, publishing.ours
-    index = SaveIndex()
-    digests: list[bytes] = []
-    function = 0
-    with new_bundle(ours, order.world_size) as bundle:
-        for sidecar, data, digest in read_all(ours, order.save, order.world_size):
-            function = sidecar.function
-            digests.append(digest)
-            index.add(sidecar)
-            bundle(data, digest)
-        digest = checkpoint_digest(digests)
-        if digest != order.digest:
-            raise BadSave(
-                f"the sidecars in {ours.name} have the digest {digest.hex()}, the ranks reported {order.digest.hex()}"
-            )
-        entries, differing, names = index.entries(), index.checksums.differing(), index.file_names()
-        write_extra_files(ours, read_extra_files(ours, (each.item for each in entries)))
-        entries = _write_common(ours, entries, names)
-        metadata = new_digest()
-        # The disk writes the rest of the bundle meanwhile.
-        with new_file(ours / DCP_METADATA) as file, WriteBehind(file, metadata.update) as behind:
-            write_metadata(behind.write, order.save, entries, names)
-    if differing:
-        publishing.on_report(differing)
-    manifest, manifest_file = seal_manifest(
-        Manifest(
-            version=VERSION,
-            step=order.save.step,
-            epoch=order.save.epoch,
-            round=order.save.round,
-            world_size=order.world_size,
-            nbytes=index.nbytes,
-            digest=digest.hex(),
-            metadata=metadata.hexdigest(),
-            created=publishing.created,
-            function=function or UNSET,
-        )
-    )
-    write_atomic(ours / MCORE_METADATA, MCORE)
-    write_atomic(ours / MANIFEST, manifest_file)
+    ours = publishing.ours
+    manifest = complete(ours, publishing.order, publishing.created, publishing.on_report).manifest
     for name in os.listdir(ours):
         if name.startswith(NEW):
             remove_file(ours / name)  # left by a process that was killed
@@ -229,34 +177,17 @@ def _complete(publishing: _Committing) -> Manifest:
     return manifest
 
 
-def _write_common(folder: Path, entries: list[IndexEntry], files: list[str]) -> list[IndexEntry]:
-    """Write Megatron's common file if the state was a sharded state dict. Return the entries for `.metadata`.
-
-    Megatron takes every name in `.metadata` for a sharded entry, so the contents of the common file are left out.
-    """
-    common = next((each for each in entries if each.item.fqn == COMMON and each.item.offsets is None), None)
-    if common is None:
-        return entries
-    with open(folder / files[common.files[0]], "rb") as file:
-        file.seek(common.item.at)
-        data = file.read(common.item.length)
-    if digest_of(data) != common.item.digest:
-        raise BadSave(f"{COMMON} in {file.name} is corrupt: its digest differs")
-    write_atomic(folder / COMMON, data)
-    return [each for each in entries if not each.item.is_per_rank or is_sharded_object(each.item.fqn)]
-
-
-def _move_away(there: FoundSave, new: Manifest, guard: Callable[[], None]) -> bool:
+def _move_away(final: Path, there: FoundSave, new: Manifest, guard: Callable[[], None]) -> bool:
     """Make room for `new`: set a checkpoint aside, or move it and mark it as bad. Return False to ask for a retry.
 
     If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `new`. So the
     mark is written only after the move, and the directory under the new name is deleted only if that is not the case.
     """
     save, is_kept = new.save, there.usable and there.function != (new.function or 0)
-    target = there.path.with_name((kept_name if is_kept else bad_name)(there.save or save))
+    target = final.with_name((kept_name if is_kept else bad_name)(there.save or save))
     guard()
-    if not _rename(there.path, target):
-        if save_id_in(there.path) != save:
+    if not _rename(final, target):
+        if save_id_in(final) != save:
             guard()
             delete_tree(target)
         return False
@@ -265,7 +196,7 @@ def _move_away(there: FoundSave, new: Manifest, guard: Callable[[], None]) -> bo
     return True
 
 
-def point_tracker(save_dir: Path, *, good: SaveId | None = None, guard: Callable[[], None] = unguarded) -> None:
+def point_tracker(save_dir: Location, *, good: SaveId | None = None, guard: Callable[[], None] = unguarded) -> None:
     """Point `latest_checkpointed_iteration.txt` at the newest usable checkpoint. Raises OSError.
 
     good: a committed checkpoint that has just been verified, and is not read again.
@@ -280,11 +211,11 @@ def point_tracker(save_dir: Path, *, good: SaveId | None = None, guard: Callable
         newest = newest_usable(save_dir, good=good, named=named)
         if newest is None or (not copy_train_state(save_dir, newest, guard) and named == newest):
             return
-        write_atomic(tracker, str(newest).encode(), guard=guard)
-        sync_directory(save_dir)
+        storage(tracker).write(str(newest).encode(), guard=guard)
+        storage(save_dir).sync()
 
 
-def copy_train_state(save_dir: Path, step: int, guard: Callable[[], None] = unguarded) -> bool:
+def copy_train_state(save_dir: Location, step: int, guard: Callable[[], None] = unguarded) -> bool:
     """Point Megatron Bridge's own tracker file at `step`, if Bridge has saved that step. Return whether it changed."""
     tracker = save_dir / TRAIN_STATE_TRACKER
     try:
@@ -293,11 +224,11 @@ def copy_train_state(save_dir: Path, step: int, guard: Callable[[], None] = ungu
         return False
     if tracker.exists() and tracker.read_bytes() == content:
         return False
-    write_atomic(tracker, content, guard=guard)
+    storage(tracker).write(content, guard=guard)
     return True
 
 
-def read_tracker(save_dir: Path) -> int | None:
+def read_tracker(save_dir: Location) -> int | None:
     """Return the step in `latest_checkpointed_iteration.txt`, or None if the file is missing or holds no step."""
     try:
         text = (save_dir / TRACKER).read_bytes().strip()

@@ -11,12 +11,13 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.host.directory_trial import TRIAL_S, within
-from ...protocol.host.files import sync_directory, write_atomic
 from ...protocol.host.text import clean
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ...protocol.training import ID_BITS, VERSION, TrainingRecord
 from ..format.names import TRACKER, committed_steps
 from ..format.sidecar import BadFormat
+from ..storage.location import Location, location_of, storage
+from ..storage.objects import ObjectPath
 
 IN_HOME = ".perdure-training.json"
 _ON_NODE = re.compile(r"\.perdure-training-[0-9a-f]{8}\.json")
@@ -37,10 +38,10 @@ def name_on_node(training_id: int) -> str:
     return f".perdure-training-{training_id:08x}.json"
 
 
-def read_training(path: Path) -> TrainingFile | None:
+def read_training(path: Location) -> TrainingFile | None:
     """Read a training's file, or return None if there is none. Raises BadFormat, OSError."""
     try:
-        found = decode_versioned(path.read_bytes(), TrainingFile, path, VERSION)
+        found = decode_versioned(path.read_bytes(), TrainingFile, str(path), VERSION)
         if found.training.id >> ID_BITS or any(epoch >> 63 for epoch in found.training.epochs):
             raise ValueError("a number is out of range")
     except (FileNotFoundError, NotADirectoryError):
@@ -53,7 +54,7 @@ def read_training(path: Path) -> TrainingFile | None:
     return found
 
 
-def write_training(path: Path, record: TrainingRecord, *, had_checkpoint: bool) -> None:
+def write_training(path: Location, record: TrainingRecord, *, had_checkpoint: bool) -> None:
     """Store `record`, unless the file has a newer one. Raises OSError."""
     stored = None
     with suppress(BadFormat):
@@ -64,8 +65,8 @@ def write_training(path: Path, record: TrainingRecord, *, had_checkpoint: bool) 
             record = msgspec.structs.replace(record, home_age=max(record.home_age, stored.training.home_age))
     content = TrainingFile(VERSION, record, had_checkpoint)
     if content != stored and record.replaces(stored.training if stored else None):
-        write_atomic(path, encode_readable(content))
-        sync_directory(path.parent)
+        storage(path).write(encode_readable(content))
+        storage(path.parent).sync()
 
 
 def trainings_on_node(directory: Path) -> list[TrainingFile]:
@@ -77,33 +78,40 @@ def trainings_on_node(directory: Path) -> list[TrainingFile]:
     return files
 
 
-def real_path(home: Path) -> str:
-    return clean(os.path.realpath(home))
+def real_path(home: Location) -> str:
+    return str(home) if isinstance(home, ObjectPath) else clean(os.path.realpath(home))
 
 
-def has_checkpoints(home: Path) -> bool:
+def has_checkpoints(home: Location) -> bool:
     """Whether `home` has a committed checkpoint or a tracker file. Raises OSError."""
-    names = os.listdir(home)
+    names = storage(home).names()
     return TRACKER in names or bool(committed_steps(names))
 
 
-def is_copy(home: Path, record: TrainingRecord) -> bool:
+def is_copy(home: Location, record: TrainingRecord) -> bool:
     """Whether `home`, which holds `record`, is a copy of the directory that the record names, and was not moved.
 
     An original that cannot be read counts as existing, because a copy takes nothing from it.
     """
 
     def find_original() -> str:
-        original = Path(record.directory)
         try:
+            original = location_of(record.directory)
             there = read_training(original / IN_HOME)
             if there is None or there.training.id != record.id:
                 return ""
+            if isinstance(home, ObjectPath) or isinstance(original, ObjectPath):
+                return "" if _spelling(home) == _spelling(original) else record.directory
             ours, theirs = home.stat(), original.stat()
-        except (OSError, BadFormat) as error:
+        except (OSError, ValueError) as error:
             return str(error)
         # Two mounts of one directory may have different device numbers.
         is_alias = (ours.st_ino, ours.st_ctime_ns) == (theirs.st_ino, theirs.st_ctime_ns)
         return "" if is_alias or os.path.samestat(ours, theirs) else record.directory
 
     return record.directory != real_path(home) and bool(within(TRIAL_S, find_original, late=record.directory))
+
+
+def _spelling(home: Location) -> str:
+    """Return a text that is the same for the different schemes of one service."""
+    return re.sub("^(azure|abfss?|adl):", "az:", re.sub("^s3a:", "s3:", str(home)))

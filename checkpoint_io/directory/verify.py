@@ -9,7 +9,6 @@ import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
 from threading import local
 
 import msgspec
@@ -21,8 +20,10 @@ from ..format.extra_files import read_extra_files
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
 from ..format.pieces import COMMON
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
+from ..storage.location import Location, storage
+from ..storage.objects import ObjectPath, transfers_at_once
 from .catalog import THREADS, read_manifest, read_sidecar
-from .publish import MCORE
+from .commit_files import MCORE
 
 
 class ReadProgress(msgspec.Struct, frozen=True):
@@ -33,7 +34,7 @@ class ReadProgress(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-def verify_shard(folder: Path, rank: int) -> list[str]:
+def verify_shard(folder: Location, rank: int) -> list[str]:
     """Return the problems of a shard; empty if it is intact."""
     try:
         sidecar = read_sidecar(folder, rank).sidecar
@@ -42,7 +43,7 @@ def verify_shard(folder: Path, rank: int) -> list[str]:
     return [each.problem for each in _verify_data(folder, [sidecar]) if each.problem]
 
 
-def verify_save(folder: Path) -> Iterator[ReadProgress]:
+def verify_save(folder: Location) -> Iterator[ReadProgress]:
     """Verify a committed checkpoint, yielding progress and problems. Yields at least once."""
     try:
         manifest = read_manifest(folder)
@@ -80,7 +81,7 @@ def verify_replicas(sidecars: Iterable[Sidecar]) -> list[str]:
     return [why] if (why := checksums.lost()) else []
 
 
-def _verify_folder(folder: Path, manifest: Manifest, first: list[Sidecar]) -> list[str]:
+def _verify_folder(folder: Location, manifest: Manifest, first: list[Sidecar]) -> list[str]:
     """Verify the files that the commit wrote. first: the sidecar of rank 0, if it is readable."""
     problems: list[str] = []
     step = committed_step(folder.name)
@@ -103,7 +104,7 @@ def _verify_folder(folder: Path, manifest: Manifest, first: list[Sidecar]) -> li
     return problems
 
 
-def _verify_bundle(folder: Path, manifest: Manifest) -> list[str]:
+def _verify_bundle(folder: Location, manifest: Manifest) -> list[str]:
     try:
         damage = Bundle(folder, manifest.world_size, bytes.fromhex(manifest.digest)).damage()
     except (NoBundle, ValueError) as error:
@@ -130,12 +131,13 @@ def _verify_belonging(sidecars: list[Sidecar], manifest: Manifest) -> list[str]:
 _buffers = local()
 
 
-def _verify_data(folder: Path, sidecars: list[Sidecar]) -> Iterator[ReadProgress]:
+def _verify_data(folder: Location, sidecars: list[Sidecar]) -> Iterator[ReadProgress]:
     """Verify all chunks of a checkpoint's data files against their digests, a few at a time."""
     total = sum(sidecar.nbytes for sidecar in sidecars)
     done = 0
     waiting: deque[tuple[int, Future[str]]] = deque()
-    with ThreadPoolExecutor(min(THREADS, os.cpu_count() or 1)) as threads:
+    width = transfers_at_once() if isinstance(folder, ObjectPath) else min(THREADS, os.cpu_count() or 1)
+    with ThreadPoolExecutor(width) as threads:
         for path, at, size, digest in _chunks(folder, sidecars):
             waiting.append((max(size, 0), threads.submit(_verify_chunk, path, at, size, digest)))
             if len(waiting) > 2 * THREADS:
@@ -147,7 +149,7 @@ def _verify_data(folder: Path, sidecars: list[Sidecar]) -> Iterator[ReadProgress
             yield ReadProgress(done, total, future.result())
 
 
-def _chunks(folder: Path, sidecars: list[Sidecar]) -> Iterator[tuple[Path, int, int, int]]:
+def _chunks(folder: Location, sidecars: list[Sidecar]) -> Iterator[tuple[Location, int, int, int]]:
     """Yield the path, offset, size and digest of each chunk. Size -1 requests a check of the file's length."""
     for sidecar in sidecars:
         for number, file in enumerate(sidecar.files):
@@ -158,7 +160,7 @@ def _chunks(folder: Path, sidecars: list[Sidecar]) -> Iterator[tuple[Path, int, 
                 yield path, at, max(0, min(CHUNK, file.size - at)), digest
 
 
-def _verify_chunk(path: Path, at: int, size: int, digest: int) -> str:
+def _verify_chunk(path: Location, at: int, size: int, digest: int) -> str:
     try:
         if size < 0:
             return _verify_length(path, at, digest)
@@ -175,8 +177,8 @@ def _verify_chunk(path: Path, at: int, size: int, digest: int) -> str:
     return ""
 
 
-def _verify_length(path: Path, size: int, digests: int) -> str:
-    there = path.stat().st_size
+def _verify_length(path: Location, size: int, digests: int) -> str:
+    there = storage(path).stat().size
     if there != size:
         return f"{path.name} has {there} bytes, its sidecar says {size}"
     if digests != -(-size // CHUNK):
@@ -184,7 +186,11 @@ def _verify_length(path: Path, size: int, digests: int) -> str:
     return ""
 
 
-def _read(path: Path, at: int, view: memoryview) -> int:
+def _read(path: Location, at: int, view: memoryview) -> int:
+    if isinstance(path, ObjectPath):
+        data = path.open().read_at(len(view), at)
+        view[: len(data)] = data
+        return len(data)
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         done = 0

@@ -7,13 +7,11 @@ committed. So a rank can prove that one sidecar was committed without reading th
 The bundle is redundant: if it is damaged or missing, readers fall back to the sidecar files.
 """
 
-import os
 import struct
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
-from ...protocol.host.files import new_file, read_at
+from ..storage.location import Location, storage
 from .names import BUNDLE, sidecar_name
 from .sidecar import DIGEST, checkpoint_digest, digest_of
 from .write_behind import WriteBehind
@@ -29,7 +27,7 @@ class NoBundle(Exception):
 
 
 @contextmanager
-def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, bytes], None]]:
+def new_bundle(folder: Location, world_size: int) -> Generator[Callable[[bytes, bytes], None]]:
     """Yield a function that adds a sidecar and its digest to a bundle file, which appears on exit. Raises OSError."""
     index = [_HEAD.pack(_MAGIC, world_size)]
 
@@ -37,7 +35,7 @@ def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, byte
         behind.write(data)
         index.append(_ENTRY.pack(len(data), digest))
 
-    with new_file(folder / BUNDLE) as file:
+    with storage(folder / BUNDLE).new_file() as file:
         file.seek(_HEAD.size + world_size * _ENTRY.size)
         with WriteBehind(file) as behind:
             yield add
@@ -45,7 +43,7 @@ def new_bundle(folder: Path, world_size: int) -> Generator[Callable[[bytes, byte
         file.writelines(index)
 
 
-def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
+def write_bundle(folder: Location, digests: Sequence[bytes]) -> None:
     """Copy the sidecars in `folder` into one file. Raises OSError, or NoBundle if one does not match its digest."""
     with new_bundle(folder, len(digests)) as add:
         for rank, digest in enumerate(digests):
@@ -59,12 +57,12 @@ def write_bundle(folder: Path, digests: Sequence[bytes]) -> None:
 class Bundle:
     """The open file that bundles a checkpoint's sidecars. Thread-safe. `digests` has each rank's sidecar digest."""
 
-    def __init__(self, folder: Path, world_size: int, digest: bytes) -> None:
+    def __init__(self, folder: Location, world_size: int, digest: bytes) -> None:
         """Open the sidecar bundle in `folder`, and verify its index against the committed `digest`. Raises NoBundle."""
         self.path = folder / BUNDLE
         try:
-            self._file = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-            index = read_at(self._file, _HEAD.size + world_size * _ENTRY.size, 0)
+            self._file = storage(self.path).open()
+            index = self._file.read_at(_HEAD.size + world_size * _ENTRY.size, 0)
         except OSError as error:
             raise NoBundle(f"{self.path}: {error.strerror}") from error
         if len(index) < _HEAD.size + world_size * _ENTRY.size or _HEAD.unpack_from(index) != (_MAGIC, world_size):
@@ -82,26 +80,22 @@ class Bundle:
             self._places.append((at, length))
             at += length
 
-    def __del__(self) -> None:
-        if hasattr(self, "_file"):
-            os.close(self._file)
-
     def damage(self) -> str:
         """Describe the damage to the file that bundles all shard sidecars; an empty string if it is intact."""
         bad = [rank for rank in range(len(self.digests)) if self.sidecar(rank) is None]
         if bad:
             return f"{self.path.name}: the sidecar of rank {bad[0]} is corrupt: its digest differs"
         end = sum(self._places[-1]) if self._places else 0
-        size = os.fstat(self._file).st_size
+        size = self._file.size
         return f"{self.path.name} has {size} bytes, its index says {end}" if size != end else ""
 
     def sidecar(self, rank: int) -> bytes | None:
         """Return a rank's sidecar, or None if it is unreadable or does not match the committed digest."""
         at, length = self._places[rank]
-        if length > os.fstat(self._file).st_size:
+        if length > self._file.size:
             return None
         try:
-            data = read_at(self._file, length, at)
+            data = self._file.read_at(length, at)
         except OSError:
             return None
         return data if digest_of(data) == self.digests[rank] else None

@@ -12,6 +12,8 @@ Rules:
    checkpoints were copied from; those keys verify seals but never create them.
 4. A container may map the user to another uid, such as 0. A key file under any uid's name therefore verifies seals too,
    if it passes rule 2.
+5. An object store has no private files, so it never holds a key. Its key is derived from PERDURE_SIGNING_KEY, or else
+   is that of the user's state directory, `~/.local/state/perdure`.
 """
 
 import hashlib
@@ -27,12 +29,16 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import sync_directory, write_atomic
+from ..storage.location import Location
+from ..storage.objects import ObjectPath
 from .sidecar import Item, Sidecar
 
 _HEAD = b"perdure key 1"
 _BYTES = 32
 _LIMIT = 1 << 16
 _SEAL = 32
+SIGNING_KEY = "PERDURE_SIGNING_KEY"
+_SHORTEST_SECRET = 16
 
 
 class NoKey(Exception):
@@ -43,8 +49,40 @@ def path_of(folder: Path) -> Path:
     return folder / f".perdure-key-{os.geteuid()}"
 
 
-def read_keys(folder: Path) -> tuple[bytes, ...]:
+def state_directory() -> Path:
+    """Return the directory with this user's key for object stores."""
+    given = os.environ.get("XDG_STATE_HOME", "")
+    return Path(given if given.startswith("/") else os.path.expanduser("~/.local/state"), "perdure").absolute()
+
+
+def _store_keys() -> tuple[bytes, ...]:
+    secret = os.fsencode(os.environ.get(SIGNING_KEY, "").strip())
+    if 0 < len(secret) < _SHORTEST_SECRET:
+        raise NoKey(f"{SIGNING_KEY} has fewer than {_SHORTEST_SECRET} characters; use `openssl rand -hex 32`")
+    given = (hashlib.blake2b(secret, digest_size=_BYTES, person=b"perdure signing").digest(),) if secret else ()
+    try:
+        return (*given, *read_keys(state_directory()))
+    except NoKey as error:
+        if given:
+            return given
+        raise NoKey(f"{SIGNING_KEY} is not set, and {error}") from None
+
+
+def _key_directory(folder: Location) -> Path:
+    """Return the directory for the key file of `folder`, which exists if that is an object store. Raises NoKey."""
+    if not isinstance(folder, ObjectPath):
+        return folder
+    try:
+        (directory := state_directory()).mkdir(0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise NoKey(f"{SIGNING_KEY} is not set, and {state_directory()} cannot be created: {error.strerror}") from error
+    return directory
+
+
+def read_keys(folder: Location) -> tuple[bytes, ...]:
     """Return the keys that authenticate a checkpoint directory's pickles, its own first. Any failure raises NoKey."""
+    if isinstance(folder, ObjectPath):
+        return _store_keys()
     own, others = path_of(folder), list[bytes]()
     with suppress(OSError):
         for path in sorted(set(folder.glob(".perdure-key-[0-9]*")) - {own}):
@@ -90,16 +128,17 @@ def _decoded(path: Path, data: bytes) -> tuple[bytes, ...]:
     return keys
 
 
-def make_key(folder: Path) -> bytes:
+def make_key(folder: Location) -> bytes:
     """Return the key that authenticates a checkpoint directory's pickles, creating it if necessary. Raises NoKey."""
     with suppress(NoKey):
         return read_keys(folder)[0]
+    path = path_of(_key_directory(folder))
     try:
-        _write(path_of(folder), [secrets.token_bytes(_BYTES)], replace=False)
+        _write(path, [secrets.token_bytes(_BYTES)], replace=False)
     except FileExistsError:
         pass  # another process was first, or the file is unusable, which `read_keys` reports
     except OSError as error:
-        raise NoKey(f"{path_of(folder)} cannot be created: {error.strerror}") from error
+        raise NoKey(f"{path} cannot be created: {error.strerror}") from error
     return read_keys(folder)[0]
 
 

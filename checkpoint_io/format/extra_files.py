@@ -11,10 +11,11 @@ import struct
 import zipfile
 import zlib
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from pathlib import Path, PurePosixPath
 from typing import NoReturn
 
-from ...protocol.host.files import sync_directory, write_atomic
+from ..storage.location import Location, storage
 from .names import data_name
 from .sidecar import BadFormat, Item, digest_of
 
@@ -32,34 +33,35 @@ def pack_files(files: Mapping[str, bytes]) -> dict[str, str]:
     return {name: base64.b64encode(zlib.compress(content)).decode() for name, content in files.items()}
 
 
-def read_extra_files(directory: Path, items: Iterable[Item]) -> dict[str, bytes]:
+def read_extra_files(directory: Location, items: Iterable[Item]) -> dict[str, bytes]:
     """Return the files that rank 0 has saved, given the items of its shard. Raises OSError or BadFormat."""
     item = next((each for each in items if each.fqn == EXTRA_FILES), None)
     if item is None:
         return {}
-    with open(directory / data_name(0, item.file), "rb") as file:
-        file.seek(item.at)
-        data = file.read(item.length)
+    path = directory / data_name(0, item.file)
+    with closing(storage(path).open()) as file:
+        data = file.read_at(item.length, item.at)
     if digest_of(data) != item.digest:
-        raise BadFormat(f"{EXTRA_FILES} in {file.name} is corrupt: its digest differs")
+        raise BadFormat(f"{EXTRA_FILES} in {path} is corrupt: its digest differs")
     try:
         packed = _StringUnpickler(io.BytesIO(_pickle_in(data))).load()
         files = {str(name): zlib.decompress(base64.b64decode(text)) for name, text in packed.items()}
     except Exception as error:
-        raise BadFormat(f"{EXTRA_FILES} in {file.name} holds no files: {error}") from error
+        raise BadFormat(f"{EXTRA_FILES} in {path} holds no files: {error}") from error
     if outside := [name for name in files if name.startswith("/") or ".." in PurePosixPath(name).parts]:
-        raise BadFormat(f"{EXTRA_FILES} in {file.name} names {outside[0]!r}, which is outside the checkpoint")
+        raise BadFormat(f"{EXTRA_FILES} in {path} names {outside[0]!r}, which is outside the checkpoint")
     return files
 
 
-def write_extra_files(directory: Path, files: Mapping[str, bytes]) -> None:
+def write_extra_files(directory: Location, files: Mapping[str, bytes]) -> None:
     """Write `files` into a checkpoint. Raises FileNotFoundError if a concurrent commit has renamed it."""
     for name, content in files.items():
         for parent in reversed(PurePosixPath(name).parents[:-1]):
-            (directory / parent).mkdir(exist_ok=True)
-        write_atomic(directory / name, content)
+            if isinstance(directory, Path):
+                (directory / parent).mkdir(exist_ok=True)
+        storage(directory / name).write(content)
     for parent in {(directory / name).parent for name in files} - {directory}:
-        sync_directory(parent)
+        storage(parent).sync()
 
 
 def _pickle_in(saved: bytes) -> bytes:

@@ -12,7 +12,8 @@
         iter_0000150.<epoch>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard
 
-Entries with other names are never touched. A name that starts with `.trash-` is being deleted.
+Entries with other names are never touched. A name that starts with `.trash-` is being deleted. For object stores,
+see `directory/layout.py`.
 """
 
 import json
@@ -47,6 +48,11 @@ def bad_name(save: SaveId) -> str:
 
 def kept_name(save: SaveId) -> str:
     return f"iter_{save.step:07d}.kept-{save.epoch:x}-{save.round}"
+
+
+def data_folder_name(save: SaveId) -> str:
+    """Return the name of the prefix below `iter_N` that holds a checkpoint's files in an object store."""
+    return f"{save.step}-{save.epoch:x}-{save.round}"
 
 
 def local_name(save: SaveId) -> str:

@@ -15,9 +15,11 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parameter import is_lazy
 
+from ..deepspeed_engines import is_engine
 from ..format.structure import MappingNode, Sharding, TensorNode
 from ..state.describe import kind_of, mesh_digest, sharding_of
 from ..state.dtensors import is_dtensor, local_of
+from ..state.engines import partitions_of
 from ..state.kinds import entries_of, objects_in
 from ..state.subclasses import address_of, distributed_like, is_wrapper
 from ..state.values import NotData, NoValue, as_data
@@ -205,7 +207,7 @@ def tensors_held_by(stateful: object) -> Iterable[Tensor]:
 
 def _tensors_of(found: Any) -> Iterable[Tensor]:
     if isinstance(found, torch.nn.Module):
-        return *found.parameters(), *found.buffers()
+        return *found.parameters(), *found.buffers(), *(partitions_of(found) if is_engine(found) else ())
     if isinstance(found, torch.optim.Optimizer):
         states = (each for state in found.state.values() for each in entries_of(state).values())
         parameters = (each for group in found.param_groups for each in group["params"])

@@ -35,9 +35,9 @@ from ..format.names import named
 from ..format.structure import TensorNode
 from ..state.comparing import memory_of, overlaps_itself, same_bits, same_value, sample_of
 from ..state.dtensors import local_of
-from ..state.in_place import reused
+from ..state.in_place import CannotUpdate, reused
 from ..state.kinds import OptionalState, is_ordinary, is_plain_object, loads_by_default, nested_entries, objects_in
-from ..state.plain_objects import CannotUpdate, PlainObject
+from ..state.plain_objects import PlainObject
 from ..state.statefuls import without_side_effects
 from ..state.subclasses import address_of, is_wrapper
 from .allocate import tensors_held_by

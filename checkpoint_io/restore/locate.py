@@ -29,12 +29,16 @@ import torch
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
 from ..directory.catalog import committed_folder, mark_bad, read_manifest, save_id_in
+from ..directory.layout import saving_folder
 from ..format.bundle import Bundle, NoBundle
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
-from ..format.names import committed_name, local_name, saving_name, sidecar_name
+from ..format.names import committed_name, local_name, sidecar_name
 from ..format.save_index import lies_in
 from ..format.sidecar import BadFormat, DataFile, Item, Sidecar, checkpoint_digest, decode_sidecar, digest_of
+from ..storage.location import Location
+from ..storage.objects import ObjectPath
 from ..writer.offers import MemoryFile, request
+from .outages import patiently
 
 THREADS = 8
 AHEAD = 64
@@ -57,18 +61,20 @@ class ShardLocations:
         directory, so it does not prove authorship. Bad shards in it are not marked.
     locate: asks the locator at an address which nodes have a rank's shard. Raises OSError.
     trainer_save: the directory of the trainer's own checkpoints, which may have been `save` in an earlier job.
+    patience_s: how long each read waits for an object store that is unavailable.
     """
 
-    save: Path | None = None
+    save: Location | None = None
     local: Path | None = None
     node: str = ""
     fetch: Fetch | None = None
     on_bad: Callable[[SaveReport], None] = lambda report: None
     rank: int = -1
     world_size: int = 0
-    named: Path | None = None
+    named: Location | None = None
     locate: Callable[[SaveId, int, str], tuple[ShardPlace, ...]] | None = None
     trainer_save: Path | None = None
+    patience_s: float = 0.0
 
 
 class BadShard(Exception):
@@ -106,18 +112,20 @@ class FoundShard:
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
     seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
     staged: its data files, if it is read from a writer process's memory.
+    patience_s: see `ShardLocations`.
     """
 
     rank: int
     tier: Tier
     node: str
-    folder: Path
+    folder: Location
     files: tuple[DataFile, ...]
     digest: bytes
     more: bool
     seal: bytes
     about: bytes
     staged: tuple[MemoryFile, ...] = ()
+    patience_s: float = 0.0
 
     def __str__(self) -> str:
         return f"shard {self.rank}, {_text(self.tier, self.node)}"
@@ -140,7 +148,7 @@ class _Location(NamedTuple):
     node: str
     far: ShardPlace | None = None
     may_lack: bool = False
-    folder: Path | None = None
+    folder: Location | None = None
     writer: str = ""
 
 
@@ -263,7 +271,17 @@ class Shards:
                 about = contents_of(sidecar) if sidecar.seal else b""
                 more = sidecar.extra > 0
                 self.present[rank] = FoundShard(
-                    rank, tier, node, folder, sidecar.files, digest, more, sidecar.seal, about, staged
+                    rank,
+                    tier,
+                    node,
+                    folder,
+                    sidecar.files,
+                    digest,
+                    more,
+                    sidecar.seal,
+                    about,
+                    staged,
+                    self._where.patience_s,
                 )
                 return sidecar
         return None
@@ -275,9 +293,8 @@ class Shards:
         copies = [here, *(_Location(Tier.LOCAL, place.node, place) for place in far), _Location(Tier.DURABLE, "")]
         tier, root, save = self.resume.writing, self._where.save, self.resume.save
         if tier is Tier.DURABLE and root is not None:
-            copies = [
-                _Location(tier, "", folder=root / name) for name in (saving_name(save), committed_name(save.step))
-            ]
+            renamed = () if isinstance(root, ObjectPath) else (root / committed_name(save.step),)
+            copies = [_Location(tier, "", folder=each) for each in (saving_folder(root, save), *renamed)]
         if tier is not None and (writer := self._staged.get(rank)):
             copies.insert(0, _Location(tier, self._where.node, folder=Path("memory"), writer=writer))
         return copies
@@ -318,14 +335,14 @@ class Shards:
             return False
         return True
 
-    def _read(self, folder: Path, rank: int, tier: Tier) -> tuple[bytes, bytes]:
+    def _read(self, folder: Location, rank: int, tier: Tier) -> tuple[bytes, bytes]:
         """Return a sidecar's bytes and digest, from the bundle file if possible. Raises FileNotFoundError, BadShard."""
         bundle = self._bundle if tier is Tier.DURABLE else None
         if bundle is not None and (data := bundle.sidecar(rank)) is not None:
             return data, bundle.digests[rank]
         path = folder / sidecar_name(rank)
         try:
-            data = path.read_bytes()
+            data = patiently(path.read_bytes, self._where.patience_s)
         except FileNotFoundError:
             raise
         except OSError as error:
@@ -335,7 +352,7 @@ class Shards:
             raise BadShard(f"{path} is not the sidecar that was committed: its digest differs")
         return data, digest
 
-    def _decoded(self, data: bytes, folder: Path, rank: int) -> Sidecar:
+    def _decoded(self, data: bytes, folder: Location, rank: int) -> Sidecar:
         """Decode a sidecar. Raises BadShard if it is invalid or belongs to another shard."""
         save, world_size = self.resume.save, self.resume.world_size
         try:

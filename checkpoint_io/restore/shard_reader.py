@@ -9,6 +9,8 @@ in a range's buffer when BadShard is raised.
 
 Reading and hashing release the GIL, and each piece is hashed while it is still in the CPU cache. Smaller pieces were
 slower, because the threads contend for the GIL more often.
+
+From an object store, each chunk is one request, and more threads hide its latency.
 """
 
 import os
@@ -30,7 +32,9 @@ from ..format.names import data_name
 from ..format.sidecar import CHUNK, Item, digest_of
 from ..state.boxes import Box, span, strides_of
 from ..state.memory import view_of
+from ..storage.objects import TRANSFERS, ObjectPath, transfers_at_once
 from .locate import BadShard, FoundShard, Unreadable, dtype_of
+from .outages import patiently
 from .plan import ChunkRead, RequiredTensor, convert_into
 from .read_watch import ReadProgress
 
@@ -76,7 +80,7 @@ class ShardReader:
 
     def __init__(self, threads: int | None = None) -> None:
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
-        self._pool = ThreadPoolExecutor(self._threads, "perdure-restore")
+        self._pool = ThreadPoolExecutor(max(self._threads, TRANSFERS), "perdure-restore")
         self._lock = threading.Lock()
         self._progress = ReadProgress("read")
         self.nbytes = 0
@@ -117,8 +121,10 @@ class ShardReader:
 
         Raises BadShard, which leaves the buffers undefined. No thread writes after this method returns or raises.
         """
-        chunks, taking, ended = _laid_out(shard, ranges), threading.Lock(), threading.Event()
-        at_work = [threading.Lock() for _ in range(self._threads)]
+        taking, ended = threading.Lock(), threading.Event()
+        chunks = _laid_out(shard, ranges, ended)
+        is_remote = isinstance(shard.folder, ObjectPath)
+        at_work = [threading.Lock() for _ in range(transfers_at_once() if is_remote else self._threads)]
 
         def work(own: threading.Lock) -> None:
             with own:
@@ -128,11 +134,12 @@ class ShardReader:
                             following = next(chunks, None)
                         if following is None:
                             return
-                        self._chunk(following)
-                except OSError as error:
-                    raise Unreadable(f"{error}") from error
-                finally:
+                        self._chunk(following, ended)
+                except BaseException as error:
                     ended.set()
+                    if isinstance(error, OSError):
+                        raise Unreadable(f"{error}") from error
+                    raise
 
         jobs: list[Future[None]] = []
         try:
@@ -147,10 +154,11 @@ class ShardReader:
                     pass
             jobs.clear()  # break the cycle job -> error -> this frame, which would keep the tensors alive
 
-    def _chunk(self, chunk: "_Chunk") -> None:
+    def _chunk(self, chunk: "_Chunk", ended: threading.Event) -> None:
         file, digest = chunk.file, xxhash.xxh3_64()
+        fill = file.filler(chunk.begin, chunk.end, ended)
         for at, nbytes, buffers in chunk.batches:
-            file.fill(at, nbytes, buffers)
+            fill(at, nbytes, buffers)
             self._progress.add(nbytes)
             for buffer in buffers:
                 digest.update(buffer)
@@ -169,13 +177,17 @@ class ShardReader:
 class _File:
     """An open data file. It is closed when the last reference goes, so an interrupt cannot leak it."""
 
-    def __init__(self, shard: FoundShard, number: int) -> None:
+    def __init__(self, shard: FoundShard, number: int, ended: threading.Event | None) -> None:
         path, description = shard.folder / data_name(shard.rank, number), shard.files[number]
         self.path = path
         self.size = description.size
         self.digests = description.digests
-        self._fd = os.dup(shard.staged[number].fd) if shard.staged else os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        size = os.fstat(self._fd).st_size
+        self._patience_s = shard.patience_s
+        if isinstance(path, ObjectPath):
+            size = patiently(path.stat, shard.patience_s, ended).size
+        else:
+            self._fd = os.dup(shard.staged[number].fd) if shard.staged else os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            size = os.fstat(self._fd).st_size
         size = min(size, self.size) if shard.staged else size  # a staging buffer may be larger than its contents
         if size != self.size or len(self.digests) != -(-size // CHUNK):
             raise BadShard(f"{path} has {size} bytes; its sidecar says {self.size}, with {len(self.digests)} digests")
@@ -183,6 +195,21 @@ class _File:
     def __del__(self) -> None:
         if hasattr(self, "_fd"):
             os.close(self._fd)
+
+    def filler(self, begin: int, end: int, ended: threading.Event) -> Callable[[int, int, list[memoryview]], None]:
+        """Return a function like `fill` for the bytes from `begin` to `end`, which an object store sends at once."""
+        if not isinstance(self.path, ObjectPath):
+            return self.fill
+        data = patiently(partial(self.path.read_range, end - begin, begin), self._patience_s, ended)
+        if len(data) != end - begin:
+            raise BadShard(f"{self.path} ended at byte {begin + len(data)} while it was read")
+
+        def fill(at: int, wanted: int, buffers: list[memoryview]) -> None:
+            for buffer in buffers:
+                buffer[:] = data[at - begin : at - begin + len(buffer)]
+                at += len(buffer)
+
+        return fill
 
     def fill(self, at: int, wanted: int, buffers: list[memoryview]) -> None:
         """Read exactly `wanted` bytes, the total size of the buffers."""
@@ -224,10 +251,10 @@ class _Chunk:
         return bool(self.buffered) or between + around > _PIECE // 4
 
 
-def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
+def _laid_out(shard: FoundShard, ranges: Iterable[Range], ended: threading.Event | None = None) -> Iterator[_Chunk]:
     """Yield each wanted chunk in order. At most one chunk that allocates memory is prepared ahead."""
     ready = deque[_Chunk]()
-    for file, number, inside in _chunks_of(shard, ranges):
+    for file, number, inside in _chunks_of(shard, ranges, ended):
         ready.append(_Chunk(file, number, inside))
         if len(ready) == _AHEAD or ready[-1].takes_memory:
             while ready:
@@ -236,10 +263,12 @@ def _laid_out(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[_Chunk]:
         yield ready.popleft()
 
 
-def _chunks_of(shard: FoundShard, ranges: Iterable[Range]) -> Iterator[tuple[_File, int, list[Range]]]:
+def _chunks_of(
+    shard: FoundShard, ranges: Iterable[Range], ended: threading.Event | None
+) -> Iterator[tuple[_File, int, list[Range]]]:
     """Yield the file, the number and the overlapping ranges of each wanted chunk, in order."""
     for number, wanted in groupby(ranges, lambda each: each.file):
-        file = _File(shard, number)
+        file = _File(shard, number, ended)
         end, present, inside = 0, 0, list[Range]()
         for each in wanted:
             if each.at < end:

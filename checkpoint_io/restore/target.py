@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from ..deepspeed_engines import is_engine
 from ..format.structure import RECIPE, ListNode, MappingNode, Node, TensorNode, ValueNode, has_tensors
 from ..state.comparing import is_same_view, overlaps_itself, same_bits
 from ..state.dtensors import local_of
@@ -184,7 +185,11 @@ class Target:
             return True
         if place.owner is None and is_stateful(given):
             is_partition = is_zero(given) and isinstance(node, MappingNode) and PARTITION in node.entries
-            self._stateful(container, key, ZeroPartition(given) if is_partition else given, node, place)
+            if is_engine(given) and not self._saved.same_world:
+                fix = "resume with the world size that saved it"
+                raise MismatchReasons([f"{place.name!r} is a DeepSpeed engine, which cannot be resharded; {fix}"])
+            stateful = ZeroPartition(given) if is_partition else self._references.stand_in(given, place.name)
+            self._stateful(container, key, stateful, node, place)
             return True
         if place.owner is None and _is_object(given, node):
             adapter = PlainObject(given if is_plain_object(given) else None, place.name, self._references)

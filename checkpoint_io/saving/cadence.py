@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from ...protocol.checkpoints import RETRY_STEPS, FaultRate, SaveId
-from .interval import FIRST_STEPS, Cost, next_interval, next_local_interval
+from .interval import FIRST_STEPS, Cost, next_interval, next_local_interval, standby_interval
 
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
@@ -27,10 +27,14 @@ LOOKS = 4
 
 @dataclass(frozen=True, slots=True)
 class DueStep:
-    """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step."""
+    """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step.
+
+    has_standby: the unsaved steps up to this one are staged as standby checkpoints.
+    """
 
     step: int
     saved: bool = True
+    has_standby: bool = False
 
 
 class Cadence:
@@ -42,6 +46,8 @@ class Cadence:
     def __init__(self, note: Callable[[str, str], None], *, continuous: bool = False) -> None:
         self.steps = self.first_steps
         """The current interval in steps."""
+        self.can_stand_by = self.has_standby = False
+        """Whether the training loop supports standby checkpoints, and whether they are in use."""
         self._note = note
         self._logged_steps, self._why = self.steps, ""
         """The interval that was last logged, and the reason for the current one."""
@@ -53,6 +59,8 @@ class Cadence:
         """The first step of the round, whose time is not measured."""
         self._last = self._saving_s = 0.0
         """When the last step finished, and the seconds spent in `save` since then."""
+        self._has_written = False
+        """Whether a checkpoint has begun since then."""
         self._idle: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         self._busy: deque[float] = deque(maxlen=STEPS_REMEMBERED)
         """Step times in seconds without and with a checkpoint being written."""
@@ -75,13 +83,13 @@ class Cadence:
 
     def passed(self, now: float) -> None:
         """Record the end of a step."""
-        times = self._busy if self._writing or self._saving_s else self._idle
+        times = self._busy if self._writing or self._has_written else self._idle
         times.append(now - self._last - self._saving_s)
-        self._last, self._saving_s = now, 0.0
+        self._last, self._saving_s, self._has_written = now, 0.0, False
 
     def called(self, save: SaveId, now: float) -> None:
         """Record the start of a checkpoint."""
-        self._writing[save] = now
+        self._writing[save], self._has_written = now, True
 
     def held(self, seconds: float, *, is_new: bool = True) -> None:
         """Record how long a new checkpoint has blocked training, or how much longer the latest one has."""
@@ -99,9 +107,17 @@ class Cadence:
         self._failures = 0 if written else self._failures + 1
         self._writing.pop(save, None)
 
+    @property
+    def _stall_s(self) -> float:
+        return median(self._held) if self._held else 0.0
+
+    @property
+    def _knows_slowdown(self) -> bool:
+        return min(len(self._idle), len(self._busy)) >= MIN_SAMPLES
+
     def _cost(self, step_s: float, durable_s: float) -> Cost:
-        held_s = median(self._held) if self._held else 0.0
-        if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
+        held_s = self._stall_s
+        if self._knows_slowdown:
             busy_s = median(self._busy)
             held_s += max(1 - median(self._idle) / busy_s, 0.0) * max(durable_s, busy_s)
         return Cost(step_s, held_s, durable_s)
@@ -148,8 +164,14 @@ class LocalCadence(Cadence):
 
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
         if self._failures > 1:
+            self.has_standby = False  # their writes would fail too
             return DueStep((due.step // RETRY_STEPS + 1) * RETRY_STEPS)
         if len(self._durable) < MIN_SAVES or due.step == self._first_step:
             return self._adopt(due, self.steps, "")
         cost = self._cost(step_s, median(self._durable))
-        return self._adopt(due, *next_local_interval(self.steps, cost, rate, ranks))
+        steps, why = next_local_interval(self.steps, cost, rate, ranks)
+        # Without unwritten steps, the cost of a write would never be measured.
+        is_open = self.can_stand_by and not (steps == 1 and self._knows_slowdown)
+        found = is_open and standby_interval(self.steps, cost, self._stall_s, rate, ranks, is_in_use=self.has_standby)
+        self.has_standby = bool(found)
+        return self._adopt(due, *found or (steps, why))

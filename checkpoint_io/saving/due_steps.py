@@ -12,7 +12,7 @@ Each rank also increments a counter in the store when its shard is done, so rank
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
@@ -62,6 +62,8 @@ class DueSteps:
         """The last due step."""
         self._next: DueStep | None = None
         """The next due step; None while rank 0's announcement is awaited."""
+        self.has_standby = False
+        """Whether the latest step is staged as a standby checkpoint if it is not saved."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
@@ -82,6 +84,7 @@ class DueSteps:
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
+        self.has_standby = due.has_standby
         if step < due.step:
             return False
         self._reached = DueStep(step, due.saved)
@@ -117,7 +120,8 @@ class DueSteps:
     def _decide(self, ran_s: float) -> DueStep:
         context = self._context
         rate = msgspec.structs.replace(context.faults, worked_s=context.faults.worked_s + ran_s)
-        return self._cadence.after(self._reached, monotonic(), rate, context.world_size)
+        due = self._cadence.after(self._reached, monotonic(), rate, context.world_size)
+        return replace(due, has_standby=self._cadence.has_standby)
 
     def _await_announcement(self, step: int) -> DueStep:
         answer, limit_s = self._answer, self._patience_s
@@ -132,6 +136,7 @@ class DueSteps:
             )
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step
+        self._cadence.has_standby = answer.due.has_standby
         return answer.due
 
     # ---- in the thread ----------------------------------------------------------------------------------------
@@ -155,7 +160,7 @@ class DueSteps:
         return f"{_PREFIX}/{self._cadence.setting}/{self._context.epoch:x}-{self._context.round}-{step}"
 
     def _announce(self, step: int, due: DueStep, store: Any) -> bool:
-        store.set(self._key(step), f"{due.step} {int(due.saved)}")
+        store.set(self._key(step), f"{due.step} {int(due.saved)} {int(due.has_standby)}")
         self._announced.append(step)
         return True
 
@@ -164,10 +169,10 @@ class DueSteps:
         if not store.check([key]):
             return False
         try:
-            step, saved = store.get(key).split()
+            step, saved, has_standby = store.get(key).split()
         except ForgedValue:
             return False  # rank 0's announcement will overwrite it
-        answer.due = DueStep(int(step), saved == b"1")
+        answer.due = DueStep(int(step), saved == b"1", has_standby == b"1")
         answer.known.set()
         return True
 

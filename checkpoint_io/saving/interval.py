@@ -33,6 +33,8 @@ TOLERANCE = 0.25
 """Smaller relative changes of the interval are ignored, because the optimum is flat."""
 NEARLY_FREE = 0.01
 """Every step is saved locally if that loses at most this share of the time more than the best interval does."""
+MEMORY_LOSS_SHARE = 0.25
+"""The assumed share of faults that a standby checkpoint does not survive, because they take a whole node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,15 +87,32 @@ def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]
 def next_local_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int) -> tuple[int, str]:
     """Like `next_interval`, but choose every step if that is nearly as good, because it bounds the loss at a fault."""
     between_s = between_faults_s(rate, ranks)
-    cycle_s = max(between_s + rate.recovery_s, cost.step_s)
-
-    def lost_share(interval: float) -> float:
-        return cost.held_s / (interval * cost.step_s) + (interval - 1) * cost.step_s / (2 * cycle_s)
-
-    best = max(int(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s), 1)
+    best, lost_share = _best_steps(cost, between_s + rate.recovery_s)
     allowed = NEARLY_FREE * (1 + TOLERANCE if steps == 1 else 1)
-    is_free = cost.durable_s <= cost.step_s and lost_share(1) - lost_share(best) <= allowed
+    is_free = cost.durable_s <= cost.step_s and cost.held_s / cost.step_s - lost_share <= allowed
     return _approach(steps, 1 if is_free else best, cost, _risk(cost, rate, between_s))
+
+
+def standby_interval(
+    steps: int, cost: Cost, stall_s: float, rate: FaultRate, ranks: int, *, is_in_use: bool
+) -> tuple[int, str] | None:
+    """Like `next_local_interval`, if the other steps are staged in `stall_s` seconds each. None if that is worse."""
+    between_s = between_faults_s(rate, ranks)
+    cycle_s = between_s + rate.recovery_s
+    least = math.ceil(cost.durable_s / cost.step_s)
+    wanted, lost_share = _best_steps(cost, cycle_s / MEMORY_LOSS_SHARE, least)
+    lost_share += stall_s / cost.step_s * (1 - 1 / wanted)
+    if lost_share - _best_steps(cost, cycle_s, least)[1] > NEARLY_FREE * (1 + TOLERANCE if is_in_use else 1):
+        return None
+    risk = f"{_risk(cost, rate, between_s)}; the other steps stay in memory for {_time(stall_s)} each"
+    return _approach(steps, wanted, cost, risk)
+
+
+def _best_steps(cost: Cost, cycle_s: float, least: int = 1) -> tuple[int, float]:
+    """Return the best interval with a fault every `cycle_s` seconds, and the share of the time that it loses."""
+    cycle_s = max(cycle_s, cost.step_s)
+    steps = max(int(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s), least, 1)
+    return steps, cost.held_s / (steps * cost.step_s) + (steps - 1) * cost.step_s / (2 * cycle_s)
 
 
 def _time(seconds: float) -> str:

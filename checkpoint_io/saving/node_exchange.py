@@ -3,6 +3,8 @@
 Each rank stores its checksums under their own digest, and adds itself to the arrivals. The rank that completes them, or
 the first one whose wait expires, fixes the *members* with `compare_set`. All ranks therefore see the same members, also
 a rank that arrives later and is not one of them.
+
+A wait limits the time without progress: it restarts when another rank arrives, or reports that it is still hashing.
 """
 
 import threading
@@ -11,7 +13,7 @@ from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
@@ -25,6 +27,8 @@ STORE_S = 5.0
 """The time allowed for the store's replies, in addition to the wait for other ranks."""
 KEPT = 8
 """The keys of an exchange are deleted after this many later ones."""
+PROGRESS_S = 1.0
+"""How often a rank reports its progress, and a waiting rank looks for that of the others."""
 _SKIPS = "skips"
 
 
@@ -45,7 +49,7 @@ class Contribution(NamedTuple):
     """One rank's part in the exchange called `topic`.
 
     checksums: None if the rank skips the checkpoint.
-    expected: the ranks to wait for, up to `wait_s` seconds; None for all that take part on this node.
+    expected: the ranks to wait for, up to `wait_s` seconds without progress; None for all that take part on this node.
     """
 
     topic: str
@@ -64,10 +68,14 @@ class NodeExchange:
         self._context, self._connect = context, connect
         self._prefix = f"perdure/node/{context.epoch:x}-{context.round}/{node}"
         self._threads = StoreThreads()
-        self._requests: SimpleQueue[tuple[Contribution, OnChecksums] | None] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[Contribution, OnChecksums] | Literal["progress"] | None] = SimpleQueue()
+        self._reported_at = self._progress_at = 0.0
+        """When this rank last showed progress, and when it last saw that of another."""
         self.is_used = False
         self._store: Any = None
         self._is_enrolled = self._has_missed_ranks = self._has_failed = False
+        self._reports = 0
+        """The node's count of progress reports, when this rank last looked."""
         self._keys: deque[list[str]] = deque()
 
     def start(self, own: Contribution, then: OnChecksums = lambda _: None) -> None:
@@ -80,11 +88,18 @@ class NodeExchange:
 
     def gather(self, own: Contribution) -> NodeChecksums:
         """Run an exchange and wait for it. The end of the round can interrupt the wait."""
-        answers = SimpleQueue[NodeChecksums]()
+        answers, began = SimpleQueue[NodeChecksums](), monotonic()
         self.start(own, answers.put)
-        with self._context.pause(own.wait_s + STORE_S), suppress(Empty):
-            return answers.get(timeout=own.wait_s + STORE_S)
+        while (left_s := max(began, self._progress_at) + own.wait_s + STORE_S - monotonic()) > 0:
+            with self._context.pause(left_s), suppress(Empty):
+                return answers.get(timeout=left_s)
         return NodeChecksums({})
+
+    def report_progress(self) -> None:
+        """Keep the other ranks waiting for this rank's next exchange. Call it between exchanges, in any thread."""
+        if monotonic() - self._reported_at >= PROGRESS_S:
+            self._reported_at = monotonic()
+            self._requests.put("progress")
 
     def end(self) -> bool:
         """Stop the thread. Return False if it is stuck."""
@@ -95,6 +110,10 @@ class NodeExchange:
 
     def _run(self) -> None:
         while (request := self._requests.get()) is not None and not self._threads.over.is_set():
+            if request == "progress":
+                with suppress(RuntimeError):  # the next exchange handles a failed store
+                    self._reports = self._store.add(f"{self._prefix}/progress", 1) if self._store else 0
+                continue
             (own, then), found = request, NodeChecksums({})
             until = monotonic() + own.wait_s
             try:
@@ -105,6 +124,7 @@ class NodeExchange:
                 # Most likely the store's rank has died. Let the round end before every rank allocates the whole state.
                 self._threads.over.wait(0.0 if self._has_failed else min(until - monotonic(), STORE_S))
                 self._store, self._has_failed = None, True
+            self._reported_at = monotonic()
             then(found)
         self._store = None
 
@@ -127,7 +147,8 @@ class NodeExchange:
             return len(ranks) >= count if own.expected is None else own.expected <= ranks
 
         store.append(f"{key}/arrivals", f"{self._context.rank}:{name} ")
-        if not is_complete(_parse(store.get(f"{key}/arrivals")).keys()) and not self._await(f"{key}/members", until):
+        arrivals = store.get(f"{key}/arrivals")
+        if not is_complete(_parse(arrivals).keys()) and not self._await(key, arrivals, until, own.wait_s):
             return NodeChecksums({})
         names = _parse(store.compare_set(f"{key}/members", "", store.get(f"{key}/arrivals").decode()))
         if _SKIPS in names.values():
@@ -143,12 +164,18 @@ class NodeExchange:
         self._is_enrolled = True
         return enrolled if self._has_missed_ranks else self._context.node_ranks
 
-    def _await(self, key: str, until: float) -> bool:
-        """Wait until `key` exists or the time `until`. Return False if the exchange is no longer wanted."""
-        began, least_s = monotonic(), max(FIRST_PAUSE_S, PAUSE_S_PER_RANK * self._context.world_size)
-        while monotonic() < until and not self._store.check([key]):
+    def _await(self, key: str, arrivals: bytes, until: float, stall_s: float) -> bool:
+        """Wait for the members, or the time `until`, which progress moves. False if the exchange is obsolete."""
+        store, least_s = self._store, max(FIRST_PAUSE_S, PAUSE_S_PER_RANK * self._context.world_size)
+        began = looked_at = monotonic()
+        seen = arrivals, self._reports
+        while monotonic() < until and not store.check([f"{key}/members"]):
             if self._threads.over.wait(max(least_s, min((monotonic() - began) / 16, 0.1))) or self._requests.qsize():
                 return False
+            if monotonic() - looked_at >= PROGRESS_S:
+                self._reports, looked_at = store.add(f"{self._prefix}/progress", 0), monotonic()
+                if (found := (store.get(f"{key}/arrivals"), self._reports)) != seen:
+                    seen, self._progress_at, until = found, looked_at, looked_at + stall_s
         return True
 
 

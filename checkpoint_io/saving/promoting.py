@@ -17,11 +17,13 @@ from msgspec.structs import replace
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, Tier
 from ..directory.catalog import bad_mark, read_manifest, read_sidecar
+from ..directory.layout import files_of, saving_folder
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys, seal
-from ..format.names import MANIFEST, committed_name, data_name, local_name, saving_name, sidecar_name
+from ..format.names import MANIFEST, committed_name, data_name, local_name, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, encode_sidecar
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
+from ..storage.location import Location, location_of
 from ..writer.shard_file import Copy, DamagedCopy, ShardUnwritable, WrittenShard, write_shard
 from ..writer.transfer import POLL_S, Transfer, WriteTimeout
 
@@ -42,9 +44,9 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
         while resume.writing and not Path(local, local_name(resume.save), sidecar_name(context.rank)).exists():
             transfer.check()
             sleep(POLL_S)
-        if _holds(Path(durable, committed_name(save.step)), resume.save):
+        if _holds(location_of(durable) / committed_name(save.step), resume.save):
             return None
-        return transfer.written(own, _copy_shard(resume, own, Path(local), Path(durable), transfer))
+        return transfer.written(own, _copy_shard(resume, own, Path(local), location_of(durable), transfer))
 
     try:
         report = transfer.run(copy, transfer.reporting(own, send))
@@ -56,20 +58,23 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
         send(report)
 
 
-def _holds(directory: Path, resumed: SaveId) -> bool:
+def _holds(directory: Location, resumed: SaveId) -> bool:
     """Whether `directory` is the framework's own checkpoint, or `resumed` has been committed there meanwhile.
 
     It may instead hold the same step of an abandoned branch, or of another resilient function.
     """
-    if not any(os.path.exists(directory / name) for name in (MANIFEST, sidecar_name(0))):
+    if isinstance(directory, Path) and not any(
+        os.path.exists(directory / name) for name in (MANIFEST, sidecar_name(0))
+    ):
         return os.path.exists(directory)
     try:
+        directory = files_of(directory)
         return read_manifest(directory).save == resumed and bad_mark(directory) is None
     except (OSError, BadFormat):
         return False
 
 
-def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path, transfer: Transfer) -> WrittenShard:
+def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Location, transfer: Transfer) -> WrittenShard:
     if resume.world_size != own.world_size:
         raise ShardUnwritable(f"{resume.world_size} ranks have saved it; use as many, or {FIX}")
     source, rank, buffer = local / local_name(resume.save), own.rank, bytearray(CHUNK)
@@ -87,7 +92,7 @@ def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Path, tra
             for number, file in enumerate(old.files)
         ]
         transfer.begin_tier(sum(sizes))
-        folder = str(durable / saving_name(own.save))
+        folder = str(saving_folder(durable, own.save))
         return write_shard(folder, rank, files, partial(_encoded, new), transfer.check, transfer.advance)
 
 

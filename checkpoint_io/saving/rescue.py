@@ -124,7 +124,7 @@ class RescueWriter:
         if image is None:
             return False
         try:
-            shard.copy_into(image.fd, layout)
+            shard.copy_into(image, layout)
         except BaseException as error:
             to.staging.release(image.index)
             if isinstance(error, OSError):

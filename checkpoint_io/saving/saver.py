@@ -13,10 +13,12 @@ Rules:
    that the first attempt is not stored.
 6. A copy may continue during the next step (`overlap`), at a small risk of failure. That is only for checkpoints that
    the next one can replace (`Schedule.is_dispensable`). The writer receives a buffer only when it is verified.
+7. Between automatic local checkpoints, each step may be staged without being written (`standby`).
 """
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
@@ -27,11 +29,13 @@ from typing import Any, SupportsIndex, TypeVar
 import msgspec
 
 from ...protocol.checkpoints import BUSY, GIVEN_UP, NOT_COPIED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.host.urls import is_store_url
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..collective_errors import check_collectives
 from ..format.names import named
 from ..memory_budget import NodeDemand
 from ..settings import CheckpointSettings
+from ..state.engines import refuse_accumulating
 from ..state.flatten import Flat
 from ..state.layout import Layout
 from ..state.round_context import RoundContext
@@ -49,6 +53,7 @@ from .replicas import ReplicaFinder
 from .rescue import Handover, RescueWriter
 from .schedule import Schedule
 from .sharing import NodeSharing, PeerSkipped
+from .standby import RELEASE_S, Standbys
 from .streaming import StreamedShard
 from .writer_client import Outcome, Writer
 
@@ -73,7 +78,7 @@ class _SaveRequest:
 
     began: monotonic time of the call.
     folders: the directory of each tier, in write order.
-    home, omitted, queued_s: see `WriteSave`.
+    home, omitted, queued_s, is_standby: see `WriteSave`.
     checksums: see `NodeSharing`.
     last: see `Saver.save`.
     periodic: see `SaveReport`.
@@ -89,6 +94,7 @@ class _SaveRequest:
     periodic: bool
     may_overlap: bool = False
     is_spill: bool = False
+    is_standby: bool = False
     omitted: tuple[Omitted, ...] = ()
     queued_s: float = 0.0
     checksums: Mapping[str, bytes] = field(default_factory=dict[str, bytes])
@@ -119,6 +125,11 @@ class Saver:
         self._replicas: ReplicaFinder | None = None
         """Replaced in each round."""
         self._schedule, self._overlap = Schedule(settings, note), Overlap()
+        self._standbys = Standbys(self._writer, on_report)
+        self._staged_step, self._is_divided = -1, False
+        """The step that was staged last, and whether the node's ranks divide the state."""
+        self._standby: SaveId | None = None
+        """The latest standby checkpoint that any rank may have staged."""
         self._pid = os.getpid()
         self._savings: dict[SaveId, tuple[Saving, RoundContext]] = {}
         """Pending and recently finished checkpoints. Replaced rather than mutated, because another thread reads it."""
@@ -208,6 +219,60 @@ class Saver:
         self._schedule.held(monotonic() - began)
         return saving
 
+    def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
+        """Stage a standby checkpoint if that pays. For perdure's own loops, on all ranks after `due` and `save`."""
+        settings, context = self._settings, self._current_context()
+        # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
+        is_possible = settings.async_save and not self._is_divided and not self._standbys.has_failed
+        if not self._schedule.wants_standby(is_possible=is_possible) or step in self._steps or settings.local is None:
+            return
+        self._writer.serves_readers = True  # an adapter calls `restore` only in a round that resumes
+        began = monotonic()
+        save = self._standby = SaveId(step, context.epoch, context.round)
+        asked = _SaveRequest(
+            save, context, began, {Tier.LOCAL: settings.local}, settings.save or settings.local, False, True, True
+        )
+        with context.section(), suppress(Unavailable):
+            flat = self._flatten(state_of(), context.rank)
+            self._overlap.finish()
+            self._note_division(flat)
+            if not self._is_divided:
+                layout = self._buffers.wait(flat, context, settings.save_timeout)
+                self._displace_standbys(asked)
+                self._stage(replace(asked, is_standby=True), flat, layout, waits=False)
+        self._schedule.held(monotonic() - began)
+
+    def _note_division(self, flat: Flat) -> None:
+        self._is_divided = self._buffers.sharing is not None and self._buffers.sharing.applies_to(flat)
+
+    def _displace_standbys(self, asked: _SaveRequest) -> None:
+        """Drop the standby checkpoints if `asked` needs a staging buffer or the step of one. Raises Unavailable."""
+        staging, standbys, context = self._buffers.staging, self._standbys, asked.context
+        if asked.save in standbys:
+            self._end_standbys(context)
+            if asked.save in standbys:
+                raise Unavailable("the writer process does not respond")
+        for below in (self._staged_step, inf):  # the newest one goes last
+            if standbys and staging is not None and staging.is_busy:
+                with context.pause(RELEASE_S):
+                    standbys.drop(below=below)
+                    standbys.await_dropped()
+
+    def _retire_standby(self, asked: _SaveRequest) -> None:
+        """Make a last checkpoint the second attempt at its step, if it has the name of a standby checkpoint.
+
+        The state may have changed in between, so a dead rank's standby checkpoint must not complete this one. A second
+        attempt begins only when all ranks have dropped theirs.
+        """
+        if asked.last and asked.save == self._standby:
+            self._end_standbys(asked.context)
+            self._steps.setdefault(asked.save.step, None)
+
+    def _end_standbys(self, context: RoundContext) -> None:
+        self._standbys.drop()
+        with context.pause(self._settings.save_timeout):
+            self._standbys.await_dropped(self._settings.save_timeout)
+
     def _check_step(self, step: int, context: RoundContext) -> None:
         if not 0 <= step < _STEPS:
             raise ValueError(f"save(step={step}): the step must be between 0 and {_STEPS - 1}")
@@ -215,6 +280,7 @@ class Saver:
     def _save(self, asked: _SaveRequest, state: Mapping[str, Any]) -> Saving | None:
         context, step = asked.context, asked.save.step
         context.called(step)
+        self._retire_standby(asked)
         if step in self._steps:
             if not self._must_repeat(asked):
                 self._log_repeated(asked)
@@ -222,14 +288,18 @@ class Saver:
             asked = replace(asked, began=monotonic(), folders=dict([list(asked.folders.items())[-1]]))
         if len(self._steps) >= _STEPS_REMEMBERED:
             del self._steps[next(iter(self._steps))]
+        if not asked.last:
+            refuse_accumulating(state)
         flat = self._flatten(state, context.rank)
         context.compare(step, state)
         try:
             layout = self._buffers.wait(flat, context, self._settings.save_timeout)
             if asked.save in context.cancelled:
                 raise PeerSkipped
+            self._displace_standbys(asked)
+            self._note_division(flat)
             waits, staging, sharing = self._make_way(asked), self._buffers.staging, self._buffers.sharing
-            if sharing is not None and sharing.applies_to(flat):
+            if sharing is not None and self._is_divided:
                 if not waits and staging is not None and staging.is_busy:
                     raise Unavailable(BUSY[bool(staging.shortage)])
                 omitted = sharing.agree(self._topic(asked), flat, layout)
@@ -244,7 +314,7 @@ class Saver:
     def _topic(self, asked: _SaveRequest) -> str:
         return f"{asked.save.step}{'-again' if asked.save == self._repeated else ''}"
 
-    def _stage(self, asked: _SaveRequest, flat: Flat, layout: Layout, *, waits: bool) -> Saving:
+    def _stage(self, asked: _SaveRequest, flat: Flat, layout: Layout, *, waits: bool) -> Saving | None:
         """Copy the state into a staging buffer, and pass that to the writer. Raises Unavailable if all are busy."""
         context, limit_s, queued_at = asked.context, self._settings.save_timeout, monotonic()
         omitted = {name for name, _, _ in asked.omitted}
@@ -253,6 +323,9 @@ class Saver:
                 prepared = self._buffers.claim(omitted)
             image = self._await_writer(prepared.staging.acquire, limit_s if waits else 0.0)
         except StagingError as error:
+            if asked.is_standby:
+                self._standbys.has_failed = True
+                return None
             self._warn_once("streaming", f"training waits while checkpoints are written, because {error}")
             return self._stream(asked, flat, layout.without(omitted))
         if image is None:
@@ -274,12 +347,15 @@ class Saver:
             except BaseException:
                 prepared.staging.release(image.index)
                 raise
-            saving = self._track(asked)
+            self._staged_step = asked.save.step
+            saving = self._standbys.add(order) if asked.is_standby else self._track(asked)
             if copy is None:
                 self._hand_over(order, context)
             else:
                 self._overlap.start(copy, partial(self._hand_over, order, context))
         self._warn_about_buffers(image, prepared.staging.shortage)
+        if saving is None:
+            return None
         if not layout.shareable:
             self._abstain(asked.save)
         return self._after_order(asked, saving)
@@ -451,6 +527,8 @@ class Saver:
             has_durable=self._settings.save is not None,
             is_total=self._settings.save_is_total,
             max_tries=TENTATIVE_TRIES if asked.context.is_tentative() else 0,
+            writers=() if asked.is_standby else None,  # the checksums cannot be compared after a fault
+            is_standby=asked.is_standby,
         )
 
     def _log_foreign(self, foreign: Mapping[str, frozenset[str]]) -> None:
@@ -459,10 +537,13 @@ class Saver:
             return
         self._logged_foreign.update(foreign)
         names = ", ".join(sorted({name for each in foreign.values() for name in each})[:_NAMES_LOGGED])
+        key = "thanks to the key in the checkpoint directory"
+        if is_store_url(self._settings.save or ""):
+            key = "if all nodes have the same PERDURE_SIGNING_KEY or share the home directory"
         self._log(
             "info",
             f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
-            f"({names}); this user's later jobs do not, thanks to the key in the checkpoint directory",
+            f"({names}); this user's later jobs do not, {key}",
         )
 
     # ---- for the runtime --------------------------------------------------------------------------------------
@@ -470,6 +551,8 @@ class Saver:
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self._overlap.end_round()
+        self._standbys.drop()
+        self._standbys.has_failed = False
         self.context = context
         self._steps.clear()
         carried = context.resume.carried if context.resume is not None else ()
@@ -496,6 +579,7 @@ class Saver:
     def before_update(self) -> None:
         """Wait until no copy reads the state any more. Without this call in every step, no copy overlaps training."""
         self._schedule.held(self._overlap.before_update(self._current_context()), is_new=False)
+        self._standbys.drop(below=self._staged_step)
 
     def rescue(
         self,
@@ -529,10 +613,25 @@ class Saver:
         if begun is not None and not self._await_writer(partial(begun.wait_for, order.tiers[0]), order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
 
+    def drop_standbys(self) -> None:
+        """Give up the standby checkpoints, so that no fault makes the writer process store them."""
+        self._overlap.finish()
+        self._standbys.drop()
+
     def report_pending(self) -> None:
         """Report this round's staged but unwritten shards, so that the controller can wait for them after a fault."""
         self._overlap.finish()
-        self._writer.offer()
+        self._standbys.await_dropped()  # a rescue may need the buffer, and have the same step
+        promoted = self._standbys.promote(self._track_standby)
+        for step in sorted({self._staged_step, *(save.step for save in promoted)}) if promoted else ():
+            self._current_context().called(step)
+        self._writer.offer(promoted)
+
+    def _track_standby(self, save: SaveId) -> Saving:
+        saving, self._steps[save.step] = Saving(save, [Tier.LOCAL]), Tier.LOCAL
+        # A newer checkpoint stays listed although it is finished, so that a rescue does not write its shard again.
+        self._savings = {**self._savings, save: (saving, self._current_context())}
+        return saving
 
     def drop(self, saves: Iterable[SaveId]) -> None:
         """Cancel the unwritten parts of these checkpoints. Thread-safe and non-blocking; do not call during `close`."""
@@ -543,7 +642,7 @@ class Saver:
 
         timeout_s: the total timeout; None waits until nothing has been written for `save_timeout`.
         """
-        self._overlap.finish()
+        self.drop_standbys()
         began, is_total = monotonic(), timeout_s is not None
         timeout_s = self._settings.save_timeout if timeout_s is None else timeout_s
         ours = [saving for saving, _ in self._savings.values()]
@@ -575,6 +674,7 @@ class Saver:
     def end_round(self) -> None:
         """Stop this round's store threads. Checkpoints that are being written continue."""
         self._overlap.end_round()
+        self._standbys.drop()
         self._buffers.end_round()
         self._end_store_threads()
 
@@ -604,6 +704,8 @@ class Saver:
             self._settle(outcome)
         elif self._buffers.staging is not None:
             self._buffers.staging.release(outcome.image)
+        if isinstance(outcome, Failed | ImageReleased):
+            self._standbys.forget(outcome)
 
     def _settle(self, outcome: Written | Failed | Damaged) -> None:
         known = self._savings.get(outcome.save)

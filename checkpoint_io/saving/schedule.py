@@ -54,6 +54,13 @@ class Schedule:
         found = due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
         return found + self._postponed.get(step, [])
 
+    def wants_standby(self, *, is_possible: bool) -> bool:
+        """Whether all ranks stage the step that was reached last. is_possible: informs rank 0's later decisions."""
+        if (due_steps := self._due_steps.get(Tier.LOCAL)) is None:
+            return False
+        self._cadences[Tier.LOCAL].can_stand_by = is_possible
+        return due_steps.has_standby
+
     def is_dispensable(self, step: int) -> bool:
         """Whether `step` is due, but the user has not asked for this very step on the tier that stores the work."""
         storing = Tier.LOCAL if self._settings.save is None else Tier.DURABLE

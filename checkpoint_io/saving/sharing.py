@@ -16,7 +16,6 @@ require every omitted tensor under its checksum.
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Set
-from time import monotonic
 
 import torch
 from torch import Tensor
@@ -38,10 +37,11 @@ LEAST_BYTES = 16 << 20
 MAX_WORLD_SIZE = 2048
 """In larger jobs the exchanges, of about 25 requests per rank and save, would keep the store busy for seconds."""
 WAIT_S = 2.0
-"""A save waits this long for the node's other ranks, and as long again for each GB, because that is about what it takes
-to allocate their part. Those that have arrived then divide the state among themselves."""
+"""A save waits this long for progress of the node's other ranks, and as long again for each GB, because that is about
+what it takes to allocate their part. Those that have arrived then divide the state among themselves."""
 PREDICTION_S = 60.0
-"""The limit of that wait, and how long the allocation of staging buffers waits in the background."""
+"""The allocation of staging buffers waits this much longer, in the background, because restores end at different
+times."""
 _SAMPLE = 64
 """Elements per tensor."""
 
@@ -91,8 +91,8 @@ class NodeSharing:
                 self._omitted = omitted = self._left_to_others(samples, sizes, ties, found).keys()
                 self._on_prediction(omitted)
 
-        own = [*samples.values(), *map(_mark, ties.items())]
-        self._exchange.start(Contribution(f"layout-{self._predictions}", own, PREDICTION_S), conclude)
+        own, wait_s = [*samples.values(), *map(_mark, ties.items())], PREDICTION_S + _wait_s(sizes)
+        self._exchange.start(Contribution(f"layout-{self._predictions}", own, wait_s), conclude)
 
     def skip(self, topic: str) -> None:
         """Report that this rank skips a checkpoint, so that the others neither wait for it nor stage its part."""
@@ -106,7 +106,7 @@ class NodeSharing:
         """
         sizes, self.checksums = _sizes(flat), {}
         tensors = {name: flat.tensors[name] for name in sizes}
-        samples, wait_s = _samples(tensors), min(WAIT_S * (1 + sum(sizes.values()) / 1e9), PREDICTION_S)
+        samples, wait_s = _samples(tensors), _wait_s(sizes)
         found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), wait_s))
         if found.is_skipped:
             raise PeerSkipped
@@ -116,10 +116,9 @@ class NodeSharing:
         items = [item for item in layout.items if samples.get(item.fqn) in common]
         if not items:
             return ()
-        began, ties = monotonic(), flat.ties
-        checksums = self.checksums = TensorReader(tensors).checksums(items)
+        ties = flat.ties
+        checksums = self.checksums = TensorReader(tensors).checksums(items, self._exchange.report_progress)
         expected = {rank for rank, each in found.members.items() if not common.isdisjoint(each)}
-        wait_s += monotonic() - began
         own = [*checksums.values(), *map(_mark, ties.items())]
         found = self._exchange.gather(Contribution(f"{topic}/checksums", own, wait_s, expected))
         others = self._left_to_others(checksums, sizes, ties, found)
@@ -151,6 +150,10 @@ def _sizes(flat: Flat) -> dict[str, int]:
     """Return the size of each large plain tensor. DTensors are divided by their mesh instead."""
     sizes = ((name, tensor.nbytes) for name, tensor in flat.tensors.items() if name not in flat.local)
     return {name: nbytes for name, nbytes in sizes if nbytes > SMALL_BYTES}
+
+
+def _wait_s(sizes: Mapping[str, int]) -> float:
+    return WAIT_S * (1 + sum(sizes.values()) / 1e9)
 
 
 def _mark(tie: tuple[str, str]) -> bytes:

@@ -11,24 +11,26 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ...protocol.host.text import clip
+from ...protocol.host.urls import is_store_url
 from ..collective_errors import check_collectives
 from ..format.directory_key import NoKey, make_key
 from ..format.sidecar import CHUNK
 from ..state.flatten import Flat
 from ..state.layout import PAGE, Layout
 from ..state.round_context import Around
+from ..storage.location import location_of, storage
 from ..writer.messages import WHY_LIMIT, Failed, Hashed, WriteSave, Written
 from ..writer.shard_contents import ShardContents, Span
 from ..writer.shard_file import ByteMemory, ByteSource, ShardUnwritable, WrittenShard, write_shard
 from ..writer.transfer import POLL_S, Transfer
 from .buffers import describe_layout
+from .image import StagingBuffer
 from .tensor_reader import TensorReader
 
 T = TypeVar("T")
@@ -125,13 +127,16 @@ class StreamedShard:
         files = self._run(partial(self._write, tier), tier)
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
 
-    def copy_into(self, file: int, layout: Layout) -> None:
-        """Fill the file of a staging buffer with the tensors of `layout`. Raises OSError."""
-        at = 0
+    def copy_into(self, image: StagingBuffer, layout: Layout) -> None:
+        """Fill a staging buffer with the tensors of `layout`, extending its file if necessary. Raises OSError."""
+        at, mapped = 0, image.memory
         for part in _TensorFile(layout, self._reader, [(0, layout.image_bytes)]).parts():
             rest = memoryview(part)
             while rest:
-                count = os.pwrite(file, rest[:CHUNK], at)
+                if (count := min(len(rest), CHUNK, len(mapped) - at)) > 0:  # twice as fast as a system call
+                    mapped[at : at + count] = rest[:count]
+                else:
+                    count = os.pwrite(image.fd, rest[:CHUNK], at)
                 rest, at = rest[count:], at + count
                 self._transfer.advance()
 
@@ -148,12 +153,13 @@ class StreamedShard:
         order, contents, transfer, key = self._order, self.contents, self._transfer, None
         if order.seal and order.home is not None:
             with suppress(NoKey):  # a later job then needs `trust=True`
-                os.makedirs(order.home, exist_ok=True)
-                key = make_key(Path(order.home))
+                storage(location_of(order.home)).make()
+                key = make_key(location_of(order.home))
         sources: list[ByteSource] = [_TensorFile(self._layout, self._reader, contents.spans(tier))]
         sources += [ByteMemory(contents.values)] if contents.values else []
         transfer.begin_tier(sum(source.size for source in sources))
-        folder, sidecar = os.path.abspath(order.folder(tier)), partial(contents.sidecar, tier, key)
+        folder = order.folder(tier) if is_store_url(order.folder(tier)) else os.path.abspath(order.folder(tier))
+        sidecar = partial(contents.sidecar, tier, key)
         optional = order.is_optional(tier)
         lock = _writing.setdefault((folder, order.rank), threading.Lock())
         while not lock.acquire(timeout=POLL_S):

@@ -26,7 +26,7 @@ import threading
 import traceback
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from math import inf
@@ -37,6 +37,7 @@ import msgspec
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, StagedShard, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
 from ...protocol.host.syscalls import pidfd_open
+from ...protocol.host.urls import is_store_url
 from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..writer.messages import (
@@ -101,6 +102,7 @@ class SaveInFlight:
         reads: Whether the process may still read the staging buffer.
         abandoned: Whether the caller no longer waits for the outcome.
         staged: What the controller needs to know to restore from the staging buffer.
+        is_standby: Whether the write has yet to be asked for, so that it has no deadline.
         is_offered: Whether the checkpoint was pending at a fault, so that the controller may rely on its write.
     """
 
@@ -111,6 +113,7 @@ class SaveInFlight:
     reads: bool = True
     abandoned: bool = False
     staged: StagedShard | None = None
+    is_standby: bool = False
     is_offered: bool = False
 
     def reports(self, writer: int = 0) -> list[SaveReport]:
@@ -208,6 +211,8 @@ class Child:
         flight = self.flights.get(order.save)
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self.try_send(order)
+            if flight.is_standby:
+                flight.due = min(flight.due, monotonic() + ABANDON_LIMIT_S)
 
     def try_send(self, order: Abandon | DropSave | Supersede | AssignWriters | OfferShards) -> None:
         with suppress(OSError):  # a dead or stuck process is detected by its pidfd or deadline
@@ -404,11 +409,18 @@ class Writer:
             self._wake_thread()
         self.release_held(carried)
 
-    def offer(self) -> None:
-        """Report the unwritten shards after a fault, and keep their staging buffers until `release_held`."""
+    def offer(self, standbys: Collection[SaveId] = ()) -> None:
+        """Report the unwritten shards after a fault, and keep their staging buffers until `release_held`.
+
+        standbys: the standby checkpoints to include, whose writes then begin.
+        """
         with self._open():
-            flights = [each for child in self._children for each in child.flights.values() if each.left]
+            pending = [each for child in self._children for each in child.flights.values() if each.left]
+            flights = [each for each in pending if not each.is_standby or each.order.save in standbys]
             for flight in flights:
+                if flight.is_standby:
+                    flight.is_standby, flight.due = False, monotonic() + flight.order.deadline_s + GRACE_S
+                    self._wake_thread()
                 flight.is_offered = flight.staged is not None
                 if flight.reads and flight.staged is not None and flight.staged.address:
                     self._held[flight.order.save] = None
@@ -488,13 +500,16 @@ class Writer:
         return child
 
     def _send_order(self, order: WriteSave) -> None:
-        tiers, due = order.tiers, monotonic() + order.deadline_s + GRACE_S
+        tiers, due = order.tiers, inf if order.is_standby else monotonic() + order.deadline_s + GRACE_S
         flight = SaveInFlight(msgspec.structs.replace(order, values=()), due, tiers, set(tiers))
+        flight.is_standby = order.is_standby
         for again in (True, False):
             child = self._current_child()
             try:
                 self._send_prerequisites(child, order.layout, order.image)
                 flight.staged = self._describe(order, child)
+                if order.is_standby and not (flight.staged and flight.staged.address):
+                    raise WriterRefused("it serves no readers")
                 for report in flight.reports(child.pid) if flight.staged is not None else ():
                     self._report(report)  # first, so that it cannot follow the writer's result
                 send(child.socket, encode(order))
@@ -673,4 +688,4 @@ class Writer:
 
 
 def _absolute(path: str | None) -> str | None:
-    return None if path is None else os.path.abspath(path)
+    return path if path is None or is_store_url(path) else os.path.abspath(path)

@@ -27,6 +27,10 @@ _RESOURCES: tuple[type, ...] = (
 )  # fmt: skip
 
 
+class CannotUpdate(ValueError):
+    """A saved attribute cannot be put into the trainer's object."""
+
+
 def is_resource(value: Any) -> bool:
     """Whether an attribute belongs to the process and not to the training, as a process group or a callback does."""
     if isinstance(value, partial):

@@ -19,8 +19,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from ..deepspeed_engines import is_engine
 from .comparing import memory_of, overlaps_itself, same_bits
-from .in_place import is_resource, reused, update_in_place, with_entries
+from .engines import stand_in
+from .in_place import CannotUpdate, is_resource, reused, update_in_place, with_entries
 from .kinds import SCALARS, UnsavableState, attributes_of, entries_of, is_plain_object, is_stateful, nested_entries
 from .subclasses import address_of, is_wrapper, plain_parts
 
@@ -29,10 +31,6 @@ CLASS = "__object_v1__"
 _STATE_DICT = "__state_dict__"
 _MARK = "<perdure> "
 _UNSAVED, _SAME, _DATA, _ID = (_MARK + each for each in ("not saved", "same as ", "data of ", "id of "))
-
-
-class CannotUpdate(ValueError):
-    """A saved attribute cannot be put into the trainer's object."""
 
 
 def needs_adapter(value: object) -> bool:
@@ -72,6 +70,10 @@ class References:
         names: dict[object, str] = {id(each): name for name, each in objects.items()}
         names |= {memory_of(each): name for name, each in objects.items() if _has_memory(each)}
         return lambda: (objects, names)
+
+    def stand_in(self, value: Any, name: str) -> Any:
+        """Return what is saved in place of the stateful object `value`; see `engines.py`."""
+        return stand_in(value, name, lambda: self._tables()[0])
 
     def name_of(self, value: Any) -> str:
         """Return the text that is saved in place of `value`, or an empty string if it is not a reference."""
@@ -138,6 +140,10 @@ class PlainObject:
             return _UNSAVED
         if reference := self._references.name_of(value):
             return reference
+        if is_engine(value):
+            raise UnsavableState(f"{name!r} is a DeepSpeed engine inside an object: pass it as an entry of its own")
+        if is_stateful(value) and self._references.stand_in(value, name) is not value:
+            return _UNSAVED
         if is_stateful(value):
             return {_STATE_DICT: value.state_dict()}
         if issubclass(value.__class__, DataLoader):

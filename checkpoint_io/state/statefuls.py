@@ -105,7 +105,7 @@ def _restore_entries(entries: dict[Any, Any], before: dict[Any, Any]) -> None:
 
 def _mapped(value: Any, name: str, replace: Callable[[str, Any], Any], references: References) -> Any:
     if is_stateful(value):
-        return replace(name, ZeroPartition(value) if is_partitioned(value) else value)
+        return replace(name, ZeroPartition(value) if is_partitioned(value) else references.stand_in(value, name))
     is_list = issubclass(value.__class__, list)
     if not is_list and not issubclass(value.__class__, Mapping):
         if needs_adapter(value):

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from .plain_objects import CannotUpdate
+from .in_place import CannotUpdate
 
 PARTITION = "zero_partition_v1"
 OPTIONAL_INTERNALS = ("_all_state_dicts",)

@@ -16,9 +16,13 @@ import msgspec
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ...protocol.host.files import read_at, write_all
 from ...protocol.host.syscalls import memfd_create
+from ...protocol.host.urls import is_store_url
 from ...protocol.messages.log_line import LogLine
+from ..directory.layout import data_folder, saving_folder
 from ..format.names import local_name, saving_name
 from ..format.sidecar import Item
+from ..storage.location import location_of
+from ..storage.objects import ObjectPath
 
 PACKET_LIMIT = 32 << 10
 """The maximum packet size in bytes. Longer messages go in a memfd."""
@@ -87,7 +91,8 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     is_total: `deadline_s` also limits the time from `began` for all tiers, apart from waits behind other shards.
     queued_s: how long the rank has waited for the staging buffer, which is such a wait.
     has_durable: the job has a durable tier, even if this checkpoint does not go there.
-    local_dir, durable_dir: the directory of each tier; at least one is given.
+    local_dir, durable_dir: the directory of each tier; at least one is given. A URL with a trailing slash is not a tier
+        but the checkpoint's own name; see `directory/layout.py`.
     home: the directory with the key for sealing.
     seal: whether any value needs the reader's trust.
     node: the name of this node.
@@ -95,6 +100,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     last, periodic: see `SaveReport`.
     max_tries: how often the durable write is tried; 0 means until the deadline.
     writers: as in `AssignWriters`, if they are known in advance.
+    is_standby: the write begins only when the shard is offered to readers, or the rank is gone.
     """
 
     save: SaveId
@@ -119,6 +125,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     omitted: tuple[Omitted, ...] = ()
     has_durable: bool = False
     writers: tuple[int, ...] | None = None
+    is_standby: bool = False
 
     def gather_s(self, hashing_s: float) -> float:
         """Return how long to wait for the checksums of the other ranks."""
@@ -132,6 +139,12 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
         """Return the checkpoint's directory on `tier`."""
         if tier is Tier.LOCAL:
             return os.path.join(self.local_dir or "", local_name(self.save))
+        if (
+            self.durable_dir
+            and is_store_url(self.durable_dir)
+            and isinstance(root := location_of(self.durable_dir), ObjectPath)
+        ):
+            return str((data_folder if self.durable_dir.endswith("/") else saving_folder)(root, self.save))
         return os.path.join(self.durable_dir or "", saving_name(self.save))
 
     def report(self, event: SaveEvent, tier: Tier) -> SaveReport:

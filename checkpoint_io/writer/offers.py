@@ -11,8 +11,10 @@ import socket
 import struct
 import weakref
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from time import monotonic
+from typing import Protocol
 
 import msgspec
 
@@ -20,8 +22,8 @@ from ...protocol.checkpoints import SaveId
 from ...protocol.host.files import read_at, write_all
 from ...protocol.host.syscalls import memfd_create
 
-ANSWER_S = 120.0
-"""How long a reader waits while the writer hashes the buffer, which takes about 15 s for 60 GB."""
+STALL_S = 120.0
+"""How long a reader waits without progress while the writer hashes the buffer. Each tensor or chunk is progress."""
 ACCEPT_S = 10.0
 """How long it waits for the first sign of life."""
 POLL_S = 0.1
@@ -45,6 +47,14 @@ class MemoryFile:
         return read_at(self.fd, os.fstat(self.fd).st_size, 0)
 
 
+class Shard(Protocol):
+    """A staged shard. hashed_parts: grows while the buffer is being hashed."""
+
+    hashed_parts: int
+
+    def offer(self) -> Sequence[MemoryFile]: ...
+
+
 def new_address() -> str:
     return f"perdure-{secrets.token_hex(8)}"
 
@@ -65,13 +75,19 @@ def is_same_user(end: socket.socket) -> bool:
     return _CREDENTIALS.unpack(credentials)[1] == os.geteuid()
 
 
-def answer(end: socket.socket, files_of: Callable[[SaveId], Sequence[MemoryFile]]) -> None:
-    """Serve one reader, and close its connection."""
-    with end, suppress(OSError, msgspec.DecodeError):
-        end.settimeout(ANSWER_S)
-        save = msgspec.msgpack.decode(end.recv(64), type=SaveId)
-        end.send(b".")
-        if files := files_of(save):
+def answer(end: socket.socket, shard_of: Callable[[SaveId], Shard | None]) -> None:
+    """Serve one reader, and close its connection. Each message without descriptors reports progress."""
+    with end, suppress(OSError, msgspec.DecodeError), ThreadPoolExecutor(1, "perdure-offer") as pool:
+        end.settimeout(STALL_S)
+        if (shard := shard_of(msgspec.msgpack.decode(end.recv(64), type=SaveId))) is None:
+            return
+        offered, reported = pool.submit(shard.offer), -1
+        while not offered.done():
+            if reported != shard.hashed_parts:
+                reported = shard.hashed_parts
+                end.send(b".")
+            wait([offered], POLL_S)
+        if files := offered.result():
             socket.send_fds(end, [b"+"], [file.fd for file in files])
 
 
@@ -83,9 +99,9 @@ def request(address: str, save: SaveId) -> tuple[bytes, tuple[MemoryFile, ...]]:
         if not is_same_user(end):
             raise PermissionError("its writer process belongs to another user")
         end.send(msgspec.msgpack.encode(save))
-        _receive(end, ACCEPT_S)
-        if not (files := _receive(end, ANSWER_S)):
-            raise OSError("its staging buffer has been released")
+        limit_s = ACCEPT_S
+        while not (files := _receive(end, limit_s)):
+            limit_s = STALL_S
     return files[0].read(), tuple(files[1:])
 
 
@@ -93,5 +109,8 @@ def _receive(end: socket.socket, limit_s: float) -> list[MemoryFile]:
     until = monotonic() + limit_s
     while monotonic() < until:
         with suppress(TimeoutError):
-            return [MemoryFile(each) for each in socket.recv_fds(end, 1, 3)[1]]
-    raise TimeoutError(f"its writer process has not answered within {limit_s:g} s")
+            data, descriptors, _, _ = socket.recv_fds(end, 1, 3)
+            if not data:
+                raise OSError("its staging buffer has been released")
+            return [MemoryFile(each) for each in descriptors]
+    raise TimeoutError(f"its writer process has made no progress for {limit_s:g} s")

@@ -16,7 +16,8 @@ Rules:
   checkpoint is waiting.
 - Written shards are reported directly to the agent, if there is one, so a checkpoint completes even if the rank freezes
   or dies.
-- After a fault, the ranks of the next round can read the staged shards (`offers.py`).
+- After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
+  checkpoint begins only then (`saving/standby.py`).
 - If its rank is gone, the process finishes the pending shards, until the agent closes its socket. Without an agent it
   exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
@@ -36,7 +37,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from pathlib import Path
 from time import monotonic
 
 import msgspec
@@ -48,6 +48,7 @@ from ...protocol.log_events.checkpoints import CheckpointsEvent
 from ...protocol.messages.log_line import LogLine
 from ..format.directory_key import NoKey, make_key
 from ..format.sidecar import CHUNK
+from ..storage.location import location_of, storage
 from .messages import (
     LAYOUTS,
     WHY_LIMIT,
@@ -81,7 +82,7 @@ from .shard_file import (
     write_shard,
 )
 from .task import Dropped, SaveTask
-from .transfer import WriteTimeout
+from .transfer import Transfer, WriteTimeout
 
 IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP_LIMIT_S = 5.0
@@ -110,6 +111,7 @@ class ShardWriter:
         self._readers = readers
         self._is_orphan = False
         self._offered: list[SaveTask] = []
+        self._standbys: list[SaveTask] = []
         self._end = end
         self._agent = agent
         self._layouts: dict[int, UseLayout] = {}
@@ -151,17 +153,17 @@ class ShardWriter:
             assert self._readers is not None
             reader = self._readers.accept()[0]
             if is_same_user(reader):
-                threading.Thread(target=answer, args=(reader, self._files_of), daemon=True).start()
+                threading.Thread(target=answer, args=(reader, self._task_of), daemon=True).start()
             else:
                 reader.close()
         return bool(ready)
 
-    def _files_of(self, save: SaveId) -> tuple[MemoryFile, ...]:
-        task = next((each for each in (*self._tasks, *self._offered) if each.order.save == save), None)
-        return task.offer() if task is not None else ()
+    def _task_of(self, save: SaveId) -> SaveTask | None:
+        return next((each for each in (*self._tasks, *self._offered) if each.order.save == save), None)
 
     def _offer(self, is_offered: Callable[[SaveId], bool]) -> None:
         """Replace the shards that stay readable after their writes, and hash them before a reader waits for that."""
+        self._queue_standbys(is_offered)
         self._offered = [each for each in {*self._tasks, *self._offered} if is_offered(each.order.save)]
         for task in self._offered:
             threading.Thread(target=task.offer, name="perdure-offer", daemon=True).start()
@@ -229,6 +231,18 @@ class ShardWriter:
             self._reply(ImageReleased(order.save, order.image))
             return
         task = SaveTask(order, layout, *image)
+        if order.is_standby:
+            self._standbys.append(task)
+        else:
+            self._queue(task)
+
+    def _queue_standbys(self, is_chosen: Callable[[SaveId], bool]) -> None:
+        for task in [each for each in self._standbys if is_chosen(each.order.save)]:
+            self._standbys.remove(task)
+            task.transfer = Transfer.of(msgspec.structs.replace(task.order, began=monotonic()))
+            self._queue(task)
+
+    def _queue(self, task: SaveTask) -> None:
         with self._changed:
             self._tasks.append(task)
             # Durable-only tasks pass through the local queue too, so that they reach the durable tier in order.
@@ -264,6 +278,7 @@ class ShardWriter:
 
     def _drop(self, is_unwanted: Callable[[SaveId], bool]) -> None:
         with self._changed:
+            self._queue_standbys(is_unwanted)  # no thread can take them before they are marked
             for task in self._tasks:
                 task.dropped = task.dropped or is_unwanted(task.order.save)
             # Finish queued tasks here, because the write ahead of them may take long.
@@ -443,8 +458,8 @@ class ShardWriter:
         if not task.order.seal or home is None or task.key is not None:
             return
         try:
-            os.makedirs(home, exist_ok=True)
-            task.key = make_key(Path(home))
+            storage(location_of(home)).make()
+            task.key = make_key(location_of(home))
         except (NoKey, OSError) as error:
             if str(error) not in self._logged_key_errors:
                 self._logged_key_errors.add(str(error))

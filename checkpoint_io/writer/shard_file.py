@@ -24,9 +24,13 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ...protocol.host.files import FULL, reserve, start_writing, sync_directory
 from ...protocol.host.mounts import mount_of
+from ...protocol.host.urls import is_store_url
 from ..format.names import data_name, sidecar_name
 from ..format.sidecar import CHUNK, DataFile, digest_of
 from ..memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
+from ..storage.location import location_of
+from ..storage.objects import ObjectPath
+from .shard_upload import ShardUpload
 
 PIECE = 256 << 10
 """Bytes hashed and written at a time. This fits in the L2 cache of any server core."""
@@ -144,6 +148,8 @@ def write_shard(
     `check` is called between chunks, and may raise to end the attempt. `advance` receives the size of each write.
     See `tmpfs_shortage` for `is_optional`. Raises ShardUnwritable, DamagedCopy.
     """
+    if is_store_url(folder) and isinstance(store := location_of(folder), ObjectPath):
+        return _upload(ShardUpload(store, rank, check, advance), sources, sidecar)
     attempt = _Attempt(folder, check, advance, is_optional)
     try:
         return attempt.write(rank, sources, sidecar)
@@ -153,6 +159,21 @@ def write_shard(
     except BaseException:
         attempt.undo()
         raise
+
+
+def _upload(
+    upload: ShardUpload, sources: Sequence[ByteSource], sidecar: Callable[[tuple[DataFile, ...]], bytes]
+) -> WrittenShard:
+    try:
+        with upload:
+            files = tuple(
+                upload.add_file(each.chunks(), each.size, is_reused=not isinstance(each, ByteMemory))
+                for each in sources
+            )
+            upload.finish(summary := sidecar(files))
+    except OSError as error:
+        raise ShardUnwritable(str(error), error.errno or 0) from error
+    return WrittenShard(files, digest_of(summary))
 
 
 class _Attempt:

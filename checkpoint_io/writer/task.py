@@ -41,6 +41,8 @@ class SaveTask:
         self._layout, self._file = layout, file
         self._hashing = threading.RLock()
         """Delays the release of the staging buffer while any thread hashes it."""
+        self.hashed_parts = 0
+        """The number of tensors and chunks that have been hashed."""
         self._checksums: dict[str, bytes] = {}
         self._offered: tuple[MemoryFile, ...] = ()
 
@@ -79,6 +81,7 @@ class SaveTask:
         if item.fqn not in self._checksums and not self.dropped:
             self.transfer.advance()
             self._checksums[item.fqn] = checksum_of(item, [self.image[item.data_at : item.data_at + item.nbytes]])
+            self.hashed_parts += 1
         return self._checksums.get(item.fqn, b"")
 
     def offer(self) -> tuple[MemoryFile, ...]:
@@ -95,4 +98,8 @@ class SaveTask:
 
     def _described(self, data: memoryview) -> DataFile:
         chunks = (data[at : at + CHUNK] for at in range(0, len(data), CHUNK) if not self.dropped)
-        return DataFile(len(data), tuple(map(xxh3_64_intdigest, chunks)))
+        return DataFile(len(data), tuple(map(self._chunk_digest, chunks)))
+
+    def _chunk_digest(self, chunk: memoryview) -> int:
+        self.hashed_parts += 1
+        return xxh3_64_intdigest(chunk)

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 
+from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from .agents import directives, intake, links
 from .phases import (
     aborting,
@@ -43,6 +44,8 @@ from .policies import (
     process_replacement,
     replica_mismatch,
     script_requests,
+    stalls,
+    starting_over,
     stop_deadline,
     stopping,
     stragglers,
@@ -101,6 +104,11 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     ScriptConfigured: late_settings.on_settings,
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
+    framework.OwnCheckpointsDeclared: framework.on_declared,
+    StallReport: stalls.on_report,
+    StallPositions: stalls.on_positions,
+    TrainingSpan: starting_over.on_span,
+    ResumeEvidence: starting_over.on_evidence,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -164,6 +172,7 @@ NEW_ROUNDS_KEPT = 8
 """More than the rounds that can begin between two iterations of the controller's loop."""
 
 _SAVES, _GROW = Timer.SAVES, Timer.GROW  # enum member lookup is slow in Python 3.11
+_STALL, _OVERWRITE = Timer.STALL, Timer.OVERWRITE
 
 
 class Job:
@@ -189,6 +198,8 @@ class Job:
                 or ((job.round.checkpoints.awaited or _SAVES in job.timers) and missed_saves.expire(job))
                 or (job.saves.carried and carried.review(job))
                 or (_GROW in job.timers and growing.decide(job))
+                or (_STALL in job.timers and stalls.conclude(job))
+                or (_OVERWRITE in job.timers and starting_over.decide(job))
                 or (job.settings.replication and shard_replication.order_missing_replicas(job))
                 or (job.round.checkpoints.repeating and repeating.decide(job))
                 or (job.stop.advancing and stop_deadline.adapt(job))

@@ -307,3 +307,5 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """When the ranks were last seen in a pause or section other than `step`."""
     stopped: tuple[str, ...] = ()
     """The first few slots whose ranks a signal has stopped."""
+    stall: str = ""
+    """The suspected rank of an unmodified script that makes no progress, and its position."""

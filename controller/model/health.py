@@ -35,8 +35,8 @@ def health_of(attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves]
 
 
 def shown_reason(reason: str, width: int) -> str:
-    """Shorten a reason for display. A checkpoint's error stays whole, because its cause follows a long path."""
-    return reason if reason.startswith(_SAVE_FAILED) else shortened(reason, width)
+    """Shorten a reason for display. A checkpoint's error and a suspected rank stay whole, because of their paths."""
+    return reason if reason.startswith((_SAVE_FAILED, "rank ", "ranks ")) else shortened(reason, width)
 
 
 def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:
@@ -64,7 +64,10 @@ def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:
         return Health(HealthState.STALLED, (f"stopped by a signal such as SIGSTOP: {slots}",))
     if not live.waiting_for and any((round.fault or 0.0) > live.at for round in attempt.rounds[-2:]):
         return Health(HealthState.RECOVERING, ("a fault has just ended the round",))  # newer than the live status
-    return _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live)
+    health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live)
+    if live.stall:  # before the first step, ranks often wait for one that prepares the data
+        return Health(HealthState.STALLED if live.progress else health.state, (live.stall, *health.reasons))
+    return health
 
 
 def _after_the_end(end: AttemptEnded) -> Health:

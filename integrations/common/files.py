@@ -4,6 +4,7 @@ The framework writes under a hidden name, which neither it nor a script's search
 renamed once all ranks have written their files.
 """
 
+import errno
 import json
 import os
 import shutil
@@ -26,15 +27,65 @@ def remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
+def discard(path: Path) -> None:
+    """Delete a checkpoint. Its name disappears first, so that no search finds a part of it."""
+    with suppress(FileNotFoundError):
+        remove(hidden_name(path))
+        remove(path.rename(hidden_name(path)))
+
+
+def sync(path: Path) -> int:
+    """Write a file or a tree, and its name, to the disk. Return its size in bytes, or 0 if this node lacks it."""
+    if not path.exists():
+        return 0
+    return sum(map(_sync_one, (*(path.rglob("*") if path.is_dir() else ()), path, path.parent)))
+
+
+def _sync_one(path: Path) -> int:
+    if not path.is_dir() and not path.is_file():
+        return 0
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):  # some file systems need no fsync
+            raise
+    finally:
+        os.close(descriptor)
+    return path.stat().st_size if path.is_file() else 0
+
+
+def link(source: Path, target: Path) -> None:
+    """Make `target` a copy of a file or a tree that consists of hard links, or leave it absent if that fails."""
+    partial = hidden_name(target)
+    with suppress(OSError):
+        discard(target)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if source.is_dir():
+            shutil.copytree(source, partial, symlinks=True, copy_function=os.link)
+        else:
+            os.link(source, partial)
+        partial.rename(target)
+    remove(partial)
+
+
+def write_durably(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = hidden_name(path)
+    partial.write_text(text)
+    _sync_one(partial)
+    _sync_one(partial.replace(path).parent)
+
+
 def publish(partial: Path, final: Path) -> None:
-    """Rename a finished file or directory. Files of an existing directory `final` are kept unless they are replaced."""
+    """Rename a finished file or directory. Entries of an existing directory `final` stay unless they are replaced."""
     if not os.path.lexists(final) or (partial.is_file() and not final.is_dir()):
         partial.replace(final)
         return
     if partial.is_dir() and final.is_dir():  # a subclass of the trainer may have written to the final name
         for entry in final.iterdir():
-            if entry.is_file() and not (partial / entry.name).exists():
-                shutil.copy2(entry, partial)
+            if not (partial / entry.name).exists():
+                (shutil.copytree if entry.is_dir() else shutil.copy2)(entry, partial / entry.name)
     replaced = partial.with_name(f"{partial.name}-replaced")
     remove(replaced)
     final.rename(replaced)

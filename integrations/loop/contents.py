@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
+from ..pytorch.engines import deepspeed_members
 from ..pytorch.loader import ResumableLoader
 
 DEPTH = 6
@@ -91,6 +92,8 @@ def _storage(tensor: Tensor) -> int:
 
 
 def _members(value: object) -> Iterable[tuple[Any, Any]]:
+    if (members := deepspeed_members(value)) is not None:
+        return members.items()
     if isinstance(value, _NOT_SEARCHED):
         return ()
     if isinstance(value, dict):

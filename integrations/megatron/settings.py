@@ -132,6 +132,8 @@ def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:
     for name in ("save_interval", "non_persistent_save_interval"):
         if isinstance(interval := getattr(settings, name), str):
             raise ValueError(f"{name} = {interval}: Megatron needs a number of steps")
+    if is_url(settings.save):
+        raise ValueError(f"save = {settings.save}: Megatron's checkpoints need a directory, not an object store")
     if settings.save is not None and not is_scripts_save():
         if checkpoint.load in (None, checkpoint.save):
             checkpoint.load = settings.save

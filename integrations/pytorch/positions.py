@@ -3,11 +3,12 @@
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
-from ...checkpoint_io.random_state import Streams, streams_of
+from ...checkpoint_io.random_state import Streams, streams_of, with_arrays, without_arrays
 from .dealing import Division
 from .replay import Recording
 
-FORMAT = 2
+FORMAT = 3
+"""Format 2 had NumPy's arrays in place of lists, and empty bytes in place of None."""
 
 Method = Literal["indices", "batches", "own", "none"]
 """How a position is reached: by skipping indices, by loading the batches again, or by the loader's `load_state_dict`.
@@ -84,19 +85,24 @@ class Position:
 
 
 _RECORDS = {"shape": LoaderShape, "division": Division, "recording": Recording, "deal": Deal}
+_GENERATORS = ("start", "start_workers", "recording", "deal", "generators", "workers", "refetch")
+"""The fields that hold states of generators."""
 
 
 def encoded(position: Position) -> dict[str, Any]:
     """Return a position as plain data, which any user may restore."""
-    values = vars(position)
-    return {"format": FORMAT} | values | {name: values[name] and tuple(values[name]) for name in _RECORDS}
+    values = vars(position) | {name: getattr(position, name) and tuple(getattr(position, name)) for name in _RECORDS}
+    values["seeding"] = position.seeding or None  # by default, `torch.load` refuses empty bytes
+    return {"format": FORMAT} | values | {name: without_arrays(values[name]) for name in _GENERATORS}
 
 
 def decoded(saved: dict[str, Any]) -> Position:
     values = dict(saved)
-    if (version := values.pop("format")) != FORMAT:
+    if (version := values.pop("format")) not in (2, FORMAT):
         raise ValueError(f"the loader's position has format {version}, not {FORMAT}: upgrade perdure")
+    values |= {name: with_arrays(values[name]) for name in _GENERATORS if name in values}
     values |= {name: values[name] and kind(*values[name]) for name, kind in _RECORDS.items()}
+    values["seeding"] = values.get("seeding") or b""
     return Position(**values)
 
 

@@ -42,6 +42,8 @@ _NAMED = re.compile(rf"\((?P<setting>{'|'.join(_ADVICE)})(?:: (?P<section>[\w.-]
 def advice_for(message: str) -> str:
     """Return advice for the user on the first timeout setting that `message` names; empty if it names none."""
     named = _NAMED.search(message)
+    if named is not None and "no optimizer step" in message:  # an unmodified script cannot declare its work
+        return "if the job was healthy, raise --soft-timeout above the time of its longest save or export"
     return "" if named is None else _ADVICE[named["setting"]].format(section=named["section"] or "NAME")
 
 

@@ -15,7 +15,7 @@ from pathlib import PurePosixPath
 
 import msgspec
 
-from ..host.urls import URL_RULE, url_fix
+from ..host.urls import URL_RULE, is_store_url, store_url, url_fix
 
 MAX_NUMBER = 10**15
 """The largest number or duration. Larger ones lose digits as floats, or overflow in messages and timers."""
@@ -117,7 +117,7 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
     """Return the absolute path that `given` names, or None if it is no path. Raises Unusable.
 
     `~`, `$NAME` and `${NAME}` are expanded, and `$$` is a dollar sign. An unset or empty variable is an error, because
-    a shell would turn `$SCRATCH/run` into `/run`.
+    a shell would turn `$SCRATCH/run` into `/run`. The durable tier may also be the URL of an object store.
     """
     if isinstance(given, os.PathLike):
         given = os.fsdecode(given)  # pyright: ignore[reportUnknownArgumentType]
@@ -133,16 +133,29 @@ def directory_of(name: str, given: object, context: PathContext) -> str | None:
         raise Unusable(f"{name} may use only $NAME and ${{NAME}}", "spell out the path; $$ is a dollar sign")
 
     path = _expand_home(name, _VARIABLE.sub(expand, given), context)
+    if name in ("save", "load") and is_store_url(path):
+        return _store_url(path)
     if fix := url_fix(path):
         raise Unusable(URL_RULE, fix)
     if not path.startswith("/"):
-        base, parts = PurePosixPath(context.base), list(PurePosixPath(path).parts)
-        while parts[:1] == [".."]:  # a later `..` stays, because it may follow a symbolic link
-            base, parts = base.parent, parts[1:]
-        path = str(base.joinpath(*parts))
+        path = _joined(context.base, path)
     if any(unicodedata.category(character) in ("Cc", "Cs") for character in path):
         raise Unusable(f"{name} must be UTF-8 text without control characters", "retype the path")
     return path if path.startswith("/") else None
+
+
+def _joined(directory: str, relative: str) -> str:
+    base, parts = PurePosixPath(directory), list(PurePosixPath(relative).parts)
+    while parts[:1] == [".."]:  # a later `..` stays, because it may follow a symbolic link
+        base, parts = base.parent, parts[1:]
+    return str(base.joinpath(*parts))
+
+
+def _store_url(given: str) -> str:
+    try:
+        return store_url(given)
+    except ValueError as error:
+        raise Unusable(str(error), example="s3://bucket/run") from None
 
 
 def _of_account(variable: str) -> str:

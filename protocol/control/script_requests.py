@@ -30,6 +30,16 @@ class RestartRequest(msgspec.Struct, frozen=True, tag="restart_request"):
     reason: str
 
 
+class OwnCheckpointsDeclared(msgspec.Struct, frozen=True, tag="own_checkpoints"):
+    """In `round`, the trainer saves by itself at a stop, and reports that with `FrameworkCheckpoint`.
+
+    new_processes: The restart after that round must replace the processes.
+    """
+
+    round: int
+    new_processes: bool
+
+
 class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint"):
     """The script's framework has committed or loaded a durable checkpoint that perdure did not write.
 

@@ -28,8 +28,8 @@ WRITE_ATTEMPTS = 5
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 """Error numbers for a full file system or an exhausted quota."""
 
-TRANSIENT = FULL | {errno.EIO, errno.ESTALE, errno.EROFS, errno.ETIMEDOUT}
-"""Error numbers from which a file system may recover."""
+TRANSIENT = FULL | {errno.EIO, errno.ESTALE, errno.EROFS, errno.ETIMEDOUT, errno.EKEYREJECTED}
+"""Error numbers from which storage may recover. An object store rejects expired credentials until they are renewed."""
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 """Error numbers for a system call that the file system does not support."""

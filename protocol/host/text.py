@@ -74,9 +74,11 @@ def printable(text: str) -> str:
 def excerpt(text: str, limit: int = 200) -> str:
     """Return about `limit` characters of a user's `text` as one printable line. The middle of a longer text is cut.
 
-    A web address is cut after its scheme, because it may be a credential, such as a webhook's.
+    A web address is cut after its scheme, because it may be a credential, such as a webhook's. So is any other URL
+    with a password or a query.
     """
     text = re.sub(r"(?i)(https?://)[^\s'\"]+", rf"\1{ELLIPSIS}", text)
+    text = re.sub(r"(\w://)(?:[^\s'\"/]*:[^\s'\"]*@|[^\s'\"]*\?)[^\s'\"]*", rf"\1{ELLIPSIS}", text)
     return printable(text if len(text) <= limit else text[: limit * 3 // 4] + ELLIPSIS + text[-limit // 4 :])
 
 

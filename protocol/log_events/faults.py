@@ -41,8 +41,15 @@ class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
     """The ranks that wait for this rank."""
 
 
+class StallEvent(LogEvent, tag="stall", frozen=True):
+    """An unmodified script has stopped making progress, with the suspected rank, or it makes progress again.
+
+    Action: Look at the place that the message names. Set `soft_timeout` to restart such a script.
+    """
+
+
 class StandsEvent(LogEvent, tag="stands", frozen=True):
-    """Where a rank's main thread was blocked when the rank was interrupted or killed.
+    """Where a rank's main thread was blocked when the rank stalled, or was interrupted or killed.
 
     Action: Look at that place in your code.
     """

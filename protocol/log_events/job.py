@@ -57,7 +57,14 @@ class FormingLateEvent(LogEvent, tag="forming_late", frozen=True):
 class WatchEvent(LogEvent, tag="watch", frozen=True):
     """Whether perdure detects the hangs of an unmodified script.
 
-    Action: If it does not, set `output_timeout`.
+    Action: To restart a hung script, set `soft_timeout` or `output_timeout`.
+    """
+
+
+class StartedOverEvent(LogEvent, tag="starts_over", frozen=True):
+    """An unmodified script must resume by itself after a restart, or seems not to have done so.
+
+    Action: Make the command load its newest checkpoint if there is one.
     """
 
 

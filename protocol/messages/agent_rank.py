@@ -8,11 +8,12 @@ import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
-from ..control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
+from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
 from ..reports.rescue import CanRescue, RescueOffer, RescueOrder
 from ..settings import Settings
@@ -108,11 +109,21 @@ class Parked(msgspec.Struct, frozen=True, tag="parked"):
 
 
 class Located(msgspec.Struct, frozen=True, tag="located"):
-    """The reply to Locate: the rank's pending and last entered torch.distributed operations (see `Position`)."""
+    """The reply to Locate: the rank's pending and last entered torch.distributed operations (see `Position`).
+
+    stacks: The stacks of an unmodified script's threads. The runtime dumps its stacks to a file instead.
+    """
 
     question: int
     begun: tuple[Operation, ...]
     entered: tuple[tuple[str, int], ...]
+    stacks: str = ""
+
+
+class Unwinding(msgspec.Struct, frozen=True, tag="unwinding"):
+    """An unmodified script is cleaning up after `fault`, which it may still handle. None means that it has."""
+
+    fault: Fault | None
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
@@ -343,8 +354,11 @@ FromRank = (
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
     | CanRescue
     | RescueOffer
+    | Unwinding
+    | ResumeEvidence
 )
 ToRank = (
     Enter

@@ -30,12 +30,13 @@ from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
-from ..control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
 from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
+from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.round_progress import RanksStopped, RoundProgress
@@ -433,6 +434,16 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The answer to the ranks' offers to save the last finished step of `round`, once it is decided."""
     own_handlers: bool = False
     """Some rank's own signal handler gets the stop signal. Valid with `stop_step`."""
+    soft_is_set: bool = False
+    """The user has set `soft_timeout`, so it also applies to the observed steps of an unmodified script."""
+    inquiry: int = 0
+    """The number of the latest request for the positions of a stalled unmodified script in `round`; 0 for none."""
+    logs_stacks: tuple[Slot, ...] = ()
+    """The slots whose stacks from that inquiry go to the log."""
+    spans: tuple[TrainingSpan, ...] = ()
+    """When an unmodified script trained in earlier rounds."""
+    may_overwrite: bool = False
+    """The ranks of `round` may overwrite the checkpoints from those times."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):
@@ -495,6 +506,8 @@ Delivered = (
     | ScriptSettings
     | RestartRequest
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
+    | Observation
 )
 """The messages that an agent resends until they are acknowledged."""
 Relayable = Delivered | Heartbeat | Acknowledge

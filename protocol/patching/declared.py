@@ -64,7 +64,7 @@ DDP_BUCKETS = Internals(
 )
 
 HUGGINGFACE = Internals(
-    "perdure.huggingface",
+    "the exact level of perdure.huggingface",
     "transformers",
     {
         "transformers.trainer": (
@@ -79,7 +79,7 @@ HUGGINGFACE = Internals(
             "skip_first_batches",
         ),
     },
-    _USE_TESTED,
+    "Jobs use the fallback level, with the trainer's own checkpoints",
 )
 
 _LIGHTNING_NAMES = {
@@ -116,18 +116,7 @@ LIGHTNING = {
     for package in ("lightning.pytorch", "pytorch_lightning")
 }
 
-TORCHTITAN = Internals(
-    "perdure.torchtitan",
-    "torchtitan",
-    {
-        "torchtitan.components.checkpoint": members(
-            "CheckpointManager", "_create_checkpoint_id _find_load_step _should_save folder interval"
-        )
-    },
-    _USE_TESTED,
-)
-
-REQUIRED = (CHECKPOINTS, DDP_BUCKETS, HUGGINGFACE, *LIGHTNING.values(), TORCHTITAN)
+REQUIRED = (CHECKPOINTS, DDP_BUCKETS, HUGGINGFACE, *LIGHTNING.values())
 
 _CACHES = Internals(
     "the reset of global caches",
@@ -242,7 +231,9 @@ OPTIONAL_INTERNALS = (
     *("_get_allowed_globals", "_is_current_rank_part_of_mesh", "_pg_registry", "_sym_get_coordinate"),
     *("_release_process_group_references", "_unregister_all_process_groups"),
     *("_MOE_LAYER_WISE_LOGGING_TRACKER", "_results_queue", "_fsdp_flattened", "_is_in_bad_fork"),
-    # A local function's name and a marker, which no module has as an attribute.
-    *("_distributed_excepthook", "_torchdynamo_disable"),
+    # Without it, the checkpoints of `torch.save` in a restarted unmodified script are not guarded.
+    "_open_zipfile_writer",
+    # Names of functions that are only sought in stacks or closures, and a marker.
+    *("_distributed_excepthook", "_init_optim_state", "_torchdynamo_disable"),
 )
 """Private names that are not checked here. Any module may have such a tuple for its own names."""

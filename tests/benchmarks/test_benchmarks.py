@@ -18,6 +18,7 @@ SCRIPTS = [
     "restart.py",
     "overhead.py",
     "monitoring.py",
+    "observation.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",

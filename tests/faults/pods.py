@@ -105,6 +105,13 @@ class Cluster:
         self.pods = []
         self._network = Network(*(f"p{number}" for number in range(pods)))
 
+    def use_bucket(self, s3):
+        """Replace the manifest's bucket by that of the `s3` fixture, whose endpoint each pod gets on its loopback."""
+        container = self.workload.container
+        container["command"] = [word.replace("s3://my-bucket", s3.url) for word in container["command"]]
+        for name in self._network.names:
+            s3.proxy.listen_in(f"/run/netns/{self._network.space(name)}")
+
     def start(self, index):
         workload, space = self.workload, f"p{len(self.pods)}"
         host, folder = f"{workload.name}-{index}", self.folder / space
@@ -114,12 +121,14 @@ class Cluster:
         self._hosts.write_text("".join(["127.0.0.1 localhost\n", *self._records.values()]))
         given = {each["name"]: self._value(each, index) for each in workload.container["env"]}
         command = [re.sub(r"\$\((\w+)\)", lambda found: given[found[1]], w) for w in workload.container["command"]]
-        (claim,) = [volume["name"] for volume in workload.pod["volumes"] if "persistentVolumeClaim" in volume]
-        (mount,) = [each["mountPath"] for each in workload.container["volumeMounts"] if each["name"] == claim]
+        (disk,) = [each for each in workload.pod["volumes"] if each.get("emptyDir") != {"medium": "Memory"}]
+        (mount,) = [each["mountPath"] for each in workload.container["volumeMounts"] if each["name"] == disk["name"]]
+        volume = self.volume if "persistentVolumeClaim" in disk else folder / "disk"
+        volume.mkdir(exist_ok=True)
         cpus = sorted(os.sched_getaffinity(0))  # one CPU per pod, so that `auto` means one rank
         isolate = ["taskset", "-c", str(cpus[index % len(cpus)]), *self._network.prefix(space)]
         isolate += ["unshare", "--uts", "--pid", "--mount-proc", "--kill-child"]
-        enter = ["sh", "-c", ENTER, "sh", host, str(self._hosts), str(self.volume), mount]
+        enter = ["sh", "-c", ENTER, "sh", host, str(self._hosts), str(volume), mount]
         image = {
             name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM", "PET_"))
         }

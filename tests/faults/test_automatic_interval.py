@@ -54,3 +54,64 @@ def test_a_dead_process_costs_at_most_one_finished_step(launch, tmp_path, kind, 
     assert lost_steps(job)[-1] == 0, "the rescue completes the checkpoint whose copy was under way"
     assert job.events("overlapped")
     assert 8 in [each["step"] for each in job.log("checkpoint")]
+
+
+STANDBY = """
+import math, torch, torch.distributed as dist, rescue_kit
+from trainer_kit import emit, set_flag
+from perdure.checkpoint_io.saving import cadence, overlap
+
+overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: OVERLAPS
+cadence.MIN_SAVES, cadence.standby_interval = 1, lambda *_, **__: (1000, "a test")
+FAULTS = [("forward", "kill", 1), ("updated", "kill", 0), ("forward", "raise", 0), ("forward", "kill", 0)]
+
+def strike(round, place):
+    where, how, rank = FAULTS[round.index]
+    if where == place:
+        set_flag(f"there-{round.index}-{round.rank}")
+        if rank == round.rank:
+            wait_flag(f"there-{round.index}-{1 - rank}", round)
+            rescue_kit.strike(round, how)
+
+@perdure.resilient
+def train(round):
+    dist.init_process_group("gloo")
+    training, saver = rescue_kit.Training(round, "fsdp", torch.device("cpu")), round.checkpointer
+    loop = round.steps(**{name: each for name, each in training.state.items() if name not in ("perdure", "loader")},
+                       data=training.state["loader"])
+    emit("resumed", round, step=loop.step)
+    kept = 0
+    for step, _ in loop:
+        saver._overlap.finish()
+        steps = [] if saver._unfinished() else [each.step for each in list(saver._standbys._kept)]
+        is_kept = torch.tensor(int(step - 1 in steps))
+        dist.all_reduce(is_kept, dist.ReduceOp.MIN)
+        kept += int(is_kept)
+        loss = training.forward()
+        if kept == 4 and round.index < len(FAULTS):
+            strike(round, "forward")
+        loss.backward()
+        training.update()
+        if kept == 4 and round.index < len(FAULTS):
+            strike(round, "updated")
+        emit("updated", round, step=step)
+        if kept == 4 and round.index == len(FAULTS):
+            break
+    digest, reference = training.digest(), rescue_kit.Training(round, "fsdp", torch.device("cpu"))
+    for _ in range(loop.step):
+        reference.forward().backward()
+        reference.update()
+    emit("finished", round, digest=digest, reference=reference.digest())
+
+train()
+"""
+
+
+@pytest.mark.parametrize("overlaps", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_a_step_that_was_only_staged_survives_the_death_of_its_process(launch, tmp_path, overlaps):
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": "auto"}
+    job = launch(f"OVERLAPS = {overlaps}{STANDBY}", nproc=2, save=tmp_path / "save", **local)
+    assert_same_bits(job)
+    lost = lost_steps(job)
+    assert lost[0] == lost[2] == lost[3] == 0
+    assert lost[1] <= 1

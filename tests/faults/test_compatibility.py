@@ -61,12 +61,12 @@ def test_a_reset_that_fails_when_a_round_begins_replaces_the_process(launch):
 
 def test_the_doctor_finds_these_problems_and_no_others(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(f"import sys\n{OTHER_TORCH}")
-    (tmp_path / "torchtitan" / "components").mkdir(parents=True)
-    (tmp_path / "torchtitan" / "__init__.py").write_text("raise AssertionError('slow to import')")
-    (tmp_path / "torchtitan" / "components" / "checkpoint.py").write_text("_create_checkpoint_id = _should_save = 1")
+    (tmp_path / "accelerate").mkdir()
+    (tmp_path / "accelerate" / "__init__.py").write_text("raise AssertionError('slow to import')")
+    (tmp_path / "accelerate" / "state.py").write_text("AcceleratorState = GradientState = 1")
     found = [text for text in torch_problems({**os.environ, "PYTHONPATH": str(tmp_path)}) if "Python" not in text]
     assert len(found) == 3, found
-    assert "lacks torchtitan.components.checkpoint.CheckpointManager._find_load_step. " in str(found)
+    assert "lacks accelerate.state.AcceleratorState._reset_state; " in str(found)
     assert "_create_c10d_store" in str(found)
     assert "2.7.99" in str(found)
 

@@ -84,6 +84,7 @@ class Script:
         usual = {"soft_timeout": 60, "hard_timeout": 90, "completion_timeout": 90, "barrier_timeout": 120}
         usual |= {"termination_grace_time": 60}
         usual |= {"save": self.folder / "saved", "save_interval": 3, "async_save": False} if save else {}
+        usual |= {"save": save} if isinstance(save, str) else {}
         env = {**self.env, "SCRIPT_FAULTS": json.dumps(faults), "SCRIPT_DIRECTORY": str(self.work)}
         job = self.launch("", command=self.command, nproc=self.ranks, env=env, torch=True, **usual | settings)
         assert job.wait_end(DEADLINE_S) == code, job.output()[-9000:]
@@ -147,6 +148,17 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     run.run_job({"end 0": "raise 0"})
     assert run.first_steps() == [stopped + 1], "neither the stop nor the fault after the training repeats a step"
     assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("framework", ["huggingface", "lightning"])
+def test_the_checkpoints_can_be_in_a_bucket(s3, script, framework, tmp_path):
+    run = script(framework, 1)
+    run.env["PERDURE_SIGNING_KEY"] = "the signing key of this test"
+    run.run_job({"step 5": "raise 0"}, save=s3.url, exit_interval=8)
+    run.run_job({}, save=s3.url)
+    assert run.digests() == run.run_alone()
+    assert (run.first_steps(), list(tmp_path.rglob("s3:*"))) == ([1, 5], [])
+    assert s3.keys("iter_0000008/manifest.json")
 
 
 @pytest.mark.parametrize("framework", MODULES)
@@ -262,7 +274,7 @@ def test_a_state_that_one_rank_cannot_save_falls_back_to_the_frameworks_checkpoi
     run = script("lightning", sparse=True, resumes=False)
     job = run.run_job({"step 13": "raise 1"})
     assert "restarts use the checkpoints of Lightning" in job.output()
-    assert (run.last_step(), run.first_steps()) == (20, [1, 11])
+    assert (run.last_step(), run.first_steps()) == (20, [1, 13])
     assert not list((run.folder / "saved").glob("iter_*"))
 
 

@@ -10,6 +10,7 @@ from perdure.protocol.exit_codes import ExitCode
 from .pods import Cluster, load
 
 MANIFESTS = ("indexed-job.yaml", "kubeflow-trainer.yaml")
+WITH_BUCKET = "indexed-job-bucket.yaml"
 
 MODEL = """
 import hashlib
@@ -142,7 +143,22 @@ def test_evicting_and_replacing_each_pod_changes_no_bit(deploy, manifest):
     assert_ends_as_without_faults(cluster, first, second)
 
 
-@pytest.mark.parametrize("manifest", MANIFESTS)
+def test_a_bucket_outlives_all_pods_and_their_disks(s3, deploy, monkeypatch):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME")
+    cluster = deploy(WITH_BUCKET)
+    cluster.use_bucket(s3)
+    pods = [cluster.start(0), cluster.start(1)]
+    cluster.wait_for(lambda: s3.keys("train/latest_checkpointed_iteration.txt"), "a commit")
+    for pod in pods:
+        pod.signal(signal.SIGKILL)
+    for pod in pods:
+        cluster.wait_exit(pod)
+    pods = [cluster.start(0), cluster.start(1)]
+    assert trains(cluster, pods[0], 1)[0] >= 100
+    assert_ends_as_without_faults(cluster, *pods)
+
+
+@pytest.mark.parametrize("manifest", [*MANIFESTS, WITH_BUCKET])
 def test_a_manifest_replaces_pods_only_if_that_can_help(manifest):
     workload = load(manifest)
     retried = {"RESUME_TO_DISAMBIGUATE", "INTERNAL", "REQUEUE", "WORLD_TOO_SMALL", "NOT_FORMED", "CONTROLLER_LOST"}

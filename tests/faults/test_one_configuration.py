@@ -35,6 +35,7 @@ SET: dict[str, Any] = {
     "safety_factor": 4,
     "ft_state_dir": "learned",
     "output_timeout": 65.0,
+    "observe_script": False,
     "heartbeat_interval": 0.5,
     "heartbeat_timeout": 8.0,
     "barrier_timeout": 51.0,

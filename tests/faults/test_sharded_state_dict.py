@@ -158,6 +158,10 @@ theirs, *ours = (read_back(path, trust=True) for path in sys.argv[1:])
 tensors = {key: each for key, each in theirs.items() if torch.is_tensor(each)}
 assert tensors["decoder.layers.mlp.linear_fc1.weight"].shape == (2, 1024, 128)
 assert all(torch.equal(each[key], tensors[key]) for each in ours for key in tensors)
+from safetensors.torch import load_file
+weights = {key: each for key, each in tensors.items() if not key.startswith("optimizer.")}
+for name in ("theirs", "ours"):
+    torch.testing.assert_close(load_file(f"export-{name}/model.safetensors"), weights, rtol=0, atol=0)
 """
 
 
@@ -186,6 +190,10 @@ def test_layouts_and_both_directions(launch, tmp_path):
 
     assert perdure("checkpoints", "copy", "--save", "ours", "--step", "4", "copy").returncode == 0
     folders = ("theirs/iter_0000003", "ours/iter_0000003", "copy/iter_0000004")
+    for source, name in zip(folders[:2], ("theirs", "ours"), strict=True):
+        words = ["checkpoints", "export", "--trust", "--save", source, f"export-{name}"]
+        exported = run_warm([sys.executable, "-m", "perdure", *words], cwd=tmp_path)
+        assert exported.returncode == 0, exported.stderr
     compared = run_warm([sys.executable, "-c", COMPARE, *folders], cwd=tmp_path)
     assert compared.returncode == 0, compared.stderr
     assert perdure("checkpoints", "verify", "--save", "copy").returncode == 0

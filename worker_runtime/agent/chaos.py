@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from ...protocol.control.chaos import TRAINER_FAULTS, ChaosKind, PlannedFault
+from ...protocol.host.urls import is_store_url
 from ...protocol.log_events.faults import ChaosEvent
 from ...protocol.messages.agent_rank import InjectInRank
 from ...protocol.messages.codec import encode_rank
@@ -140,7 +141,10 @@ def flip_bit(settings: Settings, node: str, draw: int) -> str:
     Call this in a thread, because the file system may hang. Raises `InjectionError`.
     """
     local = settings.non_persistent_local_ckpt_dir
-    directories = [Path(directory) for directory in (settings.save, f"{local}/{node}" if local else None) if directory]
+    save = None if is_store_url(settings.save or "") else settings.save
+    if save is None and local is None and settings.save is not None:
+        raise InjectionError("bits are flipped only in directories, not in an object store")
+    directories = [Path(directory) for directory in (save, f"{local}/{node}" if local else None) if directory]
     checkpoints = [
         save for directory in directories for save in directory.glob("iter_*") if not UNUSED.search(save.name)
     ]

@@ -8,6 +8,7 @@ ranks that a signal has stopped, because that is the only sign of a frozen scrip
 import time
 from collections.abc import Mapping
 
+import msgspec
 import trio
 
 from ...protocol.config.knobs import MAX_SECTIONS
@@ -20,19 +21,22 @@ from ..shared.beat_page import (
     W_FIRST_PING,
     W_FIRST_STEP,
     W_HEARTBEATS,
+    W_LOADING,
+    W_OBSERVED_ROUND,
     W_PING,
-    W_ROUND,
     W_STEP,
     W_STEP_SECTIONS,
     W_STRIDE,
     BeatPage,
     BeatReading,
+    round_of,
 )
 from ..shared.step_times import section_seconds
 from .context import AgentContext
 from .processes.rank_process import RankProcess
 
 INTERVAL_S = 1.0
+EVALUATION_S = 10.0
 STOPPED_CHECKS = 5
 """A rank is reported after it was found stopped in this many consecutive checks, and again after as many more."""
 
@@ -43,6 +47,7 @@ class ProgressReporter:
     def __init__(self, context: AgentContext, processes: Mapping[Slot, RankProcess]) -> None:
         self._context, self._processes = context, processes
         self._reports = False
+        self._loading = 0
         self._last = (NO_ROUND, -1)
         """The round and step of the latest report that a rank's fault or exit from the round has caused."""
         self._stopped: dict[Slot, int] = {}
@@ -53,7 +58,7 @@ class ProgressReporter:
             await trio.sleep(INTERVAL_S)
             self._report_stopped()
             if self._is_reporter() and (pages := self._pages()):
-                self._context.link.send_unreliable(_progress(pages, is_last=False))
+                self._context.link.send_unreliable(self._with_evaluation(_progress(pages, is_last=False), pages))
             elif count := self._count():
                 self._context.link.send_unreliable(count)
 
@@ -64,15 +69,24 @@ class ProgressReporter:
         ):
             return
         if pages := self._pages():
-            position = pages[0].words[W_ROUND], max(page.words[W_STEP] for page in pages)
+            position = round_of(pages[0].words), max(page.words[W_STEP] for page in pages)
             if position != self._last:
                 self._last = position
                 self._context.link.send_unreliable(_progress(pages, is_last=True))
 
+    def _with_evaluation(self, progress: RoundProgress, pages: list[BeatPage]) -> RoundProgress:
+        """Report an unmodified script that loads batches long after its last step as evaluating, not as stalled."""
+        before, self._loading = self._loading, sum(page.words[W_LOADING] for page in pages)
+        if pages[0].words[W_OBSERVED_ROUND] and before != self._loading and progress.age_s > EVALUATION_S:
+            return msgspec.structs.replace(progress, activity=progress.activity or "evaluation")
+        return progress
+
     def _is_reporter(self) -> bool:
         directive = self._context.machine.job.directive
         if directive.phase is Phase.RUN:  # other directives have no group rank
-            self._reports = bool(directive.seats) and directive.group_rank in (0, directive.group_world_size - 1)
+            # The nodes of an unmodified script may number its steps differently, if only rank 0 reads the checkpoint.
+            last = 0 if self._context.machine.table.plain else directive.group_world_size - 1
+            self._reports = bool(directive.seats) and directive.group_rank in (0, last)
         return self._reports
 
     def _running(self) -> dict[Slot, RankProcess]:
@@ -110,7 +124,7 @@ class ProgressReporter:
         """Return the pages of the ranks that have pinged in the current round."""
         directive = self._context.machine.job.directive
         pages = (process.beats for process in self._processes.values() if not process.finished)
-        return [page for page in pages if page.words[W_ROUND] == directive.round and page.words[W_FIRST_PING]]
+        return [page for page in pages if round_of(page.words) == directive.round and page.words[W_FIRST_PING]]
 
 
 def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:

@@ -26,6 +26,7 @@ class RankEnvironment:
         # As under torchrun: several processes on a machine would each use all of its cores.
         threads = {"OMP_NUM_THREADS": "1"} if options.slots > 1 else {}
         ours = {"PERDURE_TOKEN": token, "PERDURE_JOB": options.job, "PERDURE_NODE": options.node}
+        ours["PERDURE_RUN_DIR"] = str(options.run_dir)
         self._common = {**threads, **options.environ, **ours}
         self._announced: dict[str, str] = {}
         self.is_scripts_save = False

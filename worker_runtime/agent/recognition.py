@@ -35,7 +35,7 @@ _IMPORT = re.compile(
     r"|import[ \t]+(?P<whole>[^\n#;]+))",
     re.MULTILINE,
 )
-_ADAPTERS = r"(?:integrations\.)?(?:megatron|(?:nvrx\.)?inprocess)\b"
+_ADAPTERS = r"(?:integrations\.)?(?:attach|megatron|(?:nvrx\.)?inprocess)\b"
 _ADAPTER = re.compile(
     rf"^[ \t]*(?:(?:import|from)[ \t]+)?perdure\.{_ADAPTERS}"
     rf"|(?:^|;)[ \t]*import[ \t](?:[\w. \t]+,)*[ \t]*perdure\.{_ADAPTERS}"
@@ -45,6 +45,25 @@ _ADAPTER = re.compile(
 """A use of an adapter that makes the script resilient. Even a conditional one counts, because the script's settings
 must precede the first round."""
 _NEEDS_US = re.compile(r"^Requires-Dist: perdure\b", re.MULTILINE)
+_TRAINS_WITH = {
+    "megatron": r"^[ \t]*(?:import|from) megatron\.(?:bridge|training)\b",
+    "torchtitan": r"^[ \t]*(?:(?:import|from) )?torchtitan\.train",
+    "lightning": r"(?s)\A(?=.*?(?:Trainer|LightningCLI)\b).*?^[ \t]*(?:import|from) (?:pytorch_)?lightning\b",
+    "huggingface": r"\Atrl\.scripts\.|\b(?:transformers|trl)\.\w*Trainer\b"
+    r"|^[ \t]*from (?:\w*transformers|trl)\b[.\w]* import (?:\([^)]*|[^\n]*)Trainer\b",
+}
+"""What a source file, or the name after `-m`, contains if it trains with a framework."""
+
+
+def framework_in(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> str:
+    """Return the framework with which the Python program in `command` seems to train, or an empty string."""
+    found: list[str] = []
+
+    def uses_framework(source: str) -> bool:
+        found.extend(name for name, pattern in _TRAINS_WITH.items() if re.search(pattern, source, re.MULTILINE))
+        return bool(found)
+
+    return found[0] if _names_resilient(_Search(uses_framework), list(command), [cwd], environ) else ""
 
 
 def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> bool:

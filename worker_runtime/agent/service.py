@@ -71,6 +71,7 @@ from .options import FORWARDED, AgentOptions
 from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
 from .progress_reports import ProgressReporter
+from .script_watch import ScriptWatch
 from .supervisor import RankSupervisor
 
 DELIVERY_S = 2.0
@@ -140,6 +141,7 @@ class Agent:
         self._ranks = RankSupervisor(self._context, self._token)
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
         self._progress = ProgressReporter(self._context, self._ranks.processes)
+        self._script = ScriptWatch(self._context, self._ranks.processes)
         self._controllers = ControllerHost(self._context)
         self._depot = DaemonLink(
             self._ranks.environment.base,
@@ -176,6 +178,7 @@ class Agent:
                 nursery.start_soon(self._heartbeats.send_heartbeats)
                 nursery.start_soon(self._heartbeats.sample_pages)
                 nursery.start_soon(self._progress.run)
+                nursery.start_soon(self._script.run)
                 if not self._leaving.is_set():
                     self._do(self._machine.start(time.monotonic()))
                 await self._leaving.wait()
@@ -316,6 +319,7 @@ class Agent:
         self._controllers.job_ended |= directive.phase is Phase.END
         self._do(self._machine.directed(incarnation, directive, time.monotonic()))
         self._depot.adopt_orders()
+        self._script.follow(self._machine.directive)
         for process in list(self._ranks.processes.values()) if directive.phase is Phase.ABORT else ():
             self._ranks.report_if_dying(process)
         settings = self._machine.job.settings

@@ -10,7 +10,12 @@ import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
-from ...protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import (
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -23,12 +28,14 @@ from ...protocol.messages.agent_rank import (
     Ready,
     Returned,
     Signalled,
+    Unwinding,
 )
 from ...protocol.messages.codec import BadMessage, decode_from_rank, encode_rank
-from ...protocol.messages.controller_agent import ExitRecord, Phase
+from ...protocol.messages.controller_agent import Delivered, ExitRecord, Phase
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
+from ...protocol.reports.observation import OBSERVED, ResumeEvidence
 from ...protocol.reports.position import Position
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
@@ -60,6 +67,7 @@ from .processes.rank_process import (
 )
 from .processes.tree import open_process
 from .rank_environment import RankEnvironment
+from .script_watch import training_span
 
 GIVE_WAY_S = 0.05
 """The delay before a new hot spare is started while a round is running."""
@@ -147,6 +155,8 @@ class RankSupervisor:
                     await self._give_way()
                 variables = early.for_process(machine.slots[action.slot], machine.job.terms, context.options.slots)
                 variables = action.environ or variables
+                if action.environ and machine.job.settings.observe_script:
+                    variables = {**variables, OBSERVED: msgspec.json.encode(machine.job.directive.spans).decode()}
                 attempt = int(variables.get("PERDURE_ROUND", max(machine.job.directive.round, 0)))
                 log.assign(attempt, int(variables.get("RANK", index)))
                 await log.create_directory()
@@ -314,7 +324,7 @@ class RankSupervisor:
                 self._handle_message(process, message)
         return False
 
-    def _handle_message(self, process: RankProcess, message: FromRank) -> None:
+    def _handle_message(self, process: RankProcess, message: FromRank) -> None:  # noqa: C901 - a case per message
         context, machine = self._context, self._machine
         match message:
             case Located():
@@ -325,8 +335,17 @@ class RankSupervisor:
                 self.forks.importing(process.slot, process.generation, message)
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
-            case StepFaultReport() | RestartRequest() | ScriptSettings() | FrameworkCheckpoint():
+            case (
+                StepFaultReport()
+                | RestartRequest()
+                | ScriptSettings()
+                | FrameworkCheckpoint()
+                | OwnCheckpointsDeclared()
+                | ResumeEvidence()
+            ):
                 self._deliver(message)
+            case Unwinding():
+                machine.note_unwinding(process.slot, process.generation, message.fault)
             case Signalled():
                 if not machine.table.kill_reason(process.slot, process.generation):
                     context.do(machine.signalled(message.number, process.slot, time.monotonic()))
@@ -351,7 +370,7 @@ class RankSupervisor:
             self.forks.on_step(process.slot, process.generation)
         return step
 
-    def _deliver(self, message: StepFaultReport | RestartRequest | ScriptSettings | FrameworkCheckpoint) -> None:
+    def _deliver(self, message: Delivered) -> None:
         """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
         if message != self._script_settings:
             self._context.link.deliver(message)
@@ -384,7 +403,12 @@ class RankSupervisor:
         step = self._read_progress(process)
         if process.forked and code in CRASH_CODES:
             self.forks.on_fork_failed(process.slot, process.generation)
+        local = self._machine.table.find(process.slot, process.generation)
+        if local is not None and local.state.plain and self._machine.job.settings.observe_script:
+            self._context.link.deliver(training_span(process, local.state.round))
         self._context.do(self._machine.exited(process.slot, process.generation, record, step, time.monotonic()))
+        if local is not None and local.unwinding is not None and local.state.fault is local.unwinding:
+            log.record(local.unwinding)
         try:
             if process.staged.writer:
                 await self._keep_writer(process)

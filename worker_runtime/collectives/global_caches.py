@@ -26,8 +26,10 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, ClassVar, cast
 
+from ...checkpoint_io.deepspeed_engines import ENGINE_MODULE
 from ...protocol.host.versions import numbers
 from ...protocol.patching.patches import Patches
+from .deepspeed_state import destroy_engines, reset_module_numbers, reset_parameter_numbers
 from .teardown import release
 
 Note = Callable[[str, str], None]
@@ -226,6 +228,9 @@ CACHES = (
         _called("destroy_rerun_state_machine"),
     ),
     GlobalCache("userbuffers of Transformer Engine", "transformer_engine.pytorch.module.base", _called("destroy_ub")),
+    GlobalCache("DeepSpeed's engines", ENGINE_MODULE, destroy_engines),
+    GlobalCache("ZeRO's parameter numbers", "deepspeed.runtime.zero.partition_parameters", reset_parameter_numbers),
+    GlobalCache("ZeRO's module numbers", "deepspeed.runtime.zero.parameter_offload", reset_module_numbers),
     GlobalCache("DeepSpeed's groups", "deepspeed.utils.groups", _forget_deepspeed_groups),
     GlobalCache("DeepSpeed's backend", "deepspeed.comm.comm", _set(None, "cdb")),
     GlobalCache("the state of accelerate", "accelerate.state", _called("AcceleratorState._reset_state", True)),

@@ -20,7 +20,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from types import ModuleType
@@ -134,8 +134,8 @@ class TorchHooks:
                 return original(*args, **kwargs)
             with connections.opening():
                 made = original(*args, **kwargs)
-            if PIPELINE.search(str(kwargs.get("group_desc") or "")) and len(args) > 1 and isinstance(args[1], int):
-                self._note_stage(args[1])
+            if (stage := pipeline_stage(args, kwargs)) is not None:
+                self._note_stage(stage)
             note_group(_group_in(made))
             if timeout_s := check_nccl_group(made, self._hard_s):
                 self._note_nccl(timeout_s)
@@ -170,6 +170,12 @@ class TorchHooks:
                 return store
 
         return create
+
+
+def pipeline_stage(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
+    """Return this rank's pipeline stage from the arguments of `_new_process_group_helper`; None for another group."""
+    is_pipeline = PIPELINE.search(str(kwargs.get("group_desc") or ""))
+    return args[1] if is_pipeline and len(args) > 1 and isinstance(args[1], int) else None
 
 
 def _group_in(made: Any) -> Any:

@@ -108,8 +108,13 @@ def _collect_stale() -> None:
     _stale[:] = filter(None, _stale)
     if len(_stale) > STALE_LIMIT:
         del _stale[:-1]  # groups that the trainer keeps must not cause a collection in every round
-        bounded(gc.collect, DESTROY_LIMIT_S, "garbage collection", LostWaits().end)
+        collect_garbage()
     _stale.append(weakref.WeakSet())
+
+
+def collect_garbage() -> None:
+    """Run a full garbage collection. It may free process groups, whose threads may be in a lost wait."""
+    bounded(gc.collect, DESTROY_LIMIT_S, "garbage collection", LostWaits().end)
 
 
 _releasing: list[threading.Thread] = []

@@ -155,9 +155,11 @@ class Checkpoints:
         if self._checkpointer is not None:
             self._checkpointer.before_update()
 
-    def report_pending(self) -> None:
+    def report_pending(self, *, has_raised: bool) -> None:
         """Report the staged checkpoints after a fault, so that the controller can wait for them."""
         if self._checkpointer is not None:
+            if has_raised:  # the state may be the cause
+                self._checkpointer.drop_standbys()
             self._checkpointer.report_pending()
 
     def can_be_last(self, step: int) -> bool:

@@ -22,6 +22,7 @@ from ..collectives.abort import Hook
 from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
+from ..identity import same_run
 from ..shared import beat_page as beats
 from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
@@ -30,6 +31,7 @@ from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .initial_random import InitialRandom
 from .interrupt import FunctionCall
+from .observer import process as observer
 from .process_hooks import set_current_round
 from .results import Results
 from .round import Round, end_round, scope_of
@@ -202,6 +204,7 @@ class _SupervisedCall:
     """One call of a decorated function under an agent."""
 
     def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
+        observer.stop()
         self._exit_watch = supervised.exit_watch
         self._around = RankRuntime(supervised, hooks)
         self._page = self._around.page
@@ -238,6 +241,7 @@ class _SupervisedCall:
                 around.torch.remove()
                 around.waits.remove()
                 around.caches.unwatch()
+                around.leaks.unwatch()
 
     def _rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._around.first_ready()
@@ -267,6 +271,7 @@ class _SupervisedCall:
 
     def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
         with scope_of(round) as scope:
+            scope.enter_context(same_run(enter, self._link.warn_once))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept, scope.keep_random = self._kept, self._random.keep

@@ -13,16 +13,18 @@ This module imports neither torch nor NumPy, and the file holds no pickle.
 """
 
 import json
-import os
 import random
 import sys
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from ...checkpoint_io.host_random import host_streams, libraries, set_host_streams, state_tensor
+from ...checkpoint_io.restore.outages import patiently
+from ...checkpoint_io.storage.client import StoreError
+from ...checkpoint_io.storage.location import Location, location_of, write_own_file
 from ...protocol.messages.agent_rank import Enter
 from ...protocol.patching.patches import Patches
 from ..collectives.devices import devices_with_context
@@ -94,6 +96,8 @@ class InitialRandom:
         drawn = {name for name in ("python", "numpy") if now.get(name) != self._used.get(name)}
         if enter.resume is None or self._seeded >= {"torch", *drawn}:  # torch's seed also covers the GPUs
             return
+        if isinstance(error, StoreError) and self._is_confirmed_by_store(enter):
+            return
         if isinstance(error, OSError) and not isinstance(error, PermissionError):
             raise error  # the storage may recover for the next round
         reason = (
@@ -102,6 +106,16 @@ class InitialRandom:
             "same seeds as then"
         )
         raise StateMismatch(enter.resume.save, [reason])
+
+    def _is_confirmed_by_store(self, enter: Enter) -> bool:
+        """Wait for an object store that was unavailable. Return whether the round has used the right generators."""
+        if (path := _path(enter)) is not None:
+            with suppress(OSError):
+                patiently(path.read_bytes, enter.settings.save_timeout)
+        earlier, stored = self._error, self._read(enter)
+        if stored is not None and stored["generators"] != self._used:
+            self._error = earlier  # so that the next round reads the file again
+        return self._error is None
 
     def _log_other_seed(self) -> None:
         own, used = (_seed_of(each.get("torch", [])) for each in (self._own, self._used))
@@ -135,17 +149,13 @@ class InitialRandom:
             return True
         stored = {"format": FORMAT, "attempt": enter.epoch, "kept": kept, "generators": self._used}
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            with open(path.with_suffix(".new"), "w") as file:
-                print(json.dumps(stored | {"checksum": _checksum(self._used)}), file=file, flush=True)
-                os.fsync(file)
-            os.replace(file.name, path)
+            write_own_file(path, json.dumps(stored | {"checksum": _checksum(self._used)}).encode() + b"\n")
         except OSError as error:
             self._warn_of(error, path)
             return False
         return True
 
-    def _warn_of(self, error: Exception, path: Path) -> None:
+    def _warn_of(self, error: Exception, path: Location) -> None:
         self._warn(
             f"cannot use {path.parent} ({_reason(error)}), so a new process may enter the training function with other "
             "random numbers: seed the generators inside the function"
@@ -165,9 +175,9 @@ def _seed_of(state: list[int]) -> int:
     return int.from_bytes(state[:8], sys.byteorder)
 
 
-def _path(enter: Enter) -> Path | None:
+def _path(enter: Enter) -> Location | None:
     save = enter.settings.save
-    return None if save is None else Path(save, DIRECTORY, f"function{enter.function}-rank{enter.rank}.json")
+    return None if save is None else location_of(save) / DIRECTORY / f"function{enter.function}-rank{enter.rank}.json"
 
 
 def _generators() -> Generators:

@@ -15,7 +15,9 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import cast
 
+from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.host.text import shortened, size
+from ...protocol.host.urls import is_store_url
 
 LIMIT_S = 60.0
 """The longest that the checks may take."""
@@ -42,6 +44,8 @@ def check_restart(directory: str | None, needed_bytes: int, limit_s: float) -> t
 
 def unwritable(directory: str, needed_bytes: int) -> str:
     """Return why `directory` cannot take a checkpoint of `needed_bytes`, or an empty string."""
+    if is_store_url(directory):
+        return storage(location_of(directory)).check()
     try:
         os.makedirs(directory, exist_ok=True)
         with tempfile.TemporaryFile(dir=directory, prefix=".trash-", buffering=0) as file:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ...checkpoint_io.deepspeed_engines import ENGINE_MODULE
 from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReports
@@ -41,6 +42,7 @@ from ...protocol.messages.agent_rank import (
     TrainOn,
 )
 from ...protocol.names import NO_ROUND
+from ..collectives import deepspeed_state, leaks
 from ..collectives.abort import Hook, RoundAbort
 from ..collectives.compatibility import Compatibility
 from ..collectives.deadlines import StepDeadlines
@@ -51,7 +53,7 @@ from ..collectives.graphs import CapturedGraphs
 from ..collectives.health import HealthChecks
 from ..collectives.hooks import TorchHooks
 from ..collectives.store import Port, host_store
-from ..collectives.teardown import ProcessUnusable, destroy_groups, release_gpu_memory, run_finalize
+from ..collectives.teardown import ProcessUnusable, collect_garbage, destroy_groups, release_gpu_memory, run_finalize
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
 from ..rehearsal import PLAN_VARIABLE
@@ -102,9 +104,12 @@ class RankRuntime:
         self.caches = GlobalCaches.of_process(self.link.note)
         self.waits = Waits(self.page)
         watchers = {MESH_MODULE: self.caches.watch, LOADER_SIGNALS: self.loader_workers.watch}
+        self.leaks = leaks.RoundLeaks()
+        watchers[leaks.MODULES] = self.leaks.watch
         self._local_rank = int(supervised.slot.rpartition("/")[2])
         self._compatibility, self.graphs = Compatibility(self.link.warn_once), CapturedGraphs()
-        makers = {**self.waits.makers, **self.graphs.makers}
+        makers = {**self.waits.makers, **self.graphs.makers, leaks.OPTIMIZER: self.leaks.tracking}
+        makers[ENGINE_MODULE, "DeepSpeedEngine.__init__"] = deepspeed_state.tracking
         self.torch = TorchHooks(watchers, self.page.note_group, makers, self.page.note_stage, self._compatibility)
         self.checkpoints = Checkpoints(
             lambda report: self.link.send(SaveReports((report,))),
@@ -332,6 +337,7 @@ class RoundRun:
         self._abort.run()
         if self.fault is not None and not self.fault.peer_error:
             self._print_failure(self.fault)
+        self._around.leaks.end_round(self.enter.round)
         renew_workers(error)
         forget(error)
 
@@ -386,6 +392,7 @@ class RoundRun:
         timings: dict[str, float] = {}
         if call.wanted_at and self._left_at:
             timings["unwind"] = self._left_at - call.wanted_at
+        around.leaks.end_round(self.enter.round)
         self.value = None
         if self.exit is not None:
             renew_workers(self.exit)
@@ -395,8 +402,9 @@ class RoundRun:
         self._abort.run()
         timings["abort"] = self._abort.seconds
         if rescues:
-            around.checkpoints.report_pending()
-            self.rescuing.save(has_raised=self.fault is not None and not self.fault.peer_error)
+            has_raised = self.fault is not None and not self.fault.peer_error
+            around.checkpoints.report_pending(has_raised=has_raised)
+            self.rescuing.save(has_raised=has_raised)
         self.rescuing.release()
         around.checkpoints.end_round()
         self._connections.close()
@@ -420,6 +428,7 @@ class RoundRun:
             health.run_devices(devices, self._deadlines, around.link.warn_once, nvml=settings.gpu_health_check)
             if settings.empty_cuda_cache:
                 release_gpu_memory(devices, self._deadlines)
+            self._replace_if_leaking(devices)
             health.run_users()
             if fault is None or fault.peer_error:  # a flap must not hide the rank's own fault
                 health.run_links()
@@ -435,6 +444,12 @@ class RoundRun:
             swallowed=tuple(call.swallowed),
             timings=timings,
         )
+
+    def _replace_if_leaking(self, devices: list[int]) -> None:
+        if PLAN_VARIABLE in os.environ:
+            return  # a rehearsal reports the leak instead
+        if reason := self._around.leaks.find(devices, self.enter.local_world_size, collect_garbage):
+            self._deadlines.fail(reason)
 
     def end(self) -> None:
         """Finish a round that completed on all ranks. The process groups stay usable for the rest of the script."""

@@ -4,6 +4,7 @@ These patches lie beneath those of the integrations, and last as long as the pro
 """
 
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -97,8 +98,12 @@ class RehearsedFrameworks:
     def _patch_torchtitan(self, module: Any) -> None:
         def train(original: Any, trainer: Any) -> Any:
             names = ("model_parts", "optimizers", "lr_schedulers")
-            self.state = lambda: {name: getattr(trainer, name) for name in names}
-            trainer.job_config.checkpoint.load_step = -1
+            engine = getattr(trainer, "engine", trainer)  # since version 0.4
+            owners = engine, *[getattr(engine, "optim", engine)] * 2
+            self.state = lambda: {name: getattr(owner, name) for name, owner in zip(names, owners, strict=True)}
+            config = getattr(trainer, "job_config", None) or trainer.config
+            if options := getattr(config, "checkpoint", None) or config.checkpointer:
+                options.load_step = -1
             return original(trainer)
 
         def create_manager(original: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
@@ -106,9 +111,13 @@ class RehearsedFrameworks:
             if hasattr(manager, "folder"):
                 manager.folder = self._redirected(manager.folder)
 
-        PERMANENT.wrap(module.CheckpointManager, "__init__", create_manager)
+        home = sys.modules.get("torchtitan.training_engine") or sys.modules[module.Trainer.__module__]
+        PERMANENT.wrap(home.CheckpointManager, "__init__", create_manager)
         PERMANENT.wrap(module.Trainer, "train", train)
-        PERMANENT.wrap(module.Trainer, "forward_backward_step", self._record_batch)
+        if hasattr(home, "TrainingEngine"):
+            PERMANENT.wrap(home.TrainingEngine, "forward_backward", self._record_batch)
+        else:
+            PERMANENT.wrap(module.Trainer, "forward_backward_step", self._record_batch)
 
     def _patch_megatron(self, scheduler: str, module: Any) -> None:
         def train_step(original: Any, *args: Any, **kwargs: Any) -> Any:

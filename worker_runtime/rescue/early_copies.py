@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from ...checkpoint_io.restore.outages import patiently
 from ...checkpoint_io.restore.plan import StateMismatch
 from ...protocol.checkpoints import SaveId
 from ...protocol.messages.agent_rank import Enter
@@ -51,7 +52,7 @@ class EarlyCopies:
         if (resume := enter.resume) is not None:
             file = self._file(enter.rank % resume.world_size)
             try:
-                self._resumed = file.read().get(resume.save, [])
+                self._resumed = patiently(file.read, enter.settings.save_timeout).get(resume.save, [])
             except (OSError, ValueError) as error:
                 is_lasting = isinstance(error, PermissionError | ValueError)
                 if not is_lasting and enter.settings.inexact_data != "allow":

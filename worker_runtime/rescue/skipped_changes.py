@@ -16,6 +16,7 @@ from typing import Literal
 import msgspec
 
 from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.storage.location import Location, location_of, storage, write_own_file
 from ...protocol.checkpoints import SaveId
 
 DIRECTORY = ".perdure-changes"
@@ -62,7 +63,7 @@ class _Contents(msgspec.Struct):
     checkpoints: list[tuple[SaveId, list[Change]]]
 
 
-_unwritten: dict[Path, dict[SaveId, list[Change]]] = {}
+_unwritten: dict[Location, dict[SaveId, list[Change]]] = {}
 """What this process has yet to add to each file, because a write has failed. Later rounds read it from here."""
 
 
@@ -70,11 +71,11 @@ class ChangesFile:
     """The file of one rank. Its methods raise OSError, or ValueError if it is damaged."""
 
     def __init__(self, directory: str, function: int, rank: int) -> None:
-        self.path = Path(directory, DIRECTORY, f"function{function}-rank{rank}.json")
+        self.path = location_of(directory) / DIRECTORY / f"function{function}-rank{rank}.json"
 
     def read(self) -> dict[SaveId, list[Change]]:
         directory = self.path.parent
-        if directory.exists() and not (directory.is_dir() and os.access(directory, os.W_OK)):
+        if isinstance(directory, Path) and directory.exists() and not _is_writable(directory):
             raise PermissionError(f"{directory} is not a writable directory")  # so a saving run may have failed too
         return self._read_file() | _unwritten.get(self.path, {})
 
@@ -98,12 +99,7 @@ class ChangesFile:
         if self.path not in _unwritten:
             return
         listed = self._still_needed({save: changes for save, changes in self.read().items() if changes})
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        with open(self.path.with_suffix(".new"), "wb") as file:
-            file.write(msgspec.json.encode(_Contents(FORMAT, list(listed.items()))))
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(file.name, self.path)
+        write_own_file(self.path, msgspec.json.encode(_Contents(FORMAT, list(listed.items()))))
         del _unwritten[self.path]
 
     def _still_needed(self, listed: dict[SaveId, list[Change]]) -> dict[SaveId, list[Change]]:
@@ -112,8 +108,12 @@ class ChangesFile:
         if not older:
             return listed
         try:
-            names = {name.partition(".")[0] for name in os.listdir(self.path.parents[1])}
+            names = {name.partition(".")[0] for name in storage(self.path.parent.parent).names()}
         except OSError:
             return listed
         deleted = {save for save in older if committed_name(save.step) not in names}
         return {save: changes for save, changes in listed.items() if save not in deleted}
+
+
+def _is_writable(directory: Path) -> bool:
+    return directory.is_dir() and os.access(directory, os.W_OK)

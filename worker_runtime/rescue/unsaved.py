@@ -40,15 +40,16 @@ class PendingGradients:
 
     def exist(self, snapshot: Snapshot) -> bool:
         """Whether there are any that `snapshot` lacks. The state of `Round.steps` includes them."""
+        found = False
         for each in self._optimizers:
             gradients = each.gradients()
-            if each.has_stepped:  # after the block
+            if each.has_stepped:
                 each.has_stepped, each.used = False, _marks(gradients)
             elif not gradients:
                 each.used = None
-            elif _marks(gradients) != each.used and not are_zero(_unsaved(gradients, snapshot)):
-                return True
-        return False
+            elif not found:
+                found = _marks(gradients) != each.used and not are_zero(_unsaved(gradients, snapshot))
+        return found
 
     def close(self) -> None:
         self._hooks.close()
@@ -64,8 +65,8 @@ class _OptimizerWatch:
         self.has_stepped = True
 
     def gradients(self) -> list[Tensor]:
-        parameters = (each for group in self.optimizer.param_groups for each in group["params"])
-        return [gradient for each in parameters if (gradient := each.grad) is not None]
+        groups = self.optimizer.param_groups
+        return [gradient for group in groups for each in group["params"] if (gradient := each.grad) is not None]
 
 
 class _Identity(weakref.ref[Tensor]):

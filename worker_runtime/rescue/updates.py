@@ -22,6 +22,7 @@ from typing import Any, Protocol, cast
 import torch.distributed as dist
 
 from ...checkpoint_io.saving.handle import Saving
+from ...checkpoint_io.state.engines import EngineState
 from ...protocol.checkpoints import SaveId
 from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
@@ -173,6 +174,8 @@ class Updates:
         hooks = self._hooks
         self._snapshots.forget_modules()
         snapshot = self._take(state)
+        if any(isinstance(each, EngineState) for each in snapshot.wrappers.values()):
+            hooks.refuse("uses DeepSpeed, whose update needs all ranks")
         self._surveyed = modules_of(snapshot)
         self._gradients.watch(snapshot)
         if self._exchange is not None:
@@ -255,12 +258,12 @@ class Updates:
             self._gate_error = None
             self._hooks.call.unshield()
             return
-        self._gradients.note_update()
         if loops is None or is_assembled(step.state):
             self.record()
             self.finish()
             self._hooks.call.raise_if_wanted()
             return
+        self._gradients.note_update()  # at a boundary, `finish` does that
         self._await_device()
         step.is_inferred, step.weights = True, sample_trained(self._surveyed)
         step.obstacle = f"did not finish the code after the update of step {step.number}, which a resume would skip"

@@ -121,7 +121,8 @@ def host_bytes(snapshot: Snapshot) -> int:
 
 
 def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:
-    return [each.grad for each in tensors if isinstance(each, nn.Parameter) and each.grad is not None]
+    distinct = {id(each): each for each in tensors}.values()  # several entries of a state hold the same parameters
+    return [each.grad for each in distinct if isinstance(each, nn.Parameter) and each.grad is not None]
 
 
 def _hash(tensors: Sequence[Tensor]) -> int:

@@ -102,8 +102,12 @@ def maximum(numbers: list[int], device: torch.device) -> list[int]:
     if place()[1] == 1:
         return numbers
     device = collective_device(device)
-    if device.type == "cpu":  # gloo's all_gather takes one pass around the ring, its all_reduce takes two
-        return [max(column) for column in zip(*gather(numbers, device), strict=True)]
+    if device.type == "cpu":  # gloo's all_to_all takes one hop, and its all_reduce two passes around the ring
+        sent = torch.tensor(numbers * place()[1], device=device)
+        received = torch.empty_like(sent)
+        dist.all_to_all_single(received, sent)  # pyright: ignore[reportUnknownMemberType]
+        found = cast(list[int], received.tolist())  # pyright: ignore[reportUnknownMemberType]
+        return [max(found[column :: len(numbers)]) for column in range(len(numbers))]
     tensor = torch.tensor(numbers, device=device)
     dist.all_reduce(tensor, op=dist.ReduceOp.MAX)  # pyright: ignore[reportUnknownMemberType]
     return cast(list[int], tensor.tolist())  # pyright: ignore[reportUnknownMemberType]

@@ -9,7 +9,7 @@ different cache lines.
 
 There are no locks, because a rank that hung while holding one would block the agent. Instead:
 
-- The rank is the only writer while it runs, and the agent only reads.
+- The rank is the only writer while it runs, and the agent only reads, except for W_MAY_OVERWRITE.
 - Each word is written with one store, so the agent sees either its old or its new value.
 - A reading of several words is not atomic. Where that matters, the order of stores is chosen so that an intermediate
   state is harmless: a counter is written after its entry, and a half-moved section looks too recent, never overdue.
@@ -81,6 +81,13 @@ W_ENTERED = 33
 """When the round began, or 0 in an unmodified script."""
 W_BEFORE_RESTORE = 34
 """1 while the rank has not begun to read the checkpoint that its round resumes from."""
+W_OBSERVED_ROUND = 35
+"""The round plus 1, while an unmodified script is observed (`rank/observer/`). Its pings start no timeout."""
+W_OBSERVED_PID = 36
+W_TRAINS_SINCE = 37
+"""The Unix time of that script's first step."""
+W_MAY_OVERWRITE = 38
+"""1 once that script may overwrite the checkpoints of earlier rounds. The agent writes this word."""
 W_DYING = 40
 W_CODE = 41
 W_DEPTH = 48
@@ -203,6 +210,11 @@ class BeatReading(NamedTuple):
 def _nanoseconds(limit_s: float) -> int:
     """Convert a timeout to nanoseconds. Return 0 (no timeout) if it overflows 64 bits, at about 300 years."""
     return 0 if limit_s * 1e9 > STEP_MAX else int(limit_s * 1e9)
+
+
+def round_of(words: "memoryview[int]") -> int:
+    """Return the round that the page's steps belong to, or -1."""
+    return words[W_OBSERVED_ROUND] - 1 if words[W_OBSERVED_ROUND] else words[W_ROUND]
 
 
 def note_early_ping(words: "memoryview[int]", now: int) -> None:
@@ -400,7 +412,7 @@ class BeatPage:
             ping_ns=words[W_PING],
             auto_ns=words[W_AUTO],
             pause_until_ns=max(pause_until, words[W_RESUMED]),
-            round=words[W_ROUND],
+            round=round_of(words),
             sections=sections,
             left_ns=left_ns,
             uses_sections=bool(words[W_USED]),

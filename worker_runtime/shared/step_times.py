@@ -17,7 +17,6 @@ from .beat_page import (
     W_IN_SECTIONS,
     W_LOADING,
     W_PING,
-    W_ROUND,
     W_SPENT,
     W_SPENT_THEN,
     W_STAGE,
@@ -25,6 +24,7 @@ from .beat_page import (
     W_STEP_SECTION_END,
     W_STEP_SECTIONS,
     W_WAITED,
+    round_of,
 )
 
 SPENT = slice(W_SPENT, W_SPENT + SPENT_WORDS)
@@ -55,7 +55,7 @@ def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
         sections.pop()
     return StepTimes(
         index,
-        words[W_ROUND],
+        round_of(words),
         words[W_STEP] if words[W_PING] else words[W_STEP_SECTIONS],
         at=at // 1000,
         waited=then[W_WAITED - W_SPENT] // 1000,

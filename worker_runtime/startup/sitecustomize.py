@@ -3,7 +3,8 @@
 The interpreter runs this module before the script, because the agent prepends its directory to PYTHONPATH. The module
 removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
 `sys.meta_path`. The runtime reads the record and removes the finder at the first restart barrier. An unmodified script
-never reaches that barrier, so each of its imports is sent to the agent immediately.
+never reaches that barrier, so each of its imports is sent to the agent immediately. It is also observed
+(`observing.py`).
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
@@ -254,9 +255,17 @@ def _ignore_warning_signals() -> None:
             _signal.signal(number, _signal.SIG_IGN)
 
 
+def _observe() -> None:
+    path = os.path.join(os.path.dirname(__file__), "observing.py")
+    with open(path, "rb") as file:
+        exec(compile(file.read(), path, "exec"), {"__name__": "perdure.startup"})
+
+
 if os.environ.get("PERDURE_RANK_FD"):
     _ignore_warning_signals()
     try:
         _run_shadowed_sitecustomize()
     finally:
+        if "PERDURE_OBSERVED" in os.environ:
+            _observe()
         sys.meta_path.insert(0, ImportWatch())

@@ -9,7 +9,13 @@ from operator import index
 from ...protocol.config.bridge import map_bridge
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
-from ...protocol.control.script_requests import OPTIONAL_SAVE, FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ...protocol.control.script_requests import (
+    OPTIONAL_SAVE,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.codec import encode_rank
 from ..rank.supervision import NotSupervised, supervision
@@ -110,7 +116,26 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
         _send(FrameworkCheckpoint(index(step), round, index(nbytes), duration))
 
 
-def _send(message: ScriptSettings | RestartRequest | FrameworkCheckpoint) -> None:
+def declare_own_checkpoints(*, new_processes: bool = False) -> None:
+    """Declare that the trainer saves by itself at a stop, and calls `report_checkpoint`. Call this on one rank.
+
+    A stop without that checkpoint then ends the job with code 99 instead of 0. The declaration lasts for one round.
+
+    Args:
+        new_processes: Replace all processes at the next restart, for a trainer that keeps state in its process. This
+            has no effect if `respawn` is off.
+
+    Example:
+        ```python
+        if round.rank == 0:
+            perdure.declare_own_checkpoints(new_processes=True)
+        ```
+    """
+    with suppress(NotSupervised):
+        _send(OwnCheckpointsDeclared(int(os.environ.get("PERDURE_ROUND", 0)), new_processes))
+
+
+def _send(message: ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared) -> None:
     """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
     descriptor = supervision().socket_fd
     waiter = select.poll()

@@ -110,6 +110,7 @@ def _shared(job: JobState) -> Directive:
         else job.reason
     )
     ends = job.stop.request is not None
+    is_automatic = "auto" in (job.settings.save_interval, job.settings.non_persistent_save_interval)
     return msgspec.structs.replace(
         common,
         round=round.index,
@@ -139,11 +140,16 @@ def _shared(job: JobState) -> Directive:
         limits=round.limits if phase is Phase.RUN else None,
         doubted=round.validation.doubted_steps if phase is Phase.RUN else (),
         chaos=round.chaos if phase is Phase.RUN else (),
-        faults=job.fault_rate if phase is Phase.RUN and job.settings.save_interval == "auto" else NO_FAULTS,
+        faults=job.fault_rate if phase is Phase.RUN and is_automatic else NO_FAULTS,
         waiting=phase is Phase.RUN and round.activities.waiting,
         work=round.activities.work if phase is Phase.RUN else Activity.NONE,
         outside_is_set=phase is Phase.RUN and "rank_out_of_section_timeout" in job.sources,
         warm_up_is_set=phase is Phase.RUN and "section_warmup_timeout" in job.sources,
+        soft_is_set=phase is Phase.RUN and "soft_timeout" in job.sources,
+        inquiry=round.stall.inquiry if phase is Phase.RUN else 0,
+        logs_stacks=round.stall.shown if phase is Phase.RUN else (),
+        spans=job.script.spans if phase is Phase.RUN else (),
+        may_overwrite=round.restart.may_overwrite,
     )
 
 

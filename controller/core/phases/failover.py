@@ -5,7 +5,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
-from ..policies import chaos, hangs, script_requests, stopping
+from ..policies import chaos, hangs, script_requests, stalls, starting_over, stopping
 from ..saves import fault_rate, progress, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
@@ -92,6 +92,16 @@ def on_attached(job: JobState, event: Attached) -> None:
     links.attached(job, event)
 
 
+def _restart_waits_for_reports(job: JobState) -> None:
+    round = job.round
+    if round.hang.to_locate:
+        job.arm(Timer.LOCATE, hangs.LOCATE_S)
+    if round.stall.awaited:
+        job.arm(Timer.STALL, stalls.ANSWER_S)
+    if round.restart.overwrites and not round.restart.may_overwrite:
+        job.arm(Timer.OVERWRITE, starting_over.EVIDENCE_S)
+
+
 def _restart_timers(job: JobState) -> None:
     """Restart all running timers, because the new controller may be on another node's clock."""
     settings = job.settings
@@ -114,8 +124,8 @@ def _restart_timers(job: JobState) -> None:
         job.arm(*per_phase[job.phase])
     if job.phase is JobPhase.COMPLETING:
         running.arm_completion_timer(job)
-    if job.round.hang.to_locate and job.phase in IN_THE_FUNCTION:
-        job.arm(Timer.LOCATE, hangs.LOCATE_S)
+    if job.phase in IN_THE_FUNCTION:
+        _restart_waits_for_reports(job)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
     is_saving = job.stop.request is not None and (job.phase is JobPhase.ABORTING or bool(job.saves.carried))

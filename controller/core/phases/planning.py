@@ -165,7 +165,7 @@ def _open_round(job: JobState, index: int, seats: dict[int, SlotRecord], plan: R
     replicas = job.round.validation.replicas or job.round.validation.former_replicas
     is_alike = len(replicas) == len(seats) and index > job.budget.first_round
     before, idle_since, size_before = job.round.limits, job.round.times.quiesced, job.round.size
-    if job.settings.save_interval == "auto":
+    if "auto" in (job.settings.save_interval, job.settings.non_persistent_save_interval):
         fault_rate.note_round(job)
     job.round = RoundState(
         index=index,

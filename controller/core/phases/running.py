@@ -7,7 +7,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
-from ..policies import hangs, output_timeout, round_summary, stopping, stragglers
+from ..policies import hangs, output_timeout, round_summary, starting_over, stopping, stragglers
 from ..saves import outcomes
 from ..state import wording
 from ..state.job_state import JobState
@@ -68,6 +68,7 @@ def note_all_entered(job: JobState) -> bool:
         job.timers.pop(Timer.ENTRY, None)
         round_summary.log_running(job)
         output_timeout.log_coverage(job)
+        starting_over.log_terms(job)
     return False
 
 

@@ -48,11 +48,14 @@ def on_locate_timeout(job: JobState) -> bool:
 def log_diagnosis(job: JobState) -> None:
     """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
-    found = explain(round.hang.positions, {finding.rank for finding in round.faults.findings.values()})
     timed_out = round.faults.attribute().cause
+    hanging = round.seats if timed_out.fault.of_job else {finding.rank for finding in round.faults.findings.values()}
+    found = explain(round.hang.positions, hanging)
     timeout = _expired_timeout(timed_out) if found is not None else ""
     if found is not None and found.culprits:
         text = f"{found.text}, and {wording.ranks(found.waiting)} waited{timeout}"
+        if timed_out.fault.of_job:  # its slot only filed the fault
+            del round.faults.findings[timed_out.fault.slot, timed_out.fault.generation]
         for rank in found.culprits:
             _record_culprit(job, rank, text, timed_out.fault.stale_s)
     if found is None and timed_out.fault.of_job:
@@ -64,7 +67,7 @@ def log_diagnosis(job: JobState) -> None:
         found = Explanation(tuple(alike), (), f"{verb}: {wording.plain(cause.fault.message)}")
     first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
     position = _position_of(job, first)
-    round.hang.diagnosis = _format_diagnosis(job, found, first, position) + timeout
+    round.hang.diagnosis = format_diagnosis(job, found, first, position) + timeout
     round.hang.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
     record = round.seats[first] if found.culprits else None
     job.log(
@@ -85,7 +88,8 @@ def log_diagnosis(job: JobState) -> None:
 def _expired_timeout(finding: Finding) -> str:
     """Return a clause on the timeout that fired, as in `; rank 0 timed out: no progress for 60 s (soft_timeout=60)`."""
     message = wording.plain(finding.fault.message)
-    return f"; rank {finding.rank} timed out: {message}" if advice_for(message) else ""
+    who = "the job" if finding.fault.of_job else f"rank {finding.rank}"
+    return f"; {who} timed out: {message}" if advice_for(message) else ""
 
 
 def _is_like(one: Finding, other: Finding) -> bool:
@@ -116,7 +120,7 @@ def _record_culprit(job: JobState, rank: int, text: str, stale_s: float) -> None
     round.faults.blame = None
 
 
-def _format_diagnosis(job: JobState, found: Explanation, first: int, position: Position) -> str:
+def format_diagnosis(job: JobState, found: Explanation, first: int, position: Position | None) -> str:
     """Format `rank 3 (n0/3) never entered all_reduce 9 of group dp; it is blocked at loader.py:88; ranks 0-2 wait`.
 
     first: the culprit that is at `position`.
@@ -125,7 +129,7 @@ def _format_diagnosis(job: JobState, found: Explanation, first: int, position: P
         return found.text
     alone = len(found.culprits) == 1
     who = f"rank {first} ({job.round.seats[first].slot})" if alone else wording.ranks(found.culprits)
-    parts = [f"{who} {found.text}", f"{'it' if alone else f'rank {first}'} {wording.stands(position)}"]
+    parts = [f"{who} {found.text}", f"{'it' if alone else f'rank {first}'} {wording.stands(position or Position())}"]
     if found.waiting:
         parts.append(f"{wording.ranks(found.waiting)} {'wait' if len(found.waiting) > 1 else 'waits'}")
     return "; ".join(parts)

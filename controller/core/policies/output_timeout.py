@@ -1,4 +1,4 @@
-"""Detects hangs of unmodified scripts by their lack of output, which is the only signal that all scripts provide.
+"""Detects hangs of unmodified scripts by their lack of output, which even a script without torch provides.
 
 Most scripts print on one rank only, and perdure does not know which. So the timeout applies to the whole job: each
 agent's heartbeat reports how long its ranks have had no output. A timeout ends the round like any other fault. The
@@ -28,8 +28,14 @@ def log_coverage(job: JobState) -> None:
     """Log at the start of an unmodified script whether its hangs are detected."""
     if not job.round.is_plain or job.round.index:
         return
-    limit = job.settings.output_timeout
-    if limit == OFF:
+    limit, soft_s = job.settings.output_timeout, job.settings.soft_timeout
+    if limit == OFF and job.settings.observe_script:
+        text = "this unmodified script is observed: if its optimizer steps stop"
+        if "soft_timeout" in job.sources and soft_s != OFF and not job.settings.observe_only:
+            text = f"{text} for {soft_s:g} s, and no batch or collective ends, all ranks restart (soft_timeout)"
+        else:
+            text = f"{text}, the suspected rank is logged; set --soft-timeout to also restart it"
+    elif limit == OFF:
         text = "hangs are not watched in this unmodified script, unless it reports to RankMonitorClient"
         text = f"{text}; set --output-timeout to restart it when it prints nothing for that long"
     else:
@@ -71,6 +77,8 @@ def explain_silence(job: JobState, silence: Finding) -> Explanation:
     """Move the fault `silence` to the first rank that is stopped, if there is one, and return the diagnosis."""
     round, fault = job.round, silence.fault
     stopped = tuple(sorted(rank for rank, position in round.hang.positions.items() if position.trouble == STOPPED))
+    if not stopped and round.size == 1:
+        return Explanation((0,), (), f"hangs: {fault.message}")
     if not stopped:
         return Explanation((), (), f"{fault.message}; no rank is stopped, so the rank that hangs is unknown")
     rank = stopped[0]

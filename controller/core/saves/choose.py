@@ -57,7 +57,8 @@ def choose(job: JobState, seats: Mapping[int, SlotRecord], *, first: bool) -> Re
             rollback.begin(job, record.save)
         if (tier := staged[record.save]) and not record.durable_is_good:
             return carried.plan_resume(job, record, tier)
-        return _local_plan(job, record) if record.save in on_local else ResumePlan(_resume(record, record.digest))
+        digest = b"" if record.is_from_store else record.digest
+        return _local_plan(job, record) if record.save in on_local else ResumePlan(_resume(record, digest))
     if wanted is not None and first:
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
         available = f"complete: {_steps(steps)}" if steps else "no other step has one either"

@@ -58,4 +58,5 @@ def refuse_unwritable_local_tier(job: JobState) -> bool:
 
 
 def _refuse(job: JobState, text: str) -> bool:
-    return job.end(ExitCode.USAGE, f"{text}; choose another directory, or remove the setting")
+    place = "location" if "://" in text else "directory"
+    return job.end(ExitCode.USAGE, f"{text}; choose another {place}, or remove the setting")

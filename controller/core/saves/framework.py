@@ -4,7 +4,7 @@ The controller neither chooses nor deletes them. It needs their steps to report 
 """
 
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport
-from ....protocol.control.script_requests import FrameworkCheckpoint
+from ....protocol.control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
@@ -23,6 +23,12 @@ def note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
         if report.save.step in stop.advancing or len(stop.advancing) < progress.STOP_STEPS:
             stop.advancing.add(report.save.step)
             stop.advanced_at = job.now
+
+
+def on_declared(job: JobState, event: OwnCheckpointsDeclared) -> None:
+    job.script.own_saves_round = max(job.script.own_saves_round, event.round)
+    if event.new_processes and job.settings.respawn:
+        job.budget.recovery.renew_after(event.round)
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:

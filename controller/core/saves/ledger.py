@@ -176,6 +176,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: bo
         return
     if not tier.complete and report.rank not in tier.digests:
         tier.digests[report.rank] = report.digest
+        record.is_from_store |= stock and report.tier is Tier.DURABLE and "://" in (job.settings.save or "")
         tier.nbytes += report.nbytes
         tier.seconds = max(tier.seconds, report.seconds)
         tier.write_s = max(tier.write_s, report.write_s)

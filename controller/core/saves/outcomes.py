@@ -4,7 +4,7 @@ Rules:
 1. A checkpoint is *stored* once it is committed. In a job without a durable tier, a complete local checkpoint counts.
 2. A failure stands, across rounds, until that checkpoint or a newer one is stored. A checkpoint that a fault has
    interrupted, that `on_busy=skip` has left out, or that a newer one has replaced, has not failed.
-3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer saves by other means.
+3. The checkpoint of `last=True` is required. So is that of a stop, unless the trainer may save without a report.
 4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
 """
 
@@ -142,7 +142,8 @@ def _require_stop(job: JobState, step: int) -> None:
     is_written = resume is not None and (resume.writing is None or outcomes.stored >= (resume.save.round, resume.step))
     resumed = resume.step if resume is not None and is_written else 0
     may_have_its_own = job.settings.save is None and not round.to_return
-    if step > max(resumed, resumable.last_step(job)) and uses_checkpointer(job) and not may_have_its_own:
+    is_expected = (uses_checkpointer(job) and not may_have_its_own) or job.script.own_saves_round == round.index
+    if step > max(resumed, resumable.last_step(job)) and is_expected:
         outcomes.required = max(outcomes.required, (round.index, step))
 
 

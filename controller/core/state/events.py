@@ -7,10 +7,16 @@ from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
-from ....protocol.control.script_requests import FrameworkCheckpoint, RestartRequest, ScriptSettings
+from ....protocol.control.script_requests import (
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
+from ....protocol.reports.observation import Observation
 from ....protocol.settings import Settings
 from ....protocol.training import TrainingScan
 from .replicas import ReplicaMismatch
@@ -242,6 +248,8 @@ Event = (
     | ScriptConfigured
     | RestartRestricted
     | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
+    | Observation
     | Tick
 )
 
@@ -292,7 +300,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

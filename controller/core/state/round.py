@@ -19,6 +19,8 @@ from .round_records import (
     RoundFaults,
     RoundHang,
     RoundRescue,
+    RoundRestart,
+    RoundStall,
     RoundStragglers,
     RoundValidation,
     Times,
@@ -69,6 +71,8 @@ class RoundState:
 
     faults: RoundFaults = field(default_factory=RoundFaults)
     hang: RoundHang = field(init=False)
+    stall: RoundStall = field(default_factory=RoundStall)
+    restart: RoundRestart = field(default_factory=RoundRestart)
     activities: Activities = field(default_factory=Activities)
     validation: RoundValidation = field(default_factory=RoundValidation)
     checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)

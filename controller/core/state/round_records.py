@@ -8,6 +8,7 @@ from ....protocol.faults import Fault
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.checked_step import CheckedStep
+from ....protocol.reports.observation import StallReport
 from ....protocol.reports.position import Position
 from ....protocol.reports.rescue import RescueOffer, RescueOrder
 from .blame import HANGS, Finding, RootCause, find_root_cause, is_bare_death
@@ -115,6 +116,34 @@ class RoundHang:
     """Why the round hung, as logged."""
     shown: tuple[Slot, ...] = ()
     """Slots whose stack traces are printed."""
+
+
+@dataclass(slots=True)
+class RoundStall:
+    """What is known about an unmodified script that makes no progress; see `policies/stalls.py`."""
+
+    reports: dict[AgentName, StallReport] = field(default_factory=dict[AgentName, StallReport])
+    level: int = 0
+    """The level of the stall at the latest inquiry; 0 while ranks make progress."""
+    idle_s: float = 0.0
+    step: int = -1
+    inquiry: int = 0
+    awaited: set[AgentName] = field(default_factory=set[AgentName])
+    """The agents that have not answered the inquiry."""
+    positions: dict[int, Position] = field(default_factory=dict[int, Position])
+    diagnosis: str = ""
+    """The suspected rank and its position, as logged; empty while ranks make progress."""
+    shown: tuple[Slot, ...] = ()
+    """Slots whose stack traces are logged."""
+
+
+@dataclass(slots=True)
+class RoundRestart:
+    """Whether a restarted unmodified script has resumed; see `policies/starting_over.py`."""
+
+    may_overwrite: bool = False
+    overwrites: str = ""
+    """The first checkpoint that a rank has waited to overwrite."""
 
 
 @dataclass(slots=True)

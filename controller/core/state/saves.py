@@ -184,6 +184,8 @@ class CheckpointRecord:
     local: OnTier = field(default_factory=OnTier)
     digest: bytes = b""
     """The combined digest of all sidecars on the durable tier, once all are written."""
+    is_from_store: bool = False
+    """Whether a part of `digest` comes from a scan of an object store, and so does not prove who wrote the shards."""
     set_aside: bool = False
     """Whether another function's checkpoint has taken the final name. This one stays committed and usable."""
     certified: bool = False

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass, field
 
 from ....protocol.config.knobs import Value
+from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 
 
@@ -26,10 +27,14 @@ class ScriptState:
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+    own_saves_round: int = -1
+    """The latest round whose trainer has declared that it saves by itself at a stop."""
     required_size: int = 0
     """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
     required_function: int = -1
     """The index of the resilient function that `required_size` belongs to."""
+    spans: tuple[TrainingSpan, ...] = ()
+    """When an unmodified script trained in each of its rounds; see `policies/starting_over.py`."""
 
     def size_rules(self, settings: Settings) -> tuple[int, int | None]:
         """Return the number that must divide the world size, and the number that the world size must divide.

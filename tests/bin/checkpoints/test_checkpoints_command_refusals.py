@@ -54,10 +54,11 @@ def test_an_owned_directory_can_be_read_but_not_copied_into(save, tmp_path, caps
 @pytest.mark.parametrize(
     "line",
     [
-        "checkpoints list --save s3://bucket/run",
+        "checkpoints list --save hdfs://host/run",
         "checkpoints verify --local gs://bucket/run",
-        "checkpoints copy --save {save} --step 10 s3://bucket/archive",
-        "run --save s3://bucket/run -- true",
+        "checkpoints copy --save {save} --step 10 hdfs://host/archive",
+        "checkpoints export --save {save} hf://user/model",
+        "run --save https://host/run -- true",
         "run --monitor-process-logdir file:///logs -- true",
         "run --run-dir s3://bucket/run -- true",
         "controller --run-dir s3://bucket/run",

@@ -167,21 +167,6 @@ def test_a_script_is_run_by_python_and_a_command_is_left_alone(tmp_path: Path, m
     assert torchrun_options.command_of(parse("train.py"), {"PYTHON_EXEC": "py"}) == ["py", "-u", "train.py"]
 
 
-@pytest.mark.parametrize(
-    ("command", "launcher"),
-    [
-        ("torchrun --nproc-per-node 8 t.py", "torchrun"),
-        ("/opt/bin/ft_launcher t.py", "ft_launcher"),
-        ("python -u -m torch.distributed.run t.py", "torch.distributed.run"),
-        ("python -m pkg.train torchrun", ""),
-        ("python t.py", ""),
-        ("", ""),
-    ],
-)
-def test_another_launcher_in_the_command_is_seen(command: str, launcher: str) -> None:
-    assert torchrun_options.launcher_in(command.split()) == launcher
-
-
 @pytest.mark.parametrize(("chosen", "count"), [(None, 2), ("1", 1), ("0,1,2", 2), ("", 0), ("1,-1,0", 1)])
 def test_the_gpus_that_ranks_can_see(chosen: str | None, count: int) -> None:
     environ = {} if chosen is None else {"CUDA_VISIBLE_DEVICES": chosen}

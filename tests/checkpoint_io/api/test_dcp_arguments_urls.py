@@ -1,4 +1,4 @@
-"""The functions that replace torch.distributed.checkpoint's refuse URLs before they write anything."""
+"""The functions that replace torch.distributed.checkpoint's refuse URLs of anything but object stores."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize("url", ["s3://bucket/run", Path("gs://bucket/run")])
+@pytest.mark.parametrize("url", ["hdfs://host/run", Path("file:///run")])
 @pytest.mark.parametrize("call", CALLS)
 def test_a_url_is_refused(call, url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -15,6 +15,7 @@ from torch.distributed import checkpoint as dcp
 from perdure import checkpoint_io
 from perdure.checkpoint_io.api import drop_in, store_commit
 from perdure.checkpoint_io.api.store_commit import Committer, NotPublished
+from perdure.checkpoint_io.format.sidecar import Manifest, seal_manifest
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 
 from ..ranks import run_ranks
@@ -115,7 +116,7 @@ def test_a_new_process_group_drops_pending_checkpoints(tmp_path: Path) -> None:
 def test_reports_in_different_orders_do_not_deadlock() -> None:
     """An immediate failure is reported before an earlier checkpoint that is still being written."""
     store: Any = dist.HashStore()
-    manifest: Any = object()
+    manifest = seal_manifest(Manifest(2, 0, 1, 0, 2, 0, "", "", 0.0))[0]
     ranks = [Committer(rank, 2, lambda: store, lambda order: manifest, DEADLINE_S) for rank in range(2)]
     first, second = SaveId(0, 1, 0), SaveId(1, 1, 0)
     futures = [(rank.expect(first), rank.expect(second)) for rank in ranks]
@@ -129,7 +130,7 @@ def test_reports_in_different_orders_do_not_deadlock() -> None:
                 rank.give_up(second, "no pickle")
                 rank.on_report(written)
         for one, other in futures:
-            one.result(DEADLINE_S / 2)
+            assert one.result(DEADLINE_S / 2) == manifest
             with pytest.raises(NotPublished, match="rank 1: failed: no pickle"):
                 other.result(DEADLINE_S / 2)
     finally:

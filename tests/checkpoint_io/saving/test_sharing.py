@@ -202,6 +202,28 @@ def test_ranks_without_memory_stream_their_parts(world, monkeypatch):
     assert sum(rank.reports[-1].nbytes for rank in group) <= 1.1 * STATE
 
 
+@pytest.mark.parametrize("is_hashing", [True, False])
+def test_the_wait_for_a_slow_rank_lasts_while_that_rank_hashes(world, monkeypatch, is_hashing):
+    group = world("aa")
+    fast, slow = (rank.saver._buffers.sharing._exchange for rank in group)
+    own, clock = node_exchange.Contribution("samples", [b"x"], 100.0), [0.0]
+    monkeypatch.setattr(node_exchange, "monotonic", lambda: clock[0])
+    with ThreadPoolExecutor(2) as threads:
+        assert all(found.is_complete for found in threads.map(lambda each: each.gather(own), (fast, slow)))
+    own = own._replace(topic="checksums")
+
+    def pause(_):
+        clock[0] += 60
+        if clock[0] > 600:
+            slow.gather(own)
+        elif is_hashing:
+            slow.report_progress()
+            slow.gather(node_exchange.Contribution(f"barrier-{clock[0]}", [], 0.0))  # returns after the report
+
+    monkeypatch.setattr(fast._threads.over, "wait", pause)
+    assert fast.gather(own).members.keys() == ({0, 1} if is_hashing else {0})
+
+
 def test_a_rank_that_never_takes_part_is_awaited_once_and_the_store_stays_small(world):
     rank, _ = world("aa")
     exchange = rank.saver._buffers.sharing._exchange

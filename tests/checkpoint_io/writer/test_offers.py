@@ -2,6 +2,8 @@
 
 import os
 import socket
+import threading
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -11,8 +13,9 @@ from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.restore.restore import RestoreError, ShardLocations, restore
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.checkpoint_io.writer.offers import request
-from perdure.protocol.checkpoints import Resume, Tier
+from perdure.checkpoint_io.writer import offers
+from perdure.checkpoint_io.writer.offers import MemoryFile, request
+from perdure.protocol.checkpoints import Resume, SaveId, Tier
 
 from ..saving.test_saver import DEADLINE_S
 
@@ -52,3 +55,42 @@ def test_a_changed_or_released_buffer_is_not_restored(tmp_path):
                 request(address, saving.save)
         finally:
             saver.close()
+
+
+class SlowShard:
+    """Hashes for 1,000 s of the reader's clock, which advances by 50 s after each report of progress, or at a stall."""
+
+    def __init__(self, *, advances):
+        self.advances, self.now, self.hashed_parts, self.done = advances, 0.0, 0, threading.Event()
+
+    def monotonic(self):
+        self.now += 50 * (self.hashed_parts > 0 and not self.advances)
+        return self.now
+
+    def receive(self, end, limit_s, original=offers._receive):
+        files = original(end, limit_s)
+        self.now += 50
+        self.hashed_parts += self.advances or not self.hashed_parts
+        if self.now >= 1000:
+            self.done.set()
+        return files
+
+    def offer(self):
+        assert self.done.wait(DEADLINE_S)
+        return [MemoryFile.of(b"sidecar")]
+
+
+@pytest.mark.parametrize("advances", [True, False])
+def test_a_reader_waits_for_as_long_as_the_hashing_advances(monkeypatch, advances):
+    shard, address = SlowShard(advances=advances), offers.new_address()
+    for name, value in {"monotonic": shard.monotonic, "_receive": shard.receive, "POLL_S": 0.005}.items():
+        monkeypatch.setattr(offers, name, value)
+    with offers.listen(address) as listener:
+        writer = threading.Thread(target=lambda: offers.answer(listener.accept()[0], lambda save: shard))
+        writer.start()
+        try:
+            with nullcontext() if advances else pytest.raises(TimeoutError, match="no progress for 120 s"):
+                assert request(address, SaveId(1, 1, 0)) == (b"sidecar", ())
+        finally:
+            shard.done.set()
+            writer.join()

@@ -15,6 +15,7 @@ import torch
 
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
+from perdure.tests.faults import standby_kit
 from perdure.worker_runtime.rescue import updates
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
@@ -31,6 +32,8 @@ def enter_directory():
     updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
     if OPTIONS.get("overlap"):
         overlap_small_copies()
+    if OPTIONS.get("standby"):
+        standby_kit.write_only_first_steps()
     if "num_workers" in str(OPTIONS):  # see trainer_kit.own_multiprocessing_directory
         multiprocessing.util.get_temp_dir()
 
@@ -97,9 +100,9 @@ def noise():
     return (torch.rand(()).item() + random.random() + np.random.rand()) / 3
 
 
-def finish(model, *more):
+def finish(model, *more, draws=True):
     """Write the digest of this rank's parameters and random number generators."""
     digest = hashlib.sha256(repr(more).encode())
     for each in model.state_dict().values():
         digest.update((each.to_local() if hasattr(each, "to_local") else each).detach().float().numpy().tobytes())
-    Path(f"digest-{rank()}").write_text(f"{digest.hexdigest()[:16]} {more} {noise()}")
+    Path(f"digest-{rank()}").write_text(f"{digest.hexdigest()[:16]} {more} {draws and noise()}")

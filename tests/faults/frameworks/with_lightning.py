@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 import perdure
 
 pl = importlib.import_module(OPTIONS.get("package", "lightning.pytorch"))
+if OPTIONS.get("old"):
+    pl.__version__ = "2.1.0"
 
 
 class Augmented(Dataset):
@@ -76,6 +78,12 @@ class Sparse(pl.Callback):
         return {"table": torch.eye(2).to_sparse() if rank() else torch.eye(2)}
 
 
+class Remembering(pl.strategies.DDPStrategy):
+    def load_checkpoint(self, *args, **kwargs):
+        Path("loaded").touch()
+        return super().load_checkpoint(*args, **kwargs)
+
+
 def die_in_save():
     """Make the end of a checkpoint's file a place for faults, as if Lightning's copy from /tmp were cut off."""
     module = importlib.import_module(pl.plugins.TorchCheckpointIO.__module__)
@@ -114,6 +122,7 @@ def main():
     if OPTIONS.get("patience"):
         callbacks.append(pl.callbacks.EarlyStopping("validation", min_delta=10, patience=OPTIONS["patience"]))
     sharded = OPTIONS.get("fsdp") and pl.strategies.ModelParallelStrategy(world_size, 1)
+    sharded = Remembering() if OPTIONS.get("own_strategy") else sharded
     scaler = OPTIONS.get("scaler") and torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=3)
     options = {"max_steps": STEPS, "accumulate_grad_batches": 2, "strategy": sharded or "ddp", "logger": False}
     trainer = pl.Trainer(

@@ -241,9 +241,10 @@ def test_a_stored_position_still_resumes():
     assert [batch[:, 0].tolist() for batch in islice(loader.cycle(), 7)] == expected
 
 
+@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("kind", ["buckets", "buffer"])
-def test_a_stored_position_of_format_2_passes_its_checks(kind):
-    sample = Path(__file__).parents[2] / "stored" / "loader-position-2.pickle"
+def test_a_stored_position_passes_its_checks(kind, version):
+    sample = Path(__file__).parents[2] / "stored" / f"loader-position-{version}.pickle"
     position, generators, expected = pickle.loads(sample.read_bytes())[kind]
     loader = perdure.ResumableLoader(LOADERS[kind]())
     loader.load_state_dict(position)

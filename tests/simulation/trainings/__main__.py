@@ -3,6 +3,7 @@
 python -m tests.simulation.trainings 17
 python -m tests.simulation.trainings 0 1000
 python -m tests.simulation.trainings 2000000 2000300    # slow storage
+python -m tests.simulation.trainings 3000000 3000300    # also writes that continue across a restart
 """
 
 import sys

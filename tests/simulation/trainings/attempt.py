@@ -30,6 +30,8 @@ class Attempt(World):
     """The longest time that a durable shard takes."""
     slow_write_s: float | None = None
     """If set, the same for a disk that writes one shard per rank at a time; see `slow_writer.py`."""
+    carries_writes = has_standbys = False
+    """Whether writes may continue after their round, and whether each unsaved step is a standby checkpoint."""
     is_old_release = False
     """Whether the job stores no identity, like the releases before that existed."""
 
@@ -55,6 +57,8 @@ class Attempt(World):
         """When a process or a node was last lost."""
         self.had_storage_fault = self.has_written = False
         self.on_step: Callable[[], None] = lambda: None
+        self.trainers: list[Trainer] = []
+        """All rank processes, including dead ones."""
         self._daemons: dict[SimAgent, Daemon] = {}
         super().__init__(seed, layout, training.settings, past=training.past, tracing=tracing)
 
@@ -74,7 +78,8 @@ class Attempt(World):
         return self._daemons.setdefault(agent, Daemon(self, agent))
 
     def new_rank(self, agent: SimAgent, slot: Slot, generation: int) -> Trainer:
-        return Trainer(self, agent, slot, generation)
+        self.trainers.append(Trainer(self, agent, slot, generation))
+        return self.trainers[-1]
 
     def welcomed(self, agent: SimAgent) -> None:
         self._daemons[agent].begin_session()

@@ -21,8 +21,10 @@ from .training import Training
 PAIRS = list(combinations(SITUATIONS, 2))
 """Each seed favors one of these pairs, so that a few hundred seeds reach each of them within one attempt."""
 
-SLOW_SEEDS = range(2_000_000, 3_000_000)
+SLOW_SEEDS = range(2_000_000, 4_000_000)
 """With these seeds, a durable write takes up to ten save intervals, which is longer than `save_timeout`."""
+CARRYING_SEEDS = range(3_000_000, 4_000_000)
+"""With these slow seeds, writes continue across a restart, and the next round restores from memory."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -144,6 +146,8 @@ class Scenario:
         attempt.write_s = chance.choice((0.05, 0.2, 1.5))
         if self._seed in SLOW_SEEDS:
             attempt.slow_write_s = chance.choice((0.0, 0.5, 1.0, 3.0, 10.0, chance.uniform(0.0, 10.0)))
+        if self._seed in CARRYING_SEEDS:
+            attempt.carries_writes, attempt.has_standbys = True, chance.random() < 0.5
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
         while not (attempt.controller.finished and not attempt.living()) and attempt.clock.step(END_WITHIN_S):

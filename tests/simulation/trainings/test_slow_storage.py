@@ -10,7 +10,7 @@ from ..world import settings_with
 from . import incidents
 from .attempt import Attempt
 from .disks import Disks
-from .scenario import SLOW_SEEDS, Scenario
+from .scenario import CARRYING_SEEDS, SLOW_SEEDS, Scenario
 from .test_scripted import run_until
 from .training import ScriptFault, Training, Where
 
@@ -35,6 +35,12 @@ def finish(attempt: Attempt) -> tuple[int, list[int]]:
 def test_rules_hold_on_slow_storage() -> None:
     attempts = [each for seed in SLOW_SEEDS[:25] for each in Scenario(seed).run().attempts]
     assert {"replaced checkpoint", "rescue", "planned round"} <= {name for each in attempts for name in each.covered}
+
+
+@pytest.mark.slow
+def test_rules_hold_with_writes_that_continue_across_a_restart() -> None:
+    attempts = [each for seed in CARRYING_SEEDS[:25] for each in Scenario(seed).run().attempts]
+    assert {"restore from memory", "standby checkpoint"} <= {name for each in attempts for name in each.covered}
 
 
 @WRITE_TIMES

@@ -10,7 +10,8 @@ They run this script:
         if should_stop(step):
             break
 
-With `Training.saves_after_loop`, the call with `last=True` follows the loop instead.
+With `Training.saves_after_loop`, the call with `last=True` follows the loop instead. With
+`Attempt.carries_writes`, a rank's writer outlives its round and its process, and serves the staged shards.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from perdure.controller.core.saves.rescue import STAGED_BYTES
 from perdure.protocol.checkpoints import (
     BUSY,
     GIVEN_UP,
@@ -31,6 +33,7 @@ from perdure.protocol.checkpoints import (
     SaveId,
     SaveReport,
     SaveReports,
+    StagedShard,
     Tier,
     due_tiers,
 )
@@ -51,6 +54,7 @@ from perdure.protocol.messages.agent_rank import (
 )
 from perdure.protocol.names import NO_ROUND, Slot
 from perdure.protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
+from perdure.worker_runtime.agent.processes.staged_shards import _is_wanted
 
 from ..agents import SimAgent
 from ..ranks import Place, SimRank
@@ -118,9 +122,13 @@ class Trainer(SimRank):
         super().__init__(agent, slot, generation)
         self.attempt, self.training = attempt, attempt.training
         self._is_reused = False
+        self._writing: dict[tuple[SaveId, int], list[Tier]] = {}
+        """The tiers that are still to be written, by checkpoint and shard."""
+        self._staged: set[tuple[SaveId, int]] = set()
+        """Those that have been offered to the controller after a fault."""
         self._reset()
 
-    def _reset(self) -> None:
+    def _reset(self, carried: tuple[SaveId, ...] = ()) -> None:
         self.step = self._last_passed = -1
         self._left = self._passed = None
         self._stop_order: StopAt | None = None
@@ -128,12 +136,12 @@ class Trainer(SimRank):
         self._verdict: SaveVerdict | None = None
         self._called_off = 0
         self._spills: tuple[int, ...] = ()
-        self._slow_writer = SlowWriter(self)
+        self._writing = {key: tiers for key, tiers in self._writing.items() if key[0] in carried}
+        self._staged &= self._writing.keys()
+        self._slow_writer = self._slow_writer if self._writing else SlowWriter(self)
         self._last_save: SaveId | None = None
         """The checkpoint for which the script has passed `last=True`."""
         self._saved: dict[int, list[Tier]] = {}
-        self._writing: dict[tuple[SaveId, int], list[Tier]] = {}
-        """The tiers that are still to be written, by checkpoint and shard."""
         self._cancelled: set[SaveId] = set()
         self._blocked: tuple[Callable[[], object], Callable[[], None]] | None = None
 
@@ -189,7 +197,7 @@ class Trainer(SimRank):
 
     def _enter(self, order: Enter) -> None:
         assert self.place is Place.GATE, f"{self} is to enter round {order.round} while {self.place.value}"
-        self._reset()
+        self._reset(order.resume.carried if order.resume else ())
         self._is_reused = self.round != NO_ROUND
         self.order, self.place, self.round, self.rank = order, Place.INSIDE, order.round, order.rank
         self.truth = self.attempt.round_of(order)
@@ -216,9 +224,19 @@ class Trainer(SimRank):
             tiers = [Tier.LOCAL] * resume.local + [Tier.DURABLE] * resume.durable
             self.say(SaveReports(tuple(SaveReport(save, SaveEvent.BAD, tier, why="a flipped bit") for tier in tiers)))
             return False
+        if resume.writing is not None:
+            self.attempt.covers("restore from memory")
+            return self._finds_carried_shard(save, resume.writing)
         if resume.local and self.training.disks.is_complete_locally(save):
             return True
         return resume.durable and directory is not None and directory.committed.get(save.step) == save
+
+    def _finds_carried_shard(self, save: SaveId, tier: Tier) -> bool:
+        writers = (each for each in self.attempt.trainers if each.agent.node == self.agent.node)
+        if any(each.is_writing(save, self.rank, tier) for each in writers):
+            return True
+        disks = self.training.disks.local.values() if tier is Tier.LOCAL else [self.training.directory]
+        return any(self.rank in each.shards.get(save, ()) or each.committed.get(save.step) == save for each in disks)
 
     def fails(self, where: Where) -> bool:
         """Run the script's code at `where`, and return whether it has failed."""
@@ -364,25 +382,28 @@ class Trainer(SimRank):
             seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
             self.clock.after(seconds, partial(self.end_write, save, rank, tier))
 
-    def is_writing(self, save: SaveId, rank: int) -> bool:
-        return self.alive and Tier.DURABLE in self._writing.get((save, rank), ())
+    def is_writing(self, save: SaveId, rank: int, tier: Tier = Tier.DURABLE) -> bool:
+        is_kept = (save, rank) in self._staged and self.agent.alive and _is_wanted(save, self.agent.machine.directive)
+        return (self.alive or is_kept) and tier in self._writing.get((save, rank), ())
 
     def end_write(self, save: SaveId, rank: int, tier: Tier, error: str = "", **times: float) -> None:
-        left = self._writing.get((save, rank), [])
-        if not self.alive or tier not in left:
+        if not self.is_writing(save, rank, tier):
             return
+        left = self._writing[save, rank]
         left.remove(tier)
         if not left:
             del self._writing[save, rank]
         error = error or self.attempt.write(save, rank, tier, self.agent.node)
-        if not error or (rank == self.rank and tier in self._saved.get(save.step, ())):  # a rescue only logs errors
+        is_own = (save, rank) in self._staged or (rank == self.rank and tier in self._saved.get(save.step, ()))
+        if not error or is_own:  # a streamed rescue only logs errors
             self._report(save, rank, tier, error, **times)
         self._wake()
 
     def _report(self, save: SaveId, rank: int, tier: Tier, error: str, **times: float) -> None:
         event, node = SaveEvent.FAILED if error else SaveEvent.WRITTEN, self.agent.node if tier is Tier.LOCAL else ""
-        alone, digest = len(self._saved.get(save.step, ())) == 1, digest_of(save, rank)
-        report = SaveReport(save, event, tier, rank, node, self.truth.size, 1000, digest, why=error, alone=alone)
+        alone, digest = len(self._saved.get(save.step, ())) == 1 and save.round == self.round, digest_of(save, rank)
+        size = self.training.disks.checkpoints[save].world_size
+        report = SaveReport(save, event, tier, rank, node, size, 1000, digest, why=error, alone=alone)
         self.say(SaveReports((replace(report, last=save == self._last_save and not error, **times),)))
 
     def _drop(self, order: CancelSaves) -> None:
@@ -395,14 +416,17 @@ class Trainer(SimRank):
 
     def _come_back(self, fault: Fault | None) -> None:
         come_back = partial(super()._come_back, fault)
-        if self.attempt.slow_write_s is not None:
+        if self.attempt.carries_writes:
+            self._offer_shards(with_standby=fault is None)
+        elif self.attempt.slow_write_s is not None:
             staged = ((save, tier) for (save, _), tiers in self._writing.items() for tier in tiers)
             self.say(SaveReports(tuple(SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for save, tier in staged)))
         if not self.training.marks_updates or self.step < 0:
             come_back()
             return
         capsules = tuple((rank, self.step) for rank in range(self.truth.size) if rank != self.rank)
-        self.say(RescueOffer(self.round, self.step, capsules=capsules, saving=self.step in self._saved))
+        offer = RescueOffer(self.round, self.step, capsules=capsules, saving=self.step in self._saved)
+        self.say(replace(offer, staging_bytes=STAGED_BYTES * self.attempt.carries_writes))
         self._wait(lambda: self._rescue_order, partial(self._rescue, come_back))
 
     def _rescue(self, come_back: Callable[[], None]) -> None:
@@ -414,10 +438,30 @@ class Trainer(SimRank):
         assert order.step == self.step, f"{self} has step {self.step}, and is to rescue step {order.step}"
         save = self.attempt.begin_checkpoint(self, is_rescue=True)
         self._write(save, self.rank, [tier for tier in order.tiers if tier not in self._saved.get(self.step, ())])
+        if order.stages:
+            self._offer_shards(with_standby=False)
         for absent, replica in order.stand_ins:
             if replica == self.rank:
                 self._write(save, absent, list(order.tiers))
-        self._wait(lambda: all(each != save for each, _ in self._writing), come_back)
+        unawaited = self._staged if order.stages else set()
+        self._wait(lambda: all(each != save for each, _ in self._writing.keys() - unawaited), come_back)
+
+    # ---- writes that outlast the round --------------------------------------------------------------------------
+
+    def die(self, code: int) -> None:
+        if self.attempt.carries_writes and self.alive and self.agent.alive and self.round != NO_ROUND:
+            self._offer_shards(with_standby=self.place is Place.INSIDE and self._left is None)
+        super().die(code)
+
+    def _offer_shards(self, *, with_standby: bool) -> None:
+        is_unsaved = self.step == self.truth.step and self.step not in self._saved and not self._rescue_order
+        if with_standby and is_unsaved and self.attempt.has_standbys and Tier.LOCAL in self._tiers:
+            self.attempt.covers("standby checkpoint")
+            self._save([Tier.LOCAL], last=False)
+        own = [key for key in self._writing if key[1] == self.rank and key[0].round == self.round]
+        self._staged.update(own)
+        shard = partial(SaveReport, event=SaveEvent.PROGRESS, rank=self.rank, staged=StagedShard(repr(self)))
+        self.say(SaveReports(tuple(shard(key[0], tier=tier) for key in own for tier in self._writing[key])))
 
 
 _SIDES = {Where.SETUP: "before the restore", Where.RESTORED: "after the restore", Where.STEP: "after the restore"}

@@ -118,11 +118,12 @@ class RankProgress:
 
 
 def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
+    """Convert a reading of the page. The observed steps of an unmodified script are left to `idleness.py`."""
     return RankProgress(
         auto=beat.auto_ns / 1e9 if beat.auto_ns else None,
-        ping=beat.ping_ns / 1e9 if beat.ping_ns else None,
+        ping=beat.ping_ns / 1e9 if beat.ping_ns and beat.auto_ns else None,
         pause_until=beat.pause_until_ns / 1e9,
-        step=beat.step,
+        step=beat.step if beat.auto_ns else -1,
         sections=tuple(RankSection(each.name, each.entered_ns / 1e9, each.before) for each in beat.sections),
         left=beat.left_ns / 1e9,
         uses_sections=beat.uses_sections,

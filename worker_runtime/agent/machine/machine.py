@@ -19,7 +19,7 @@ import msgspec
 
 from ....protocol.checkpoints import SaveReports
 from ....protocol.exit_codes import ExitCode, code_of_signal
-from ....protocol.faults import DYING, FaultKind
+from ....protocol.faults import DYING, Fault, FaultKind
 from ....protocol.host.signals import WARNINGS
 from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import NoticeEvent
@@ -155,6 +155,12 @@ class AgentMachine:
         local = self.table.find(slot, generation)
         if local is not None and local.state.before_restore != is_before:
             local.change(before_restore=is_before)
+
+    def note_unwinding(self, slot: Slot, generation: int, fault: Fault | None) -> None:
+        """Record the exception after which an unmodified script cleans up, unless the agent's signal has caused it."""
+        local = self.table.find(slot, generation)
+        if local is not None and not local.killing:
+            local.unwinding = fault
 
     def dying(self, slot: Slot, generation: int, step: int) -> list[Action]:
         """Handle a process that has started to die. Its exit code is known only when the kernel has freed its memory.

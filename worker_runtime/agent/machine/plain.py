@@ -182,6 +182,13 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
         record = msgspec.structs.replace(record, code=chosen)
     raised = exception_of(record.stderr) if record.code == _UNCAUGHT else None
     own_error = raised is not None and not raised.peer_error and not raised.is_from_signal
+    # A script that destroys its process group in `finally` makes its peers fail first, and may be killed before it
+    # has printed its traceback.
+    cut_short = local.unwinding if local.interrupted == current and not own_error and chosen is None else None
+    if cut_short is not None and not cut_short.peer_error:
+        raised, own_error = None, True
+        record = msgspec.structs.replace(record, code=cut_short.code or _UNCAUGHT)
+        local.change(fault=cut_short)
     by_itself = chosen is not None or not local.killing or own_error
     local.entering = None
     if directive.phase is not Phase.END and round is not None:

@@ -96,6 +96,8 @@ class LocalSlot:
 
     left: ExitRecord | None = None
     """The exit status of an unmodified script that finished or was asked to stop."""
+    unwinding: Fault | None = None
+    """The exception after which an unmodified script has begun to clean up."""
 
     @classmethod
     def new(cls, slot: Slot, index: int, generation: int, now: float, *, plain: bool = False) -> "LocalSlot":

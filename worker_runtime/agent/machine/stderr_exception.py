@@ -14,7 +14,7 @@ _ERROR = re.compile(r"^(?P<name>[A-Za-z_][\w.]*)(?:: (?P<text>.*))?$", re.MULTIL
 _NO_MODULE = re.compile(r"\A\S*python\S*: (No module named .+)\Z")
 """The entire output of `python -m` for a missing module."""
 _SIGNAL = re.compile("SIGTERM|signal 15", re.IGNORECASE)
-_LIBRARY = re.compile(r"/(?:site|dist)-packages/|/lib/python3[^/]*/|^<frozen ")
+_LIBRARY = re.compile(r"/(?:site|dist)-packages/|/lib/python3[^/]*/|^<frozen |/worker_runtime/")
 
 
 class LastException(NamedTuple):

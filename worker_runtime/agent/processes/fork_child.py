@@ -141,6 +141,8 @@ def main() -> None:
     if request is not None:
         sock.close()
         target = _become(request, imports.made)
+        if "PERDURE_OBSERVED" in os.environ:
+            importlib.import_module("perdure.worker_runtime.rank.observer.process").start()
         _execute(target)
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
+from ....protocol.frameworks import script_arguments
 from ....protocol.messages.agent_rank import Imported, Importing
 from ....protocol.names import Slot
 from .fork_child import target_of
@@ -22,7 +23,9 @@ class Forks:
         self._environ = dict(environ)
         target = target_of(command, os.getcwd())
         self._forkable = target is not None
-        self._argv = () if target is None else ("-m" if target.is_module else target.name, *target.arguments)
+        self._argv = () if target is None else (target.name, *target.arguments)
+        if target is not None and target.is_module:
+            self._argv = script_arguments(target.name, target.arguments)
         self._log = log
         self._reported: dict[Slot, Imported] = {}
         self._wanted: str | None = None

@@ -22,8 +22,9 @@ import trio
 from ....protocol.host.process_id import is_stopped
 from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import Locate, Located
+from ....protocol.messages.codec import encode_rank
 from ....protocol.reports.position import NAME_LIMIT, PLACE_LIMIT, STACKS_LIMIT, STOPPED, Position
-from ...shared.beat_page import W_RUNTIME_RAN, W_STACKS, W_STACKS_FILE
+from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_RUNTIME_RAN, W_STACKS, W_STACKS_FILE
 from ...shared.stacks import format_stacks, is_for_stacks, main_thread_of
 from .rank_process import OperationsRequest, RankProcess
 from .tree import send
@@ -50,10 +51,30 @@ async def locate(process: RankProcess, send_request: Callable[[Locate], None]) -
     Raises OSError if the process is gone.
     """
     reply, trouble = await _query_runtime(process, send_request), ""
-    stacks = _read_stacks(process)
+    stacks = (reply and reply.stacks) or _read_stacks(process)
     if not main_thread_of(stacks).place:
         trouble = await _signal(process)
         stacks = _read_stacks(process)
+    return await _position(process, reply, stacks, trouble)
+
+
+async def locate_gently(process: RankProcess) -> tuple[Position, str]:
+    """Like `locate` for an unmodified script that may be healthy, which a signal handler's dump could crash."""
+
+    def send_request(request: Locate) -> None:
+        process.sock.send(encode_rank(request))
+
+    reply = await _query_runtime(process, send_request)
+    if reply is not None:
+        return await _position(process, reply, reply.stacks, "")
+    return await _position(process, None, "", STOPPED if _is_any_stopped(process) else "runs native code")
+
+
+def _is_any_stopped(process: RankProcess) -> bool:
+    return not process.finished and any(is_stopped(entry.pid) for entry in process.family())
+
+
+async def _position(process: RankProcess, reply: Located | None, stacks: str, trouble: str) -> tuple[Position, str]:
     if trouble:
         stacks = await _run_py_spy(process.pid)
     place, function = main_thread_of(stacks)
@@ -73,7 +94,9 @@ async def _query_runtime(process: RankProcess, send_request: Callable[[Locate], 
         os.truncate(path, 0)
     if process.finished:
         return None
-    silent_s = time.monotonic() - process.beats.words[W_RUNTIME_RAN] / 1e9
+    words = process.beats.words
+    is_observed = words[W_OBSERVED_ROUND] and not is_stopped(words[W_OBSERVED_PID])
+    silent_s = 0.0 if is_observed else time.monotonic() - words[W_RUNTIME_RAN] / 1e9
     question = process.question = OperationsRequest(process.question.number + 1)
     send_request(Locate(question.number))
     with trio.move_on_after(ANSWER_S if silent_s < SILENT_S else SHORT_ANSWER_S):
@@ -100,8 +123,7 @@ async def _signal(process: RankProcess) -> str:
     number = 0 if process.finished else process.beats.words[W_STACKS]
     if not signal.SIGRTMIN < number < signal.SIGRTMAX or not _stacks_file(process):
         # This is an unmodified script, perhaps below a shell, or a script that closed the file.
-        is_any_stopped = not process.finished and any(is_stopped(entry.pid) for entry in process.family())
-        return STOPPED if is_any_stopped else "cannot print its stacks"
+        return STOPPED if _is_any_stopped(process) else "cannot print its stacks"
     send(process.key, number)
     return await _wait_for_print(process, number)
 

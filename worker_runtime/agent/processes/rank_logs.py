@@ -14,6 +14,7 @@ import json
 import os
 import secrets
 import tempfile
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,6 +25,8 @@ from typing import Any
 
 import trio
 
+from ....protocol.faults import Fault
+from ...shared.peer_errors import blames_a_peer
 from .console_buffer import ConsoleBuffer, LogCallback
 from .output import Outlet, Outlets
 from .output_files import OutputFiles
@@ -83,7 +86,7 @@ class RankLogs:
             folder = str(run_dir / DEFAULT_FOLDER / name)
             self.files = OutputFiles(folder, log, queue_bytes=QUEUE_BYTES, file_bytes=DEFAULT_FILE_BYTES)
         self._attempts: list[int] = []
-        self._error: tuple[int, dict[str, Any]] | None = None
+        self._error: tuple[tuple[int, bool], dict[str, Any]] | None = None
         """The first recorded error of the latest attempt that had one."""
 
     def begin_attempt(self, attempt: int) -> None:
@@ -94,8 +97,11 @@ class RankLogs:
                 self.files.remove(f"attempt_{self._attempts.pop(0)}")
 
     def recorded(self, attempt: int, error: dict[str, Any]) -> None:
-        if self._error is None or attempt > self._error[0]:
-            self._error = attempt, error
+        """Keep the first error of the latest attempt, but prefer one that is not caused by another rank's failure."""
+        name, _, text = str(error["message"].get("message")).partition(": ")
+        order = attempt, not blames_a_peer((name,), text)
+        if self._error is None or order > self._error[0]:
+            self._error = order, error
 
     def close(self, launcher_error_file: str | None) -> None:
         """Flush the files, and pass a recorded error on to the program that started this agent, as torchrun does."""
@@ -186,6 +192,12 @@ class RankLog:
             return ""
         self._logs.recorded(self._attempt, error)
         return str(traceback)
+
+    def record(self, fault: Fault) -> None:
+        """Record an exception as `@record` does, for a process that was killed before it could."""
+        extra = {"py_callstack": fault.detail, "timestamp": str(int(time.time()))}
+        error = {"message": {"message": fault.message, "extraInfo": extra, "errorCode": fault.code or 1}}
+        self._logs.recorded(self._attempt, error)
 
     def close(self) -> None:
         if self._logs.files is None:

@@ -7,6 +7,7 @@ a zombie until `finish`, so that its pid and session id, which identify its orph
 
 import errno
 import os
+import re
 import signal
 import socket
 import time
@@ -23,6 +24,7 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.host.syscalls import pidfd_open
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
+from ....protocol.reports.observation import OBSERVED
 from ....protocol.settings import Settings
 from ...shared.beat_page import W_HANDLES_SIGTERM, BeatPage
 from ...shared.death_watch import DeathWatch
@@ -55,6 +57,11 @@ NO_OUTLETS = Outlets()
 
 STARTUP = Path(__file__).resolve().parent.parent.parent / "startup"
 """The directory with the `sitecustomize` module that runs in every rank."""
+WRAPPED_STARTUP = STARTUP / "wrapped"
+"""The directory with the `sitecustomize` module for an unmodified script that another program starts."""
+SCRIPT_BYTES = 1 << 16
+"""How much of a shell script is searched for a test of PYTHONPATH."""
+_TESTS_PYTHONPATH = re.compile(rb'\$\{PYTHONPATH:?[-=+][^}]|-[znv] +"?\$?\{?PYTHONPATH')
 
 
 class SpawnError(Exception):
@@ -105,6 +112,8 @@ class RankProcess:
     question: OperationsRequest = field(default_factory=OperationsRequest)
     """The most recent request to the runtime thread."""
     staged: StagedShards = field(default_factory=StagedShards)
+    started_at: float = 0.0
+    """The Unix time at which the process was started."""
 
     @property
     def pid(self) -> int:
@@ -176,6 +185,7 @@ async def spawn(
     if "PERDURE_TOKEN" not in env:
         raise ValueError(f"the environment of rank {slot} has no PERDURE_TOKEN, so its process tree could not be found")
     full = {**env, "PERDURE_SLOT": slot, "PERDURE_GENERATION": str(generation)}
+    started_at = time.time()
     with ExitStack() as always, ExitStack() as on_error:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         on_error.callback(ours.close)
@@ -207,6 +217,7 @@ async def spawn(
             dying=dying,
             death_watch=DeathWatch(beats.fd, _death_callback(pid, dying)),
             forked=forked,
+            started_at=started_at,
         )
         on_error.pop_all()
     return process
@@ -271,6 +282,8 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
     is_python = target_of(command, os.getcwd()) is not None
     if is_python:
         given = with_sitecustomize(given)
+    elif OBSERVED in given and (given.get("PYTHONPATH") or not _tests_pythonpath(command)):
+        given = with_sitecustomize(given, WRAPPED_STARTUP)  # a shell or another wrapper may start Python
     try:
         return claim_child(
             start(
@@ -286,6 +299,15 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
         )
     except OSError as error:
         raise SpawnError(_explain(error, command, slot)) from None
+
+
+def _tests_pythonpath(command: Sequence[str]) -> bool:
+    """Whether a shell command or its script depends on PYTHONPATH being unset, as `${PYTHONPATH:-src}` does."""
+    texts = [os.fsencode(word) for word in command]
+    for path in filter(os.path.isfile, command[:3]):
+        with suppress(OSError), open(path, "rb") as file:
+            texts.append(file.read(SCRIPT_BYTES))
+    return any(map(_TESTS_PYTHONPATH.search, texts))
 
 
 def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:
@@ -463,9 +485,9 @@ def _release(process: RankProcess) -> None:
     process.beats.close()
 
 
-def with_sitecustomize(environ: dict[str, str]) -> dict[str, str]:
+def with_sitecustomize(environ: dict[str, str], folder: Path = STARTUP) -> dict[str, str]:
     """Return `environ` with our `sitecustomize` on PYTHONPATH. It restores PYTHONPATH before the script runs."""
     before = environ.get("PYTHONPATH")
-    path = str(STARTUP) if not before else f"{STARTUP}{os.pathsep}{before}"
+    path = str(folder) if not before else f"{folder}{os.pathsep}{before}"
     kept = {} if before is None else {"PERDURE_PYTHONPATH": before}
     return {**environ, "PYTHONPATH": path, **kept}

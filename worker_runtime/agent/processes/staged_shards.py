@@ -6,7 +6,7 @@ the controller if the rank dies. The writer then runs until the controller has n
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.checkpoints import GIVEN_UP, WITHDRAWN, SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.messages.controller_agent import Directive, Phase
 
 
@@ -32,7 +32,7 @@ class StagedShards:
                 self._unwritten[key], self._pid = report, report.staged.writer
             elif report.event is not SaveEvent.PROGRESS and self._unwritten.get(key, report).rank == report.rank:
                 self._unwritten.pop(key, None)
-        return tuple(each for each in reports if each.staged is None or not each.staged.writer)
+        return tuple(each for each in reports if each.why != WITHDRAWN and not (each.staged and each.staged.writer))
 
     def orphan(self) -> tuple[SaveReport, ...]:
         """Record that the rank is dead. Return the reports of its unwritten shards, once."""

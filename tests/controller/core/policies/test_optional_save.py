@@ -2,9 +2,12 @@
 
 from perdure.controller.core.state.events import DirectoriesUnwritable, ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import Tier, UnusableDirectory
+from perdure.protocol.checkpoints import SaveEvent, Tier, UnusableDirectory
 from perdure.protocol.control.script_requests import OPTIONAL_SAVE
+from perdure.protocol.exit_codes import ExitCode
 
+from ..harness import RANK
+from ..harness_with_saves import SavingHarness
 from ..phases.test_running_plain import plain
 from .test_script_requests import forming, start
 
@@ -41,3 +44,15 @@ def test_an_unwritable_directory_is_dropped_with_one_line():
         core.do(DirectoriesUnwritable(agent, (UnusableDirectory(Tier.DURABLE, "cannot rename"),)))
     start(core)
     assert (core.phase, taken(core), len(reasons(core))) == (JobPhase.RUNNING, (False, None, None), 1)
+
+
+def test_damage_to_all_checkpoints_ends_the_job_and_names_the_trainers_own():
+    core = SavingHarness((1, 1), RANK)
+    core.attach()
+    core.do(ScriptConfigured(OFFER))
+    core.stock["n0"] = [core.found(100, event=SaveEvent.BAD, why="a flipped bit")]
+    for agent in core.nodes:
+        core.take_stock(agent)
+    core.gate(*core.states)
+    code, reason = core.ending
+    assert (code, reason.endswith("has written itself, pass --save off")) == (ExitCode.CHECKPOINTS_SPENT, True)

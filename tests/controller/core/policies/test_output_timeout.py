@@ -16,8 +16,8 @@ from ..harness import RANK, CoreHarness
 N0, N1 = AgentName("n0"), AgentName("n1")
 
 
-def started(*, plain: bool = True, limit: float = 60.0) -> CoreHarness:
-    core = CoreHarness((1, 1), msgspec.structs.replace(RANK, respawn=True, output_timeout=limit))
+def started(*, plain: bool = True, limit: float = 60.0, **settings: object) -> CoreHarness:
+    core = CoreHarness((1, 1), msgspec.structs.replace(RANK, respawn=True, output_timeout=limit, **settings))
     core.states = {slot: msgspec.structs.replace(state, plain=plain) for slot, state in core.states.items()}
     return core.form()
 
@@ -81,5 +81,6 @@ def test_silence_names_the_stopped_rank_or_none(stopped: int | None) -> None:
 
 def test_the_start_of_an_unmodified_script_logs_whether_hangs_are_watched() -> None:
     assert "hangs are watched" in started().logged("watch")[0]
-    assert "hangs are not watched" in started(limit=OFF).logged("watch")[0]
+    assert "the suspected rank is logged" in started(limit=OFF).logged("watch")[0]
+    assert "hangs are not watched" in started(limit=OFF, observe_script=False).logged("watch")[0]
     assert not started(plain=False).logged("watch")

@@ -364,3 +364,14 @@ def test_a_round_planned_right_after_failover_uses_checkpoints_written_during_th
         core.do(Attached(core.hello(agent, saves=tuple(shards))))
     assert core.index == 1
     assert core.resumed == (150, "local")
+
+
+@pytest.mark.parametrize("is_scanned", [False, True])
+def test_shards_that_a_scan_finds_in_a_bucket_do_not_count_as_written_by_the_job(is_scanned):
+    core = SavingHarness((2, 2), msgspec.structs.replace(BOTH, save="s3://bucket/run")).open()
+    save = core.written(100, DURABLE, ranks=(0, 1, 2) if is_scanned else None)
+    core.stock["n0"] = [core.save_report(save, SaveEvent.WRITTEN, DURABLE, 3)]
+    core.take_stock("n0")
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, DURABLE))
+    core.restart()
+    assert (core.resume("n0").save, core.resume("n0").digest == b"") == (save, is_scanned)

@@ -10,10 +10,14 @@ from ..harness import RANK
 from ..harness_with_saves import SavingHarness
 
 AUTO = msgspec.structs.replace(RANK, save="/save", save_interval="auto", most_recent_k=3)
+LOCAL_AUTO = msgspec.structs.replace(
+    AUTO, save_interval=1000, non_persistent_local_ckpt_dir="/local", non_persistent_save_interval="auto"
+)
 
 
-def test_the_fault_rate_covers_all_earlier_rounds() -> None:
-    core = SavingHarness((2, 2), AUTO).open()
+@pytest.mark.parametrize("settings", [AUTO, LOCAL_AUTO])
+def test_the_fault_rate_covers_all_earlier_rounds(settings) -> None:
+    core = SavingHarness((2, 2), settings).open()
     assert core.order("n0").faults == NO_FAULTS
     core.now += 1000.0
     core.restart()

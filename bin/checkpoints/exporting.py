@@ -1,0 +1,164 @@
+"""`perdure checkpoints export`: chooses a checkpoint, and writes the files of its model so that all or none appear.
+
+`checkpoint_io/export/` produces the files. It needs torch, so it is imported only when an export begins.
+"""
+
+import argparse
+import os
+import re
+import secrets
+import tempfile
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from ...checkpoint_io.directory.catalog import FoundKind, read_manifest
+from ...checkpoint_io.format.names import MANIFEST
+from ...checkpoint_io.storage.location import Location, storage
+from ...checkpoint_io.storage.objects import ObjectPath
+from ...protocol.checkpoints import Resume, Tier, abandoned_by_rollback
+from ...protocol.host.files import delete_tree, rename_durably, sync_directory, write_all
+from .listing import Row
+
+DTYPES = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16", "float64": "fp64"}
+"""torch's names, and their usual abbreviations."""
+_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmgt])(i?))?b?", re.IGNORECASE)
+
+Write = Callable[[str, int, Iterable[bytes]], None]
+"""Writes one file of an export, given its name, size and contents."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("to", metavar="TO", help="The directory or URL to write. It must be new or empty.")
+    add("--step", type=int, metavar="N", help="Export the checkpoint of step N. (default: the newest complete one)")
+    add(
+        "--entry",
+        metavar="NAME",
+        help="The entry of the state to export, such as ema; . is the top level. (default: the model)",
+    )
+    add("--dtype", type=dtype_name, choices=DTYPES, help="Convert floating-point tensors of 16 bits or more.")
+    add(
+        "--max-shard-size",
+        type=byte_count,
+        default="5GB",
+        metavar="SIZE",
+        help="Start a new file at this size. A larger tensor gets a file of its own. (default: 5GB)",
+    )
+    add("--rank", type=int, metavar="N", help="Export the tensors that rank N saved, even if those of others differ.")
+    add("--trust", action="store_true", help="Read a checkpoint that torch or Megatron wrote, which runs its pickles.")
+
+
+def dtype_name(text: str) -> str:
+    text = text.lower().removeprefix("torch.")
+    return next((name for name, short in DTYPES.items() if text == short), text)
+
+
+def byte_count(text: str) -> int:
+    number, unit, is_binary = found.groups("") if (found := _SIZE.fullmatch(text.strip())) else ("0", "", "")
+    nbytes = int(float(number) * (1024 if is_binary else 1000) ** ("kmgt".index(unit.lower()) + 1 if unit else 0))
+    if nbytes < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive size, such as 500MB or 2GiB")
+    return nbytes
+
+
+def newest_row(rows: Sequence[Row]) -> Row | None:
+    """Return the newest complete checkpoint of the last resilient function, preferably from the durable tier."""
+    good = [row for row in rows if row.complete and not row.is_foreign]
+    function = max((row.found[0].function for row in good), default=0)
+    good = [row for row in good if row.found[0].function == function]
+    left = abandoned_by_rollback(row.save for row in good if row.save is not None)
+    return max(
+        good,
+        key=lambda row: (not row.is_abandoned, row.save not in left, row.step, row.tier is Tier.DURABLE),
+        default=None,
+    )
+
+
+def committed(folder: Location) -> tuple[Location, Resume | None]:
+    """Return a checkpoint's directory and identity, which is None if torch wrote it. Raises OSError, BadFormat."""
+    if not (folder / MANIFEST).exists():
+        return folder, None
+    manifest = read_manifest(folder)
+    return folder, Resume(manifest.save, manifest.world_size, bytes.fromhex(manifest.digest), durable=True)
+
+
+@contextmanager
+def opened(row: Row) -> Generator[tuple[Location, Resume | None]]:
+    """Like `committed`, for either tier. The shards of a local checkpoint are linked into one temporary directory."""
+    if row.tier is Tier.DURABLE or row.save is None:
+        yield committed(row.folder)
+        return
+    with tempfile.TemporaryDirectory(prefix="perdure-export-") as folder:
+        shards = {each.rank: each.path for each in row.found if each.usable and each.kind is FoundKind.SHARD}
+        for rank, sidecar in shards.items():
+            for file in Path(str(sidecar.parent)).glob(f"__{rank}[._]*"):
+                Path(folder, file.name).symlink_to(file)
+        yield Path(folder), Resume(row.save, row.world_size, b"", durable=True)
+
+
+def is_free(to: Location) -> bool:
+    """Whether `to` is missing or an empty directory."""
+    if isinstance(to, Path) and not to.is_dir():
+        return not os.path.lexists(to)
+    return not storage(to).names()
+
+
+@contextmanager
+def output(to: Location) -> Generator[Write]:
+    """Yield a function that writes files into `to`. After an exception, none of them is there."""
+    with _uploading(to) if isinstance(to, ObjectPath) else _renaming(to) as write:
+        yield write
+
+
+@contextmanager
+def _renaming(to: Path) -> Generator[Write]:
+    """A directory that exists may be a mount point or a shell's working directory, so it is filled, not replaced."""
+    exists, names = to.is_dir(), list[str]()
+    unfinished = (to if exists else to.parent) / f".exporting-{secrets.token_hex(4)}"
+
+    def write(name: str, size: int, contents: Iterable[bytes]) -> None:
+        with open(unfinished / name, "xb", buffering=0) as file:
+            for data in contents:
+                write_all(file.fileno(), data)
+            os.fsync(file.fileno())
+        names.append(name)
+
+    try:
+        unfinished.mkdir(parents=True)
+        yield write
+        sync_directory(unfinished)
+        if not exists:
+            rename_durably(unfinished, to)
+        elif os.listdir(to) != [unfinished.name]:
+            raise FileExistsError(f"another process has written into {to}")
+        for name in names if exists else ():
+            os.rename(unfinished / name, to / name)
+        sync_directory(to)
+    finally:
+        delete_tree(unfinished)
+
+
+@contextmanager
+def _uploading(to: ObjectPath) -> Generator[Write]:
+    """An object store cannot rename. Each file appears when it is complete, and the index is the last."""
+    names: list[str] = []
+
+    def write(name: str, size: int, contents: Iterable[bytes]) -> None:
+        if (to / name).exists():
+            raise FileExistsError(f"another process has written {to / name}")
+        names.append(name)
+        (to / name).upload(contents, size, is_new=True)
+
+    try:
+        yield write
+    except BaseException:
+        with suppress(OSError):
+            to.unlink_all(names)
+        raise
+
+
+def counting(contents: Iterable[bytes], progress: Callable[[int], object]) -> Iterator[bytes]:
+    for data in contents:
+        yield data
+        progress(len(data))

@@ -1,0 +1,91 @@
+"""The option `--framework`, which makes each rank run its Python program through a framework's adapter."""
+
+import argparse
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ...protocol.frameworks import FRAMEWORKS, RUNNER
+from ...worker_runtime.agent.recognition import calls_resilient, framework_in
+from .peer_options import ignoring, refusal
+
+PYTHON = re.compile(r"(?:.*/)?python[\d.]*t?")
+_VALUED = ("-X", "-W", "--check-hash-based-pycs")
+"""Python's options whose value is the next word."""
+
+
+def add_argument(parser: argparse.ArgumentParser) -> None:
+    text = f"Protect a script that trains with NAME, without editing it: {', '.join(FRAMEWORKS)}."
+    parser.add_argument("--framework", choices=list(FRAMEWORKS), metavar="NAME", help=text)
+
+
+def apply(
+    framework: str | None, command: list[str], environ: Mapping[str, str], *, plain: bool | None
+) -> tuple[list[str], bool, list[str]]:
+    """Return a rank's command, whether it is an unmodified script, and the lines to print.
+
+    plain: the value of `--plain`, if that is given.
+
+    Raises:
+        ConfigurationError: If the framework cannot be attached to `command`.
+    """
+    if framework and plain:
+        raise refusal(f"--framework {framework} --plain", "--plain runs the script without an adapter", "leave out one")
+    if plain is not None and not framework:
+        return command, plain, []
+    if calls_resilient(command, Path.cwd(), environ):
+        return command, False, [ignoring("--framework", "the script already uses perdure")] if framework else []
+    if not framework:
+        return command, True, suggestion(command, environ)
+    return attached(framework, command, environ) if command else [], False, []
+
+
+def suggestion(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Return the line that recommends `--framework` for an unmodified script, if it uses a known framework."""
+    words = _with_interpreter(command, environ)
+    name = words and framework_in(words, Path.cwd(), environ)
+    gain = "checkpoints, an exact resume and hang detection"
+    return [f"add --framework {name} to give this script {gain}, without editing it"] if name else []
+
+
+def attached(framework: str, command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Return `command` with the runner before its script. Raises ConfigurationError if it names no Python program."""
+    words = _with_interpreter(command, environ)
+    at = next((at + 1 for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
+    while at < len(words) and words[at].startswith("-") and words[at] not in ("-m", "-c"):
+        if joined := re.fullmatch(r"(-[A-VYZabd-ln-z]*)([mc])(.*)", words[at]):  # such as -um or -mtrain
+            words[at : at + 1] = [each for each in (joined[1], f"-{joined[2]}", joined[3]) if each not in ("", "-")]
+        else:
+            at += 1 + (words[at] in _VALUED)
+    if at >= len(words):
+        fix = f"name the script itself, or start it in your shell script with `python -m {RUNNER} {framework} SCRIPT`"
+        rule = "--framework needs a command that is a Python script, a module or a console script"
+        raise refusal(shlex.join(command), rule, fix)
+    return [*words[:at], "-m", RUNNER, framework, *words[at:]]
+
+
+def _with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Return `command` with an explicit interpreter, or nothing if it runs no Python. Wrappers such as `env` stay."""
+    for at, word in enumerate(command):
+        if PYTHON.fullmatch(word):
+            return list(command)
+        if word.endswith(".sh") or re.fullmatch(r"(?:.*/)?(?:ba|da|k|z)?sh", word):
+            break
+        path = shutil.which(word, path=environ.get("PATH"))
+        if path and (interpreter := _interpreter_of(path)):
+            return [*command[:at], *interpreter, path, *command[at + 1 :]]
+    return []
+
+
+def _interpreter_of(path: str) -> list[str]:
+    """Return the Python command in the `#!` line of a file, or in the shell line that pip writes for a long path."""
+    with suppress(OSError, ValueError), open(path, "rb") as file:
+        first, second = (os.fsdecode(file.readline(4096)) for _ in range(2))
+        words = shlex.split(second)[1:2] if second.startswith("'''exec'") else first[2:].split()
+        at = next((at for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
+        return words[at:] if first.startswith("#!") else []
+    return []

@@ -1,0 +1,52 @@
+"""Lets torch's `FileSystemReader` read from an object store through perdure's client, so that fsspec is not needed."""
+
+import io
+from typing import Any
+
+from torch.distributed.checkpoint.filesystem import FileSystemReader
+
+from ..storage.location import Location
+from ..storage.objects import ObjectPath
+
+_BUFFER_BYTES = 1 << 18
+"""Covers the records around a tensor's data, which torch reads one by one."""
+
+
+class _ObjectFile(io.RawIOBase):
+    def __init__(self, path: ObjectPath) -> None:
+        self._file, self._at = path.open(), 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        self._at = offset + (0, self._at, self._file.size)[whence]
+        return self._at
+
+    def readinto(self, buffer: Any, /) -> int:
+        data = self._file.read_at(min(len(buffer), 64 << 20), self._at)
+        buffer[: len(data)] = data
+        self._at += len(data)
+        return len(data)
+
+
+class _ObjectFiles:
+    """The methods of torch's `FileSystemBase` that a reader calls."""
+
+    def concat_path(self, path: ObjectPath, suffix: str) -> ObjectPath:
+        return path / suffix
+
+    def create_stream(self, path: ObjectPath, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(_ObjectFile(path), _BUFFER_BYTES)
+
+
+def torch_reader(folder: Location) -> FileSystemReader:
+    """Return torch's reader for the checkpoint in `folder`."""
+    if not isinstance(folder, ObjectPath):
+        return FileSystemReader(folder)
+    reader = FileSystemReader(str(folder))
+    vars(reader).update(fs=_ObjectFiles(), path=folder)
+    return reader

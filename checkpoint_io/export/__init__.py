@@ -1,0 +1,1 @@
+"""Writes the model of a checkpoint as safetensors, for `perdure checkpoints export`."""

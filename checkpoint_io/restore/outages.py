@@ -1,0 +1,34 @@
+"""Lets a restore wait for an object store that is unavailable, as it would block on a network file system.
+
+Otherwise the round would fail, and repeated failures after a restore count against the checkpoint.
+"""
+
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import TypeVar
+
+from ...protocol.host.files import TRANSIENT
+from ..storage.client import StoreError
+from .read_watch import RESUME_WATCH
+
+PAUSE_S = 1.0
+
+_T = TypeVar("_T")
+
+
+def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | None = None) -> _T:
+    """Repeat `read` while the store fails, until `limit_s` have passed or `ended` is set. The rank is not hung."""
+    until, ended, is_first = monotonic() + limit_s, ended or threading.Event(), True
+    while True:
+        try:
+            return read()
+        except StoreError as error:
+            if error.errno not in TRANSIENT or monotonic() + PAUSE_S >= until:
+                raise
+            if is_first:
+                RESUME_WATCH.log(f"to wait for the store, for up to {limit_s:g} s (save_timeout): {error}")
+            is_first = False
+            RESUME_WATCH.on_progress()
+            if ended.wait(PAUSE_S):
+                raise

@@ -1,0 +1,185 @@
+"""Creates obstore's clients, and turns their errors into OSError.
+
+Rules:
+- obstore is imported with the first request, so jobs that save to a directory do not need it.
+- The user's variables, such as AWS_ENDPOINT_URL or AWS_TIMEOUT, take precedence over the defaults here.
+- obstore repeats a request after throttling, a server error or a lost connection, with a growing random delay.
+- obstore renews the credentials of roles. After a refusal the clients are created again, which rereads the key files.
+- No text from the store or from obstore is passed on, because it can quote the signed request, with a key's ID, a
+  session token or a SAS token. A message consists of the HTTP status, the service's error code and fixed phrases.
+"""
+
+import configparser
+import errno
+import os
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from enum import Enum
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+
+
+class Purpose(Enum):
+    """What a client is for. The value is how long it repeats a request, and the timeout of each try, in seconds."""
+
+    REQUEST = 10, 120
+    """Reads, listings and small writes. Their callers have deadlines, and try again by themselves."""
+    UPLOAD = 120, 600
+    """Parts of a large file, whose upload would otherwise start again from its first byte."""
+    ONCE = 0, 30
+    """Conditional writes, which the caller repeats after it has checked that they are still allowed."""
+
+
+_SILENCE = "30s"
+"""How long the reply to a `Purpose.REQUEST` may make no progress."""
+_PROFILE_TTL = timedelta(minutes=5)
+_PREFIXES = {"s3": "AWS", "s3a": "AWS", "gs": "GOOGLE"}
+_OPTIONS = (
+    *("allow_http", "allow_invalid_certificates", "connect_timeout", "read_timeout", "timeout", "http1_only"),
+    *("http2_only", "pool_idle_timeout", "pool_max_idle_per_host", "proxy_url", "proxy_ca_certificate"),
+    *("proxy_excludes", "randomize_addresses", "user_agent"),
+)
+_AWS_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_SKIP_SIGNATURE")
+_AWS_CONTAINER = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
+_NO_CREDENTIALS = "no credentials were found; set the provider's variables, such as AWS_ACCESS_KEY_ID, on every node"
+_REFUSED = "check the credentials, and that they may list, read, write and delete there"
+_STATUS = re.compile(r"status(?: code)?: (\d{3})\b")
+_CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>")
+_PHRASES = {
+    "169.254.169.254": _NO_CREDENTIALS,
+    "metadata.google.internal": _NO_CREDENTIALS,
+    "token request": "the credentials could not be exchanged for a token",
+    "account must be specified": "the storage account is unknown; set AZURE_STORAGE_ACCOUNT_NAME",
+    "missing secretaccesskey": "AWS_ACCESS_KEY_ID is set, and AWS_SECRET_ACCESS_KEY is not",
+    "missing accesskeyid": "AWS_SECRET_ACCESS_KEY is set, and AWS_ACCESS_KEY_ID is not",
+    "service account": "the service account's file cannot be used",
+    "redirect": "the bucket is in another region; set AWS_REGION",
+    "connection refused": "the connection was refused",
+    "dns error": "the store's host name cannot be resolved",
+    "unreachable": "the network is unreachable",
+    "certificate": "the store's TLS certificate is not trusted",
+    "timedout": "the store has not answered in time",
+    "timed out": "the store has not answered in time",
+    "badscheme": "the endpoint must be an https:// URL, unless AWS_ALLOW_HTTP is true",
+    "error sending request": "the connection failed",
+    "body": "the reply was cut off",
+}
+"""What to report if an error without an HTTP status contains the key."""
+
+_clients: dict[tuple[object, ...], Any] = {}
+_first_pid = 0
+"""The process that has started obstore's threads, which a fork does not copy."""
+
+
+class StoreError(OSError):
+    """A request to an object store has failed. `errno` is in `TRANSIENT` if a later one may succeed."""
+
+    def __str__(self) -> str:
+        return f"{self.filename}: {self.strerror}" if self.filename else str(self.strerror)
+
+
+def request(root: str, url: str, send: Callable[[Any], _T], purpose: Purpose = Purpose.REQUEST) -> _T:
+    """Call `send` with the client of the bucket `root`. url: the subject of an error message.
+
+    Raises:
+        FileNotFoundError: The object does not exist.
+        FileExistsError: The condition of a write does not hold.
+        StoreError: Any other failure.
+    """
+    try:
+        return send(_client(root, purpose))
+    except StoreError as error:
+        failure: OSError = StoreError(error.errno, error.strerror, url)
+    except BaseException as error:
+        if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
+            raise
+        failure = _translated(error, url)
+    if failure.errno == errno.EKEYREJECTED:
+        _clients.clear()
+    raise failure  # outside the handler, so that no traceback shows the original error
+
+
+def _translated(error: BaseException, url: str) -> OSError:
+    kind, text = type(error).__name__, str(error)
+    status, code = (found[1] if (found := pattern.search(text)) else "" for pattern in (_STATUS, _CODE))
+    answer = " ".join(filter(None, ("the store answered", status, code)))
+    if code in ("NoSuchBucket", "ContainerNotFound"):
+        return StoreError(errno.EIO, f"the bucket does not exist ({code})", url)
+    if isinstance(error, FileNotFoundError):
+        return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), url)
+    if kind in ("AlreadyExistsError", "PreconditionError"):
+        return FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), url)
+    is_expired = "Token" in code or (status == "400" and not code)  # the reply to a HEAD request has no code
+    if kind in ("PermissionDeniedError", "UnauthenticatedError") or status in ("401", "403") or is_expired:
+        return StoreError(errno.EKEYREJECTED, f"{answer}; {_REFUSED}", url)
+    if status == "501" or kind in ("NotImplementedError", "NotSupportedError"):
+        return StoreError(errno.EOPNOTSUPP, "the store does not support this request", url)
+    if code:
+        return StoreError(errno.EIO, answer, url)
+    phrases = (phrase for part, phrase in _PHRASES.items() if part in text.lower() and not (status and part == "body"))
+    return StoreError(errno.EIO, next(phrases, answer if status else f"the request failed ({kind})"), url)
+
+
+def _client(root: str, purpose: Purpose) -> Any:
+    global _first_pid
+    _first_pid = _first_pid or os.getpid()
+    if _first_pid != os.getpid():
+        raise StoreError(errno.EDEADLK, "obstore cannot be used after a fork; start this process with spawn")
+    prefix = _PREFIXES.get(root.partition(":")[0], "AZURE")
+    variables = {name: value for name, value in os.environ.items() if name.startswith(prefix)}
+    key = (root, purpose, *variables.items())
+    if (client := _clients.get(key)) is None:
+        client = _clients[key] = _new_client(root, purpose, prefix, variables)
+    return client
+
+
+def _new_client(root: str, purpose: Purpose, prefix: str, variables: dict[str, str]) -> Any:
+    if find_spec("obstore") is None:
+        raise StoreError(errno.ENOPKG, "object stores need the package obstore: pip install 'perdure[obstore]'")
+    retry_s, timeout_s = purpose.value
+    defaults = {"timeout": f"{timeout_s}s"} | ({"read_timeout": _SILENCE} if purpose is Purpose.REQUEST else {})
+    if any(value.startswith("http://") for name, value in variables.items() if "ENDPOINT" in name):
+        defaults["allow_http"] = "true"
+    # These options replace all that obstore would take from the environment.
+    given = {name: value for name in _OPTIONS if (value := variables.get(f"{prefix}_{name.upper()}"))}
+    backoff = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=5), "base": 2}
+    retries = {"backoff": backoff, "max_retries": 2 * retry_s, "retry_timeout": timedelta(seconds=retry_s)}
+    options: dict[str, Any] = {"config": {}, "client_options": defaults | given, "retry_config": retries}
+    if prefix == "AWS" and not any(map(variables.get, _AWS_CREDENTIALS)):
+        _add_aws_profile(options, variables)
+    return import_module("obstore.store").from_url(root, **options)
+
+
+def _add_aws_profile(options: dict[str, Any], variables: dict[str, str]) -> None:
+    """Add the credentials and the region from the files of the AWS CLI, which obstore does not read."""
+    name, profile = variables.get("AWS_PROFILE") or "default", dict[str, str]()
+    for variable, file, section in (
+        ("AWS_CONFIG_FILE", "~/.aws/config", name if name == "default" else f"profile {name}"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", name),
+    ):
+        parser = configparser.RawConfigParser(strict=False)
+        parser.read(Path(os.path.expanduser(variables.get(variable, file))))
+        profile |= parser[section] if parser.has_section(section) else {}
+    config: dict[str, str] = options["config"]
+    if "region" in profile and not {"AWS_REGION", "AWS_DEFAULT_REGION"} & variables.keys():
+        config["region"] = profile["region"]
+    if "endpoint_url" in profile and not any("ENDPOINT" in each for each in variables):
+        config["endpoint"] = profile["endpoint_url"]
+        if config["endpoint"].startswith("http://") and "AWS_ALLOW_HTTP" not in variables:
+            options["client_options"]["allow_http"] = "true"
+    if any(key.startswith(("sso_", "role_arn", "credential_process", "login_session")) for key in profile):
+        if find_spec("boto3") is None:
+            raise StoreError(errno.ENOPKG, f"the AWS profile {name} needs the package boto3: pip install boto3")
+        options["credential_provider"] = import_module("obstore.auth.boto3").Boto3CredentialProvider(ttl=_PROFILE_TTL)
+    elif "aws_access_key_id" in profile:
+        keys = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
+        config |= {key: profile[key] for key in keys if key in profile}
+    elif variables.get("AWS_PROFILE") and not profile:
+        raise StoreError(errno.EKEYREJECTED, f"AWS_PROFILE names {name}, which is not in ~/.aws/credentials or config")
+    elif variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not variables.keys() & _AWS_CONTAINER:
+        raise StoreError(errno.EKEYREJECTED, _NO_CREDENTIALS)  # obstore ignores that variable

@@ -1,0 +1,289 @@
+"""`Storage` in an object store: S3, Google Cloud Storage or Azure Blob Storage.
+
+An object appears complete or not at all, and is durable once its request has returned. There is no rename, but a write
+can be conditional: on the object's absence, or on its version. A write whose reply is lost may have succeeded, and
+would then fail against itself when it is repeated. So the object is read after every failed conditional write.
+"""
+
+import errno
+import random
+import secrets
+import tempfile
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, BinaryIO, TypeVar
+
+from ...protocol.host.directory_trial import TRIAL
+from ...protocol.host.files import TRANSIENT
+from ...protocol.host.memory import room
+from ...protocol.host.syscalls import memfd_create
+from ..memory_budget import LEAST_FREE
+from .client import Purpose, StoreError, request
+from .interface import FileInfo
+
+PART = 16 << 20
+"""Bytes per request of an upload, unless the file would then have more than MAX_PARTS."""
+MAX_PARTS = 9_000
+"""S3 and Google Cloud Storage allow 10,000."""
+TRANSFERS = 8
+"""The most requests that one upload or restore has in flight."""
+MEMORY_SHARE = 16
+"""One upload or restore uses at most this fraction of the free memory, because each rank of the node has one."""
+SWAP_TRIES = 7
+FIRST_PAUSE_S = 0.1
+
+_T = TypeVar("_T")
+Version = dict[str, str]
+"""Identifies the contents of an object, for a conditional write."""
+
+
+def transfers_at_once(part: int = PART) -> int:
+    """Return how many requests of `part` bytes the memory budget allows at once."""
+    return max(1, min(TRANSFERS, (room().nbytes - LEAST_FREE) // (MEMORY_SHARE * part)))
+
+
+@dataclass(frozen=True, order=True)
+class ObjectPath:
+    """An object or a prefix in a bucket. Implements `Storage`, and a part of `pathlib.Path`.
+
+    It is deliberately not `os.PathLike`: the functions of `os` would take its URL for a relative path.
+
+    root: the bucket's URL, such as `s3://bucket`.
+    key: the path in the bucket, without a leading or trailing slash.
+    """
+
+    root: str
+    key: str
+
+    def __str__(self) -> str:
+        return f"{self.root}/{self.key}" if self.key else self.root
+
+    def __truediv__(self, name: str) -> "ObjectPath":
+        return ObjectPath(self.root, f"{self.key}/{name}" if self.key else name)
+
+    @property
+    def name(self) -> str:
+        return self.key.rpartition("/")[2]
+
+    @property
+    def parent(self) -> "ObjectPath":
+        return ObjectPath(self.root, self.key.rpartition("/")[0])
+
+    def with_name(self, name: str) -> "ObjectPath":
+        return self.parent / name
+
+    def _request(self, send: Callable[[Any], _T], purpose: Purpose = Purpose.REQUEST) -> _T:
+        return request(self.root, str(self), send, purpose)
+
+    # ---- reading ----------------------------------------------------------------------------------------------
+
+    def exists(self) -> bool:
+        """Whether this is an object, or the prefix of one."""
+        with suppress(FileNotFoundError):
+            return bool(self.key and self.stat()) or bool(self.names())
+        return bool(self.names())
+
+    def names(self) -> list[str]:
+        found = self._request(lambda client: client.list_with_delimiter(self.key or None))
+        keys: list[str] = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
+        return sorted({key.rpartition("/")[2] for key in keys if key != self.key})  # consoles create folder objects
+
+    def files(self) -> dict[str, FileInfo]:
+        """Return all objects below this prefix, by their relative keys."""
+        found: list[Any] = self._request(lambda client: client.list(self.key or None).collect())
+        start = len(self.key) + 1 if self.key else 0
+        return {each["path"][start:]: _info(each) for each in found if each["path"][start:]}
+
+    def stat(self) -> FileInfo:
+        return _info(self._request(lambda client: client.head(self.key)))
+
+    def open(self) -> "OpenObject":
+        return OpenObject(self, self.stat().size)
+
+    def read_bytes(self) -> bytes:
+        return self.read_versioned()[0]
+
+    def read_versioned(self) -> tuple[bytes, Version]:
+        def get(client: Any) -> tuple[bytes, Version]:
+            reply = client.get(self.key)
+            version = {name: reply.meta[name] for name in ("e_tag", "version") if reply.meta[name] is not None}
+            return bytes(reply.bytes()), version
+
+        return self._request(get)
+
+    def read_range(self, nbytes: int, at: int) -> memoryview:
+        """Read `nbytes` from offset `at`, which must be inside the object."""
+        return memoryview(self._request(lambda client: client.get_range(self.key, start=at, length=nbytes)))
+
+    # ---- writing ----------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes, *, replace: bool = True, guard: Callable[[], None] | None = None) -> None:
+        if not replace:
+            self.swap(data, None, guard)
+            return
+        if guard is not None:
+            guard()
+        self._put(data, Purpose.REQUEST, use_multipart=False)
+
+    def swap(self, data: bytes, version: Version | None, guard: Callable[[], None] | None = None) -> None:
+        """Write the object if it still has `version`, or for None, if it is absent. Otherwise raise FileExistsError.
+
+        guard: called immediately before each try, which it prevents by raising.
+        """
+        for tries in range(1, SWAP_TRIES + 1):
+            if guard is not None:
+                guard()
+            try:
+                self._put(data, Purpose.ONCE, mode="create" if version is None else version)
+                return
+            except OSError as error:
+                if not isinstance(error, FileExistsError) and (error.errno != errno.EIO or tries == SWAP_TRIES):
+                    raise
+            found: tuple[bytes, Version] | tuple[None, None] = None, None
+            with suppress(FileNotFoundError):
+                found = self.read_versioned()
+            if found[0] == data:
+                return
+            if found[1] != version:
+                raise FileExistsError(errno.EEXIST, "another process has written it", str(self))
+            # The store has throttled the write, or has aborted it because of a concurrent one (409).
+            time.sleep(random.uniform(0.5, 1.0) * FIRST_PAUSE_S * 2**tries)
+        raise StoreError(errno.EIO, "the store rejects a conditional write whose condition holds", str(self))
+
+    def upload(self, chunks: Iterable[bytes | memoryview], size: int, *, is_new: bool = False) -> None:
+        """Write `size` bytes with parallel requests. A chunk must not change until this returns.
+
+        An exception from `chunks` aborts the upload, and is raised here.
+
+        is_new: the object does not exist yet, so its existence afterwards proves that the upload has succeeded.
+        """
+        if size <= PART:
+            self._put(b"".join(chunks), Purpose.UPLOAD, use_multipart=False)
+            return
+        ended: list[BaseException | None] = []
+
+        def feed() -> Iterator[bytes | memoryview]:
+            try:
+                yield from chunks
+            except BaseException as error:
+                ended.append(error)
+                raise
+            ended.append(None)
+
+        part = PART * -(-size // (PART * MAX_PARTS))
+        try:
+            self._put(feed(), Purpose.UPLOAD, chunk_size=part, max_concurrency=transfers_at_once(part))
+        except OSError:
+            is_fed = bool(ended)
+            if is_fed and (own := ended.pop()) is not None:
+                raise own from None
+            with suppress(OSError):  # the reply to the last request may have been lost
+                if is_new and is_fed and self.stat().size == size:
+                    return
+            raise
+
+    def _put(self, data: object, purpose: Purpose, **options: object) -> None:
+        try:
+            self._request(lambda client: client.put(self.key, data, **options), purpose)
+        except FileNotFoundError:
+            raise StoreError(errno.EIO, "the bucket or the unfinished upload does not exist", str(self)) from None
+
+    @contextmanager
+    def new_file(self) -> Generator[BinaryIO]:
+        with _scratch_file() as file:
+            yield file
+            size = file.seek(0, 2)
+            file.seek(0)
+            self.upload(iter(partial(file.read, PART), b""), size)
+
+    def make(self) -> None:
+        """A prefix exists as soon as an object has it."""
+
+    def sync(self) -> None:
+        """Each request is durable by itself."""
+
+    # ---- deleting ---------------------------------------------------------------------------------------------
+
+    def unlink(self, missing_ok: bool = True) -> None:
+        """Delete the object. S3 does not report whether it existed, so `missing_ok` has no effect."""
+        self.unlink_all([""])
+
+    def unlink_all(self, names: Iterable[str]) -> None:
+        """Delete the objects with these relative keys, many in each request."""
+        keys = [(self / name).key if name else self.key for name in names]
+        try:
+            if keys:
+                self._request(lambda client: client.delete(keys if len(keys) > 1 else keys[0]))
+        except FileNotFoundError:  # the other services stop at the first missing object
+            for key in keys if len(keys) > 1 else ():
+                ObjectPath(self.root, key).unlink()
+
+    def remove(self) -> None:
+        with suppress(OSError):
+            self.unlink()
+
+    def delete(self) -> list[str]:
+        try:
+            self.unlink_all(self.files())
+        except OSError as error:
+            return [f"{self} cannot be deleted: {error.strerror}"]
+        return []
+
+    # ---- the test at the start ----------------------------------------------------------------------------------
+
+    def check(self) -> str:
+        trial, action = self / f"{TRIAL}{secrets.token_hex(8)}", "list"
+        try:
+            self.names()
+            action = "write into"
+            trial.write(b"first", replace=False)
+            problem = trial._check_conditions()
+            action = "delete from"
+            trial.unlink()
+        except OSError as error:
+            if error.errno not in TRANSIENT and action != "list":
+                trial.remove()
+            return f"cannot {action} {self}: {error.strerror}"
+        rule = "perdure commits checkpoints with them, so upgrade the store or use a directory"
+        return f"the store of {self} ignores conditional writes ({problem}); {rule}" if problem else ""
+
+    def _check_conditions(self) -> str:
+        """Return which condition the store does not enforce on this existing object, or an empty string."""
+        first = self.read_versioned()[1]
+        with suppress(FileExistsError):
+            self.swap(b"second", None)
+            return "it has replaced an object that had to be absent"
+        self.swap(b"third", first)
+        with suppress(FileExistsError):
+            self.swap(b"fourth", first)
+            return "it has replaced an object whose version had changed"
+        return ""
+
+
+@dataclass(frozen=True)
+class OpenObject:
+    """Implements `OpenFile` with one request for each read."""
+
+    path: ObjectPath
+    size: int
+
+    def read_at(self, nbytes: int, at: int) -> bytes:
+        nbytes = min(nbytes, self.size - at)
+        return bytes(self.path.read_range(nbytes, at)) if nbytes > 0 else b""
+
+    def close(self) -> None:
+        """Nothing is held between requests."""
+
+
+def _scratch_file() -> BinaryIO:
+    try:
+        return tempfile.TemporaryFile()
+    except OSError:  # a container may have no writable directory
+        return open(memfd_create("perdure-upload"), "w+b")
+
+
+def _info(meta: Any) -> FileInfo:
+    return FileInfo(meta["size"], meta["last_modified"].timestamp())

@@ -1,0 +1,136 @@
+"""Diagnoses an unmodified script whose steps have stopped, and decides whether to restart it.
+
+Such a script does not announce a save or an export, which look like a hang from outside. So a stall only leads to an
+*inquiry*: the agents report where their ranks are, and the suspected rank is logged while the round continues. The
+round ends in two cases:
+
+1. The user has set `soft_timeout`, and no rank has made progress for that long since the first step.
+2. A signal has kept some ranks stopped for `soft_timeout`, while others run. If all are stopped, the job is paused.
+"""
+
+from ....protocol.faults import Fault, FaultKind
+from ....protocol.host.text import lasting
+from ....protocol.log_events.faults import StallEvent
+from ....protocol.reports.observation import StallPositions, StallReport
+from ....protocol.reports.position import STOPPED
+from ..state import wording
+from ..state.explanation import Explanation, explain
+from ..state.job_state import JobState
+from ..state.phase import IN_THE_FUNCTION, JobPhase, Timer
+from .hangs import format_diagnosis
+
+ANSWER_S = 10.0
+"""How long the agents may take to answer an inquiry."""
+
+
+def on_report(job: JobState, report: StallReport) -> None:
+    round, stall = job.round, job.round.stall
+    if report.round != round.index or job.phase not in IN_THE_FUNCTION or round.faults.findings:
+        return
+    stall.reports[report.agent] = report
+    if not report.level:
+        _end_stall(job)
+    may_restart = not job.settings.observe_only and not job.stop.holds
+    if may_restart and report.overdue and _blame_stopped(job, report):
+        return
+    if not report.level or not (reports := _reports_of_all(job)):
+        return
+    stall.idle_s, stall.step = min(each.idle_s for each in reports), max(each.step for each in reports)
+    # After the first rank has exited, the others are finishing their work.
+    if may_restart and job.phase is JobPhase.RUNNING and all(each.is_timed_out for each in reports):
+        _time_out(job)
+    elif (level := min(each.level for each in reports)) > stall.level:
+        stall.level, stall.inquiry, stall.shown = level, stall.inquiry + 1, ()
+        stall.awaited, stall.positions = {each.agent for each in reports}, {}
+        job.arm(Timer.STALL, ANSWER_S)
+        job.touch_all()
+
+
+def _reports_of_all(job: JobState) -> list[StallReport]:
+    """Return the reports of all agents with running ranks, or nothing if one of them has not reported."""
+    round, reports = job.round, job.round.stall.reports
+    if len(round.to_return) == round.size and len(reports) < len(round.seats_of):
+        return []
+    agents = dict.fromkeys(round.seats[rank].agent.name for rank in sorted(round.to_return))
+    return [reports[agent] for agent in agents] if agents.keys() <= reports.keys() else []
+
+
+def _end_stall(job: JobState) -> None:
+    stall = job.round.stall
+    if stall.diagnosis:
+        job.log(StallEvent("the ranks make progress again"))
+    stall.level, stall.diagnosis, stall.awaited = 0, "", set()
+    job.timers.pop(Timer.STALL, None)
+
+
+def _blame_stopped(job: JobState, report: StallReport) -> bool:
+    round = job.round
+    stopped = {slot for each in round.stall.reports.values() for slot in each.stopped}
+    if all(round.seats[rank].slot in stopped for rank in round.to_return):
+        return False
+    limit = job.settings.soft_timeout
+    text = f"stopped by a signal for {limit:g} s, while other ranks run"
+    for seat in round.seats_of.get(report.agent, ()):
+        if seat.slot in report.overdue:
+            fault = Fault(seat.slot, seat.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=limit)
+            round.faults.add(fault, seat.rank, job.now)
+    return True
+
+
+def _time_out(job: JobState) -> None:
+    round, idle_s = job.round, job.round.stall.idle_s
+    text = f"no optimizer step, batch or collective for {idle_s:.0f} s (soft_timeout={job.settings.soft_timeout:g})"
+    state = round.seats[0].state
+    fault = Fault(state.slot, state.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=idle_s, of_job=True)
+    round.faults.add(fault, 0, job.now)
+
+
+def on_positions(job: JobState, answer: StallPositions) -> None:
+    round, stall = job.round, job.round.stall
+    if (answer.round, answer.inquiry) != (round.index, stall.inquiry) or answer.agent not in stall.awaited:
+        return
+    stall.awaited.remove(answer.agent)
+    for seat in round.seats_of.get(answer.agent, ()):
+        if seat.slot in answer.positions:
+            stall.positions[seat.rank] = answer.positions[seat.slot].within(seat.rank, round.size)
+
+
+def conclude(job: JobState) -> bool:
+    """Log the result of the inquiry once all agents have answered, or at its deadline."""
+    round, stall = job.round, job.round.stall
+    is_open = job.phase in IN_THE_FUNCTION and not round.faults.findings
+    if is_open and stall.awaited and not job.is_due(Timer.STALL):
+        return False
+    job.timers.pop(Timer.STALL, None)
+    silent, stall.awaited = sorted(stall.awaited), set()
+    found = _explain(job) if is_open and stall.positions else None
+    if found is None:
+        return False
+    first = (*found.culprits, *found.waiting)[0]
+    diagnosis = format_diagnosis(job, found, first, stall.positions.get(first))
+    if diagnosis == stall.diagnosis:
+        return False
+    stall.diagnosis = diagnosis
+    stall.shown = tuple(round.seats[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
+    job.touch_all()
+    after = f"after step {stall.step}" if stall.step >= 0 else "before the first optimizer step"
+    text = f"no progress for {lasting(stall.idle_s)} {after}: {diagnosis}; not restarted, because this may be long work"
+    if stall.step >= 0 and "soft_timeout" not in job.sources:
+        text = f"{text}; set --soft-timeout to restart after that long"
+    if silent:
+        text = f"{text}; no answer from {wording.listing(silent)}"
+    record = round.seats[first] if found.culprits else None
+    job.log(StallEvent(text, "warning", record and first, record and record.slot, record and record.agent.host))
+    return False
+
+
+def _explain(job: JobState) -> Explanation | None:
+    """Return the suspected ranks; None for a script without steps in which no rank waits, such as a preprocessing."""
+    positions = job.round.stall.positions
+    if found := explain(positions, positions):
+        return found
+    if stopped := tuple(rank for rank in sorted(positions) if positions[rank].trouble == STOPPED):
+        return Explanation(stopped, (), "cannot continue")
+    if job.round.stall.step < 0:
+        return None
+    return Explanation(tuple(sorted(positions)), (), f"{'waits' if len(positions) == 1 else 'wait'} for no other rank")

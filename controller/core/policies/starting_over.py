@@ -1,0 +1,80 @@
+"""Ends the job before a restarted unmodified script overwrites a checkpoint from which it has not resumed.
+
+The agents report when each round trained, and later rounds' ranks recognize its checkpoints by those times
+(`worker_runtime/rank/observer/restart_guard.py`). A rank that is about to overwrite one waits for `may_overwrite`. It
+gets that if any rank of the round has resumed, or if the user has asked for restarts, as torchrun requires.
+"""
+
+import msgspec
+
+from ....protocol.exit_codes import ExitCode
+from ....protocol.log_events.job import SettingsEvent, StartedOverEvent
+from ....protocol.reports.observation import ResumeEvidence, TrainingSpan
+from ....protocol.settings import KNOBS
+from ..state.job_state import JobState
+from ..state.phase import IN_THE_FUNCTION, Timer
+
+SPANS_KEPT = 8
+"""The number of spans in a directive: the first, which has the step at which the job began, and the latest."""
+EVIDENCE_S = 2.0
+"""How long a held write waits for another node's report that one of its ranks has resumed."""
+
+_CHECKPOINT_SETTINGS = ("save", "save_interval", "non_persistent_local_ckpt_dir", "non_persistent_save_interval")
+
+
+def log_terms(job: JobState) -> None:
+    """Log at the start of an unmodified script that saving and resuming are its own tasks."""
+    if not job.round.is_plain or job.round.index:
+        return
+    if job.settings.num_in_job_restarts != 0:
+        text = "after a fault, this command is run again as it is, so it must resume from its own checkpoint by itself"
+        job.log(StartedOverEvent(f"{text}; --max-restarts=0 ends the job instead"))
+    if given := [KNOBS[name].flag for name in _CHECKPOINT_SETTINGS if getattr(job.settings, name)]:
+        text = f"{' and '.join(given)} {'has' if len(given) == 1 else 'have'} no effect on an unmodified script"
+        text = f"{text}: perdure saves and restores only in a resilient function"
+        job.log(SettingsEvent(text, level="warning"))
+
+
+def on_span(job: JobState, span: TrainingSpan) -> None:
+    """Merge the span of one process into that of its round. Spans without steps count only while there is no other."""
+    spans = {each.round: each for each in job.script.spans}
+    known = spans.get(span.round, span)
+    ended_at = max(known.ended_at, span.ended_at)
+    best = max(known, span, key=lambda each: (each.has_steps, each.last_step))
+    began_at = min(each.began_at for each in (known, span) if each.has_steps == best.has_steps)
+    spans[span.round] = msgspec.structs.replace(best, began_at=began_at, ended_at=ended_at)
+    ordered = [spans[round] for round in sorted(spans)]
+    ordered = [each for each in ordered if each.has_steps] or ordered
+    job.script.spans = (ordered[0], *ordered[1:][1 - SPANS_KEPT :])
+
+
+def on_evidence(job: JobState, evidence: ResumeEvidence) -> None:
+    restart = job.round.restart
+    if evidence.round != job.round.index or restart.may_overwrite:
+        return
+    if not evidence.overwrites:
+        _permit(job)
+    elif not restart.overwrites and job.phase in IN_THE_FUNCTION:
+        restart.overwrites = evidence.overwrites
+        job.arm(Timer.OVERWRITE, EVIDENCE_S)
+
+
+def _permit(job: JobState) -> None:
+    job.round.restart.may_overwrite = True
+    job.timers.pop(Timer.OVERWRITE, None)
+    job.touch_all()
+
+
+def decide(job: JobState) -> bool:
+    """End the job, or permit the held write, once no rank has reported within EVIDENCE_S that it has resumed."""
+    path = job.round.restart.overwrites
+    if not job.is_due(Timer.OVERWRITE) or not path or job.phase not in IN_THE_FUNCTION:
+        return False
+    text = f"the restarted script has started over: it is about to overwrite or delete {path}, a checkpoint of an"
+    text = f"{text} earlier round, and no rank has opened any of those"
+    if "num_in_job_restarts" in job.sources:
+        job.log(StartedOverEvent(f"{text}; continuing, because num_in_job_restarts is set", level="warning"))
+        _permit(job)
+        return False
+    fix = "make the command resume by itself, or pass --max-restarts to permit this"
+    return job.end(ExitCode.STATE_MISMATCH, f"{text}; the file is unchanged; {fix}")

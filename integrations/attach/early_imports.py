@@ -1,0 +1,76 @@
+"""Imports a script's libraries before the first round, so that hot spares and the fork server have them loaded.
+
+No code of the user runs here. The statements of the script, and of the user's modules that it imports, are read in
+order. Libraries read variables such as HF_HOME when they are imported, so the search ends at the first statement that
+may change the environment or `sys.path`, unless that assigns a constant. The script imports the rest by itself.
+"""
+
+import ast
+import importlib.util
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+
+from .program import Program, locate, source_of
+
+_CHANGE = re.compile(
+    r"environ(\[.*\] \S?= |\.(setdefault|update|pop)\()|del \S*environ|putenv|dotenv\w*\(|sys\.path|setup_root|chdir\("
+)
+_TEXT = r"'[^'\\]*'"
+_CONSTANT_CHANGE = re.compile(rf"os\.environ(\[{_TEXT}\] = {_TEXT}|\.setdefault\({_TEXT}, {_TEXT}\))")
+
+
+class EarlyImports:
+    """One pass over a program's source."""
+
+    def __init__(self, program: Program) -> None:
+        self._program, self._seen = program, set[str]()
+        self._may_change = False
+        """Whether any function or statement that has been read changes the environment."""
+
+    def run(self, framework: tuple[str, ...]) -> None:
+        """Import the program's libraries. framework: the modules to add if the script has imported none of them."""
+        with suppress(Exception):  # the script raises the error again, if it gets that far
+            if not self._read(self._program.source(), "") or self._may_change:
+                return
+            loaded = [name for name in framework if name.partition(".")[0] in sys.modules]
+            for name in (loaded or [name for name in framework if locate(name)])[:1]:
+                importlib.import_module(name)
+
+    def _read(self, source: bytes, package: str) -> bool:
+        """Import the libraries of one module. Returns False if the search has to end."""
+        for statement in ast.parse(source).body:
+            text = ast.unparse(statement)
+            if isinstance(statement, ast.Import | ast.ImportFrom):
+                if not all(self._import(name, line) for name, line in _imported(statement, package)):
+                    return False
+            elif _CONSTANT_CHANGE.fullmatch(text):
+                exec(text, {"os": os})
+            else:
+                self._may_change |= _CHANGE.search(text) is not None
+                if self._may_change and not isinstance(statement, ast.FunctionDef | ast.ClassDef):
+                    return False
+        return True
+
+    def _import(self, name: str, line: str) -> bool:
+        parts = name.split(".")
+        if not self._program.is_users(locate(parts[0])):
+            exec(line, {})
+            return True
+        for module in (".".join(parts[: count + 1]) for count in range(len(parts))):
+            spec = None if module in self._seen else locate(module)
+            self._seen.add(module)
+            if spec is not None and not self._read(source_of(spec), spec.parent or ""):
+                return False
+        return True
+
+
+def _imported(statement: ast.Import | ast.ImportFrom, package: str) -> Iterator[tuple[str, str]]:
+    """Yield the absolute name of each thing that a statement imports, and a statement that imports it."""
+    if isinstance(statement, ast.Import):
+        yield from ((each.name, f"import {each.name}") for each in statement.names)
+    elif package or not statement.level:
+        base = importlib.util.resolve_name("." * statement.level + (statement.module or ""), package)
+        yield from ((f"{base}.{each.name}", f"from {base} import {each.name}") for each in statement.names)

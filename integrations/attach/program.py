@@ -1,0 +1,147 @@
+"""Runs a script, a module or a source string as `__main__` in the way of the interpreter, and can do that repeatedly.
+
+Before a repetition, `forget` removes the script's globals and unloads the user's modules. Their top-level code then
+runs again as in a new process, which matters if it seeds a generator or parses arguments. Libraries stay loaded.
+"""
+
+import ast
+import builtins
+import importlib.util
+import os
+import pkgutil
+import sys
+import types
+from contextlib import suppress
+from functools import cache
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+from ...protocol.frameworks import FRAMEWORKS
+
+LIBRARIES = {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
+"""The packages that count as libraries even in a clone beside the script, because perdure holds their classes."""
+
+
+class Program:
+    """What `python SCRIPT`, `python -m MODULE` or `python -c SOURCE` runs. Sets `sys.argv` and `sys.path[0]`."""
+
+    def __init__(self, arguments: list[str]) -> None:
+        self._option = arguments[0] if arguments[0] in ("-m", "-c") else ""
+        self._name, *self._arguments = arguments[bool(self._option) :]
+        self._cwd, self._main = os.getcwd(), types.ModuleType("__main__")
+        self._is_archive = not self._option and pkgutil.get_importer(self._name) is not None
+        self._source: bytes | None = None
+        self._loaded = set(sys.modules)
+        first = "" if self._option == "-c" else self._cwd if self._option else os.path.abspath(self._name)
+        if not self._option and not self._is_archive:
+            first = os.path.dirname(os.path.realpath(self._name))
+        has_entry = not sys.flags.safe_path or sys.path[0] == self._cwd  # from `python -m`, unless it had -P
+        if self._is_archive or has_entry:
+            sys.path[:has_entry] = [first]
+        given = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+        self._roots = [Path(each).resolve() for each in (first, self._cwd, *given)]
+        sys.argv = [self._option or self._name, *self._arguments]
+
+    def source(self) -> bytes:
+        """Return the program's source without running any code. It is empty if the program cannot be found."""
+        if self._option == "-c":
+            return os.fsencode(self._name)
+        if self._option or self._is_archive:
+            name = "__main__" if self._is_archive else self._name
+            return source_of(locate(f"{name}.__main__") or locate(name))
+        if self._source is None:  # an edit during the job must not reach only the later rounds
+            self._source = Path(self._cwd, self._name).read_bytes()
+        return self._source
+
+    def is_users(self, spec: ModuleSpec | None) -> bool:
+        """Whether a module is the user's own source code, and not a part of a library."""
+        if spec is None or spec.name.partition(".")[0] in LIBRARIES:
+            return False
+        place = spec.origin or next(iter(spec.submodule_search_locations or ()), "")
+        if not place or (spec.origin and not spec.origin.endswith(".py")):
+            return False
+        depth = spec.name.count(".") + (os.path.basename(place) == "__init__.py")
+        directory = Path(place).absolute().parents[depth : depth + 1]
+        return any(
+            each.resolve().is_relative_to(root) and not _has_libraries(each)
+            for each in directory
+            for root in self._roots
+        )
+
+    def run(self, library: str = "") -> None:
+        """Run the program.
+
+        library: a module whose classes are patched. If the program is that module, it uses those classes.
+        """
+        main, sys.argv = self._main, [self._option or self._name, *self._arguments]
+        sys.modules["__main__"] = main
+        if "__mp_main__" in sys.modules:  # multiprocessing's alias, for the objects that spawned workers send back
+            sys.modules["__mp_main__"] = main
+        names, code = self._compile()
+        blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(types.ModuleType("__main__"))}
+        patched = getattr(sys.modules.get(library), "__file__", None)
+        if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):
+            body = [each for each in ast.parse(Path(patched).read_bytes()).body if is_main_block(each)]
+            blank, code = vars(sys.modules[library]) | blank, compile(ast.Module(body, []), patched, "exec")
+        vars(main).update(blank | names)
+        exec(code, vars(main))
+
+    def _compile(self) -> tuple[dict[str, Any], types.CodeType]:
+        """Return the attributes of `__main__`, and its code."""
+        if self._option == "-c":
+            return {}, compile(self._name, "<string>", "exec", dont_inherit=True)
+        if not self._option and not self._is_archive:
+            path = os.path.join(self._cwd, self._name)
+            names = {"__file__": path, "__loader__": SourceFileLoader("__main__", path), "__cached__": None}
+            return names, compile(self.source(), path, "exec", dont_inherit=True)
+        spec: Any = locate("__main__") if self._is_archive else importlib.util.find_spec(self._name)
+        if spec is not None and spec.submodule_search_locations is not None:
+            spec = importlib.util.find_spec(f"{self._name}.__main__")
+        if spec is None:
+            raise SystemExit(f"{sys.executable}: No module named {self._name}, or it has no __main__")
+        if self._option:
+            sys.argv[0] = spec.origin
+        names = {"__spec__": spec, "__file__": spec.origin, "__cached__": spec.cached, "__loader__": spec.loader}
+        return names | {"__package__": spec.parent}, spec.loader.get_code(spec.name)
+
+    def forget(self) -> None:
+        """Prepare for another run. Functions that the last run has registered will see the next run's globals."""
+        vars(self._main).clear()
+        vars(self._main).update(vars(types.ModuleType("__main__")))
+        os.chdir(self._cwd)
+        new = {name: each for name, each in list(sys.modules.items()) if name not in self._loaded and "." not in name}
+        specs = {name: vars(each).get("__spec__") for name, each in new.items() if type(each) is types.ModuleType}
+        own = {name for name, spec in specs.items() if name != "__mp_main__" and self.is_users(spec)}
+        self._loaded |= new.keys() - own
+        for name in [name for name in list(sys.modules) if name.partition(".")[0] in own]:
+            del sys.modules[name]
+
+
+def locate(name: str) -> ModuleSpec | None:
+    """Find a module on `sys.path` without importing its parent packages."""
+    parent = name.rpartition(".")[0]
+    if not parent:
+        return PathFinder.find_spec(name)
+    package = locate(parent)
+    if package is None or package.submodule_search_locations is None:
+        return None
+    with suppress(KeyError):  # a nested namespace package looks for its parent in `sys.modules`
+        return PathFinder.find_spec(name, list(package.submodule_search_locations))
+    return None
+
+
+def source_of(spec: ModuleSpec | None) -> bytes:
+    with suppress(OSError):
+        return Path(spec.origin).read_bytes() if spec and spec.origin and spec.origin.endswith(".py") else b""
+    return b""
+
+
+def is_main_block(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"
+
+
+@cache
+def _has_libraries(directory: Path) -> bool:
+    """Whether `directory` holds the standard library or installed packages."""
+    return directory == Path(os.__file__).parent or any(directory.glob("*.dist-info"))

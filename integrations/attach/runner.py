@@ -1,0 +1,31 @@
+"""Runs an unedited program with a framework's adapter. Importing this module imports no framework, and not torch."""
+
+import os
+import sys
+from importlib import import_module
+
+from ...protocol.frameworks import FRAMEWORKS
+from .early_imports import EarlyImports
+from .program import Program
+
+USAGE = "(SCRIPT | -m MODULE | -c SOURCE) [ARGUMENT ...]"
+
+
+def run(framework: str, arguments: list[str], command: str) -> None:
+    """Run the program that `arguments` name. command: the words between `python -m` and them, for error messages."""
+    has_option = arguments[:1] in (["-m"], ["-c"])
+    if len(arguments) <= has_option or arguments[has_option].startswith("-"):
+        print(f"usage: python -m {command} {USAGE}", file=sys.stderr)
+        raise SystemExit(2)
+    if not has_option and not os.path.exists(arguments[0]):
+        print(f"python -m {command}: {arguments[0]} does not exist", file=sys.stderr)
+        raise SystemExit(2)
+    program = Program(arguments)
+    if framework == "megatron":  # its `pretrain` is the resilient function, so the script runs once
+        import_module("..megatron", __package__).enable()
+        program.run()
+        return
+    EarlyImports(program).run(FRAMEWORKS[framework])
+    from .rounds import run_in_rounds  # imports torch
+
+    run_in_rounds(framework, program)

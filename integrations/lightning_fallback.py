@@ -1,0 +1,151 @@
+"""The fallback level for Lightning (`common/fallback.py`): which setups get it, and the saves that it uses.
+
+`attach_callback` needs only Lightning's public API, for versions whose loops the adapter cannot wrap.
+"""
+
+import os
+import secrets
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ..protocol.patching.declared import LIGHTNING
+from ..protocol.patching.internals import UnsupportedVersion
+from ..protocol.patching.patches import Patches, argument, ignored
+from .common.training import FrameworkRound
+
+OPTIONAL_INTERNALS = ("_checkpoint_io", "_early_exit", "_ensure_setup")
+
+TESTED = "2.6"
+OLDEST = (2, 5)
+"""Earlier versions have other loops."""
+
+
+def _version(package: Any) -> tuple[int, ...]:
+    return tuple(int(each) for each in package.__version__.split(".")[:2] if each.isdecimal())
+
+
+def has_known_loops(package: Any) -> bool:
+    return _version(package) >= OLDEST and not LIGHTNING[package.__name__].missing()
+
+
+def has_known_state(trainer: Any, package: Any) -> bool:
+    """Whether the adapter can collect and restore what the trainer's strategy holds."""
+    strategies = package.strategies
+    known = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
+    return isinstance(trainer.strategy, known) and not isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
+
+
+def fallback_reason(trainer: Any, package: Any) -> str:
+    """Return why perdure's checkpoints are not known to be safe for `trainer`, or an empty string."""
+    if not has_known_state(trainer, package):
+        return f"perdure cannot save the state of {type(trainer.strategy).__name__}"
+    plugin = getattr(trainer.strategy, "_checkpoint_io", None)  # ModelParallelStrategy's property raises an error
+    for each in (trainer, trainer.strategy, plugin, getattr(plugin, "checkpoint_io", None)):
+        for kind in each.__class__.__mro__:
+            methods = sorted(vars(kind).keys() & {"save_checkpoint", "load_checkpoint"})
+            if methods and not kind.__module__.startswith(("lightning.", "lightning_fabric.", "pytorch_lightning.")):
+                return f"{kind.__name__} defines {methods[0]}, which may keep state that perdure would not save"
+    if ".".join(map(str, _version(package))) != TESTED:
+        return f"perdure is tested with Lightning {TESTED}, and this is {package.__version__}"
+    return ""
+
+
+def is_tuning(trainer: Any) -> bool:
+    """Whether `Tuner` has called `fit`, only to search for a learning rate or a batch size."""
+    return any(getattr(each, "_early_exit", False) for each in trainer.callbacks)
+
+
+class LightningSaves:
+    """Lightning's own checkpoints in one call of `Trainer.fit`."""
+
+    def __init__(self, training: FrameworkRound, trainer: Any, package: Any) -> None:
+        self._training, self._trainer = training, trainer
+        self._committed_step = -1
+        training.patches.wrap(trainer, "save_checkpoint", self._save)
+        training.patches.wrap(package.callbacks.ModelCheckpoint, "load_state_dict", self._keep_best)
+
+    def state(self) -> Any:
+        raise AssertionError("the fallback level has no checkpoints of perdure")
+
+    def save_natively(self) -> None:
+        trainer, save = self._trainer, self._training.round.settings.save
+        if save is None or "://" in save:
+            trainer.save_checkpoint(os.path.join(trainer.default_root_dir, "stopped.ckpt"))
+        else:  # several resilient functions share the directory
+            name = f"lightning-step={trainer.global_step}-{trainer.strategy.broadcast(secrets.token_hex(4))}.ckpt"
+            trainer.save_checkpoint(str(Path(save, name)))
+
+    def before_boundary(self) -> None:
+        """Count only a checkpoint of the present step as this boundary's."""
+        if not self._training.saves:
+            self._training.framework_saved = self._committed_step == self._trainer.global_step
+
+    def _save(self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **more: Any) -> None:
+        training, trainer = self._training, self._trainer
+        is_pending = getattr(trainer.fit_loop, "_should_accumulate", bool)  # a checkpoint lacks pending gradients
+        is_resumable = not (weights_only or trainer.interrupted or "://" in str(filepath)) and trainer.state.fn == "fit"
+        if training.saves or not is_resumable or (is_pending() and not training.native.is_requested):
+            original(filepath, weights_only, *args, **more)
+            return
+        with training.phases.saving():
+            path = trainer.strategy.broadcast(str(filepath))
+            training.native.begin(path)
+            original(filepath, weights_only, *args, **more)
+            plugin = getattr(trainer.strategy, "_checkpoint_io", None)
+            if hasattr(plugin, "_ensure_setup"):  # AsyncCheckpointIO, which then starts a new thread
+                plugin.teardown()  # pyright: ignore[reportOptionalMemberAccess]
+            training.native.commit(path, trainer.global_step)
+        self._committed_step = trainer.global_step
+
+    def _keep_best(self, original: Any, callback: Any, state: dict[str, Any]) -> None:
+        """Keep this training's best score, which Lightning forgets if the script has chosen another directory."""
+        is_own = self._training.resumes or self._training.native.chosen is not None
+        original(callback, state | {"dirpath": callback.dirpath} if is_own else state)
+
+
+def attach_callback(training: FrameworkRound, package: Any) -> None:
+    """Connect a version of Lightning with unknown loops to the round."""
+    training.patches.wrap(package.Trainer, "fit", partial(_fit, training, package))
+    with suppress(AttributeError, UnsupportedVersion):
+        if training.round.settings.exit_signal_handler:  # Lightning's handler exits without saving
+            connector = package.trainer.connectors.signal_connector._SignalConnector
+            training.patches.replace(connector, "register_signal_handlers", ignored)
+
+
+def _fit(training: FrameworkRound, package: Any, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    if is_tuning(trainer):
+        return original(trainer, *args, **kwargs)
+    reason = f"perdure does not know the loops of Lightning {package.__version__}"
+    training.begin_training(trainer.default_root_dir, fallback=reason)
+    saves, evaluation = LightningSaves(training, trainer, package), ExitStack()
+
+    class Boundaries(package.Callback):
+        def on_train_start(self, *_: Any) -> None:
+            training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
+
+        def on_train_batch_end(self, *_: Any, **__: Any) -> None:
+            training.phases.progress()
+            saves.before_boundary()
+            training.end_step(trainer.global_step, saves)
+
+        def on_validation_start(self, *_: Any) -> None:
+            evaluation.enter_context(training.phases.evaluating())
+
+        def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
+            training.phases.progress()
+
+        def on_validation_end(self, *_: Any) -> None:
+            evaluation.close()
+
+        def on_train_end(self, *_: Any) -> None:
+            saves.before_boundary()
+            training.end_last_step(trainer.global_step, saves)
+
+    checkpoint = training.native.choose(argument(original, "ckpt_path", (trainer, *args), kwargs))
+    with evaluation, Patches() as patches:
+        patches.replace(trainer, "callbacks", [*trainer.callbacks, Boundaries()])
+        result = original(trainer, *args[:4], **kwargs | {"ckpt_path": checkpoint})
+    training.phases.end_training()
+    return result

@@ -1,0 +1,20 @@
+"""The frameworks that `--framework` attaches to an unedited script, and the module that runs such a script."""
+
+RUNNER = "perdure.integrations.attach"
+"""`python -m RUNNER FRAMEWORK SCRIPT ...` is a rank's command."""
+
+FRAMEWORKS = {
+    "huggingface": ("transformers.trainer",),
+    "lightning": ("lightning.pytorch", "pytorch_lightning"),
+    "torchtitan": ("torchtitan.train",),
+    "megatron": ("megatron.bridge.training.pretrain", "megatron.training"),
+}
+"""The modules that a script imports to train with each framework."""
+
+
+def script_arguments(module: str, arguments: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the `sys.argv` with which `python -m module arguments` imports the script's libraries."""
+    if module != RUNNER:
+        return "-m", *arguments
+    words = arguments[1:]
+    return (words[0], *words[2:]) if words[:1] in (("-m",), ("-c",)) else words

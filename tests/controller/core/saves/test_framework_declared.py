@@ -1,0 +1,25 @@
+"""A trainer that has declared its own checkpoints gets new processes, and must save at a stop."""
+
+import pytest
+
+from perdure.protocol.control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared
+from perdure.protocol.settings import Settings
+
+from ..harness import CoreHarness
+from .test_outcomes import code_after, running
+
+
+@pytest.mark.parametrize(("saved", "code"), [(10, 99), (20, 0)])
+def test_a_stop_requires_the_checkpoint(saved, code):
+    core = running(exit_interval=20)
+    core.do(OwnCheckpointsDeclared(0, True))
+    core.do(FrameworkCheckpoint(saved, 0))
+    assert code_after(core, 20) == code
+
+
+@pytest.mark.parametrize(("asks", "respawn"), [(True, True), (True, False), (False, True)])
+def test_the_next_restart_replaces_the_processes_if_that_is_possible(asks, respawn):
+    core = CoreHarness(settings=Settings(respawn=respawn)).form()
+    core.do(OwnCheckpointsDeclared(0, asks))
+    needs = core.state.budget.recovery.needs_new_processes
+    assert [needs(round, core.state.settings) for round in (0, 1)] == [asks and respawn, False]

@@ -1,0 +1,237 @@
+"""Unedited Hugging Face scripts get the right level, and survive an exception, a SIGKILL and a stop at either.
+
+The reference is the same script without perdure. With these models, the trainer's own resume is exact too.
+"""
+
+import json
+import os
+import sys
+
+import pytest
+
+from perdure.protocol.exit_codes import ExitCode
+
+from .. import warm
+from ..integrations.extra_packages import python_path
+from ..warm import WITH_TORCH, WarmPopen, end_templates, run_warm
+from .test_integrations import DEADLINE_S, OFFLINE, PRELOADED, SCRIPTS, Script
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("huggingface_levels")]
+
+TRL = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.grpo_trainer", *PRELOADED[:3])
+IMPORTS = {"trl": TRL, "deepspeed": ("deepspeed", "transformers.trainer")}
+FAULTS = {"step 6": "raise 1", "step 10": "kill 1", "step 11": "preempt 0"}
+
+
+class Unedited(Script):
+    def run_job(self, faults, code=0, **settings):
+        return super().run_job(faults, code, framework="huggingface", **{"save_interval": 4} | settings)
+
+    def survives(self, faults=FAULTS, **settings):
+        """Run a job with faults and a stop, and the next job. Return the first job, and its rounds' first steps."""
+        job = self.run_job(faults, ExitCode.TERMINATED, **settings)
+        stopped, first = self.last_step(), self.first_steps()
+        assert json.loads((job.run_dir / "verdict.json").read_text())["safe_step"] == stopped
+        assert not list(self.work.glob("digest-*"))
+        self.run_job({"end 0": "raise 0"}, **settings)
+        assert self.first_steps() == [stopped + 1], "neither the stop nor a fault after the training repeats a step"
+        assert self.digests() == self.run_alone()
+        return job, first
+
+    def configure(self, **options):
+        self.env["SCRIPT_OPTIONS"] = json.dumps(options)
+
+    def checkpoints(self):
+        return sorted(int(path.name.partition("-")[2]) for path in self.work.glob("out/checkpoint-*"))
+
+
+@pytest.fixture(scope="module")
+def variables(tmp_path_factory):
+    """Yield the variables that the libraries read at import, so that the templates of warm starts need them too."""
+    cache = str(tmp_path_factory.mktemp("cache"))
+    values = {"DS_ACCELERATOR": "cpu", "HF_HOME": cache, "TRITON_CACHE_DIR": cache}
+    values |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(warm, "_first_environ", warm._first_environ | values)
+        yield values
+    end_templates()
+
+
+@pytest.fixture
+def script(launch, tmp_path, monkeypatch, variables):
+    def make(packages=None, ranks=2, **options):
+        paths = [python_path(packages)] if packages else []
+        imports = (*paths, *WITH_TORCH, *IMPORTS.get(packages, PRELOADED[:1] if packages else PRELOADED))
+        monkeypatch.setattr(WarmPopen, "imports", imports)
+        run = Unedited(launch, tmp_path, "huggingface", ranks, options)
+        run.command = [sys.executable, str(SCRIPTS / "unedited_trainer.py")]
+        run.env |= {"PYTHONPATH": os.pathsep.join([*paths, str(SCRIPTS), str(SCRIPTS / "trainer_site")])}
+        run.env |= variables
+        if packages == "trl":
+            command = [sys.executable, SCRIPTS / "tiny_language_model.py", tmp_path]
+            made = run_warm(command, env=os.environ | run.env)
+            assert made.returncode == 0, made.stderr
+        return run
+
+    return make
+
+
+def levels(job):
+    return {line["text"] for line in job.log() if " level: " in line["text"]}
+
+
+def assert_level(job, level, reason):
+    (line,) = levels(job)
+    assert f"{level} level: " in line
+    assert reason in line
+
+
+def trl_command(run, name, data, *more):
+    words = f"--model_name_or_path={run.folder}/model --dataset_name={run.folder}/{data} --output_dir=out --use_cpu"
+    words += " --bf16=false --max_steps=14 --per_device_train_batch_size=2 --learning_rate=0.01 --report_to=none"
+    return [sys.executable, "-m", f"trl.scripts.{name}", *words.split(), "--disable_tqdm=true", *more]
+
+
+def test_trls_sft_with_lora_loses_no_step(script):
+    run = script("trl")
+    run.command = trl_command(run, "sft", "texts", "--use_peft", "--logging_steps=14")
+    job, first = run.survives()
+    assert_level(job, "exact", "known to be safe")
+    assert first == [1, 6, 10]
+    states = (
+        json.loads((each / "out/checkpoint-14/trainer_state.json").read_text())
+        for each in (run.work, run.folder / "alone")
+    )
+    assert len({state["log_history"][0]["num_tokens"] for state in states}) == 1
+
+
+def test_trls_dpo_loses_no_step(script):
+    run = script("trl", 1)
+    run.command = trl_command(run, "dpo", "pairs")
+    assert_level(run.run_job({"step 6": "raise 0"}), "exact", "known to be safe")
+    assert run.first_steps() == [1, 6]
+    assert run.digests() == run.run_alone()
+
+
+def test_grpo_saves_and_stops_only_between_generations(script):
+    """Three steps share a generation, so save_interval and save_steps both fall within one."""
+    run = script("trl")
+    args = {"num_iterations": 3, "save_steps": 5, "max_steps": 17, "use_adaptive_entropy": True}
+    run.configure(model=str(run.folder / "model"), args=args)
+    job, first = run.survives({"step 8": "raise 1", "step 11": "kill 1", "step 13": "preempt 0"})
+    assert_level(job, "fallback", "use_adaptive_entropy")
+    assert first == [1, 7, 10]
+    assert [line["step"] for line in job.log("checkpoint")] == [5, 6, 9, 12, 15]
+
+
+def test_grpo_without_a_buffer_loses_no_step(script):
+    run = script("trl", 1)
+    run.configure(model=str(run.folder / "model"), args={"max_steps": 8})
+    assert_level(run.run_job({"step 6": "raise 0"}), "exact", "known to be safe")
+    assert run.first_steps() == [1, 6]
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("stage", [1, 2, 3])
+def test_deepspeed(script, stage):
+    run = script("deepspeed", zero=stage)
+    job, first = run.survives()
+    assert_level(job, "fallback", "DeepSpeed")
+    assert first == [1, 5, 9]
+
+
+@pytest.mark.parametrize("version", ["4.57", "5.15"])
+def test_an_older_transformers(script, version):
+    run = script(f"transformers-{version}", args={"save_total_limit": 2})
+    job, first = run.survives()
+    assert_level(job, "fallback", f"transformers {version}")
+    assert first == [1, 5, 9]
+    assert run.checkpoints() == [14], "no extra checkpoint remains"
+
+
+def test_a_subclass_keeps_its_state_and_its_unfinished_checkpoint_is_not_loaded(script):
+    """The kill precedes the subclass's part of a checkpoint. An epoch's evaluation draws a random number."""
+    run = script(subclass=True, resumes=True, args={"save_total_limit": 1, "eval_strategy": "epoch"})
+    job, first = run.survives({"save 6": "kill 0", "step 8": "raise 1", "step 11": "preempt 0"}, save_interval=3)
+    assert_level(job, "fallback", "Annealing overrides _save_checkpoint and train")
+    assert first == [1, 4, 7]
+    assert run.checkpoints() == [14]
+
+
+@pytest.mark.parametrize("strategy", ["steps", "best"])
+def test_extra_checkpoints_change_neither_the_best_model_nor_early_stopping_nor_what_is_kept(script, strategy):
+    """The first evaluation is the best. With `steps`, the script has no checkpoint of it."""
+    args = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 4, "save_strategy": strategy}
+    args |= {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 2}
+    run = script(ranks=1, subclass=True, patience=5, args=args)
+    run.run_job({"step 8": "raise 0"}, save_interval=2)
+    assert (run.last_step(), run.first_steps()) == (12, [1, 7])
+    assert run.digests() == run.run_alone()
+    assert run.checkpoints() == ([8, 12] if strategy == "steps" else [2, 12])
+    if strategy == "steps":
+        run.run_job({})
+        assert not (run.work / "steps").exists(), "early stopping is final"
+
+
+def test_a_script_cannot_delete_the_checkpoint_for_a_restart(script):
+    options = {"subclass": True, "args": {"save_only_model": True, "save_steps": 2, "save_total_limit": 1}}
+    run = script(ranks=1, **options)
+    job = run.run_job({"step 7": "raise 0"}, exit_interval=9)
+    assert f"resuming from the framework's checkpoint {run.work}/out/checkpoint-4" in job.output()
+    assert run.first_steps() == [1, 5]
+    run.configure(overwrites=True, **options)
+    run.run_job({})
+    assert run.first_steps() == [10]
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("subclass", [False, True])
+def test_a_callbacks_time_limit_ends_only_its_own_job(script, subclass):
+    """The exact level's script also calls `train` again if the trainer finds no checkpoint."""
+    run = script(ranks=1, subclass=subclass, limit=5, tries=not subclass)
+    job = run.run_job({"end 0": "raise 0"})
+    assert "second time" not in job.output()
+    assert (run.last_step(), run.first_steps()) == (5, [1])
+    run.run_job({})
+    assert run.first_steps() == [6]
+    run.configure(subclass=subclass)
+    assert run.digests() == run.run_alone()
+
+
+def test_a_later_fold_does_not_get_the_weights_of_a_skipped_one(script):
+    run = script(ranks=1, folds=True)
+    job = run.run_job({"trained 0": "raise 0", "trained 1": "raise 0"})
+    assert "may have skipped the first of its trainings" in job.output()
+    assert len((run.work / "steps").read_text().splitlines()) == 3 * 14, "only the second fold is repeated"
+    assert run.digests() == run.run_alone()
+
+
+def test_a_job_with_perdures_checkpoint_continues_at_the_fallback_level_and_back(script):
+    run = script(ranks=1)
+    run.run_job({}, exit_interval=3)
+    run.configure(subclass=True, args={"save_only_model": True, "save_strategy": "no"})
+    job = run.run_job({"step 7": "raise 0"}, exit_interval=10, save_interval=2, most_recent_k=2)
+    assert "the resume may not be exact" in job.output()
+    assert run.checkpoints() == [8, 10]
+    run.configure()
+    run.run_job({"step 12": "raise 0"})
+    steps = [int(line.split()[1]) for line in (run.work / "steps").read_text().splitlines()]
+    assert steps == sorted([*range(1, 15), 7, 12]), "only the steps with a fault have begun twice"
+
+
+OUTSIDE = """
+import torch, transformers
+
+@perdure.huggingface.resilient
+def main(args):
+    transformers.Trainer(torch.nn.Linear(2, 2), args)
+
+main(transformers.TrainingArguments("out", use_cpu=True))
+"""
+
+
+def test_arguments_from_outside_the_function_are_refused_at_once(launch, monkeypatch):
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
+    job = launch(OUTSIDE, nproc=2, env=OFFLINE)
+    assert job.wait_end(DEADLINE_S) == ExitCode.FAILED, job.output()
+    assert "TrainingArguments were created outside the decorated function" in job.reason()

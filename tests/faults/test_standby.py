@@ -1,0 +1,148 @@
+"""Standby checkpoints in real jobs: a dead rank without a replica costs no step, and no wrong step is restored."""
+
+import pytest
+
+from perdure.protocol.exit_codes import ExitCode
+
+from ..simgpu import Machine
+from .rescue_results import assert_same_bits
+from .test_integrations import _preload, script  # noqa: F401  # fixtures
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
+
+TRAINER = """
+import hashlib, math, torch, torch.distributed as dist
+from perdure.checkpoint_io.saving import overlap
+from perdure.tests.faults import standby_kit
+from trainer_kit import has_flag, set_flag
+
+standby_kit.write_only_first_steps()
+overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
+
+def build(round):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(160, 160, device=torch.device(DEVICE, round.local_rank if DEVICE == "cuda" else None))
+    model.own = torch.nn.Parameter(torch.full_like(model.weight, round.rank * IS_SHARDED))
+    return model, torch.optim.Adam(model.parameters())
+
+def backward(round, model, step):
+    if step >= CLIPS_FROM:
+        model.weight.data.mul_(0.99)
+    model.zero_grad()
+    loss = model(model.own + step).square().mean()
+    loss.backward()
+    for each in (model.weight, model.bias):
+        dist.all_reduce(each.grad)
+    return loss
+
+def digest(model):
+    return hashlib.sha1(b"".join(each.detach().cpu().numpy().tobytes() for each in model.parameters())).hexdigest()
+
+def strike(round, model, step):
+    how, rank = FAULTS.get(step, ("", -1))
+    if not how or has_flag(f"struck-{step}") or (how == "wait" and round.index):
+        return
+    round.checkpointer._overlap.finish()
+    set_flag(f"there-{step}-{round.rank}")
+    if rank == round.rank:
+        wait_flag(f"there-{step}-{1 - rank}", round)
+        set_flag(f"struck-{step}")
+        if how == "flip":
+            model.bias.data[0] += 1
+        elif how == "raise":
+            raise ValueError("planned")
+        elif how == "wait":
+            wait_flag("never", round)
+        else:
+            os.kill(os.getpid(), signal.SIGKILL if how == "kill" else signal.SIGTERM)
+            while not round._stop.held:
+                time.sleep(0.01)
+
+@perdure.resilient
+def train(round):
+    if DEVICE == "cuda":
+        torch.cuda.set_device(round.local_rank)
+    dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+    model, optimizer = build(round)
+    loop = round.steps(model=model, optimizer=optimizer, loader=iter(range(STEPS)))  # its end follows a boundary
+    emit("resumed", round, step=loop.step)
+    for step, _ in loop:
+        optimizer.zero_grad()
+        for _ in round.replayable(step, iter(()), model):
+            round.validate("loss", backward(round, model, step))
+        strike(round, model, step)
+        optimizer.step()
+    reference, optimizer = build(round)
+    for step in range(1, STEPS + 1):
+        backward(round, reference, step)
+        optimizer.step()
+    emit("finished", round, digest=digest(model), reference=digest(reference))
+
+train()
+"""
+
+
+@pytest.fixture
+def start(launch, tmp_path):
+    def launch_with(faults, *, steps=24, device="cpu", is_sharded=True, clips_from=99, **knobs):
+        values = f"FAULTS, STEPS, DEVICE, IS_SHARDED, CLIPS_FROM = {faults, steps, device, is_sharded, clips_from}"
+        usual = {"nproc": 2, "save": tmp_path / "save", "non_persistent_save_interval": "auto"}
+        return launch(values + TRAINER, non_persistent_local_ckpt_dir=tmp_path / "local", **usual | knobs)
+
+    return launch_with
+
+
+def resumed(job):
+    return [each.more["step"] for each in job.events("resumed", rank=0)]
+
+
+FAULTS = {6: ("kill", 1), 12: ("raise", 0), 18: ("kill", 0)}
+
+
+@pytest.mark.parametrize("setup", ["gpus", "two nodes"])
+def test_no_finished_step_is_lost(start, tmp_path, setup):
+    gpus = {"device": "cuda", "env": Machine(tmp_path / "gpus", gpus=2).environment()}
+    job = start(FAULTS, **gpus if setup == "gpus" else {"nodes": ("n0", "n1"), "nproc": 1})
+    assert_same_bits(job)
+    assert resumed(job) == [0, 5, 11, 17]
+
+
+def test_a_stop_after_a_death_is_stored_in_a_bucket(s3, start):
+    knobs = {"save": s3.url, "env": {"PERDURE_SIGNING_KEY": "the signing key of this test"}}
+    job = start({6: ("kill", 1), 12: ("stop", 0)}, **knobs)
+    assert (job.wait_end(), resumed(job)) == (ExitCode.TERMINATED, [0, 5]), job.output()
+    (stopped,) = job.log("checkpoint")
+    job = start({}, **knobs)
+    assert_same_bits(job)
+    assert resumed(job) == [stopped["step"]]
+
+
+def test_a_step_whose_weights_change_during_its_copy_is_not_restored_with_them(start):
+    job = start({9: ("kill", 1), 16: ("kill", 0)}, clips_from=8)
+    assert_same_bits(job)
+    assert resumed(job)[2] == 15
+
+
+def test_no_step_after_a_flipped_bit_is_restored(start):
+    job = start({7: ("flip", 1), 11: ("wait", 0)}, is_sharded=False, replica_check_interval=4)
+    assert_same_bits(job)
+    assert len(job.log("replicas")) == 1
+    assert resumed(job)[1] < 7
+
+
+@pytest.mark.parametrize(
+    ("framework", "options"),
+    [
+        ("huggingface", {"fsdp": True, "args": {"save_strategy": "no"}}),
+        ("lightning", {"fsdp": True}),
+        ("torchtitan", {}),
+    ],
+    ids=["huggingface", "lightning", "torchtitan"],
+)
+def test_a_framework_with_fsdp_loses_no_finished_step(script, tmp_path, framework, options):  # noqa: F811
+    run = script(framework, standby=True, **options)
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": "auto"}
+    faults = {"step 4": "kill 1", "step 9": "raise 0", "step 15": "kill 0"}
+    run.run_job(faults, async_save=True, save_interval=100, **local)
+    assert run.first_steps() == [1, 4, 9, 15]
+    assert run.digests() == run.run_alone()

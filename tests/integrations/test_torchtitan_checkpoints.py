@@ -1,0 +1,19 @@
+"""Which of torchtitan's own checkpoints a round loads."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from perdure.integrations.torchtitan_checkpoints import TitanCheckpoints
+
+
+@pytest.mark.parametrize("marker", [".metadata", "metadata.pkl"])
+def test_the_newest_complete_checkpoint_of_either_manager_is_loaded(tmp_path, marker):
+    for step in (4, 8, 12):
+        (tmp_path / f"step-{step}").mkdir()
+    for step in (4, 8):
+        (tmp_path / f"step-{step}" / marker).touch()
+    training = SimpleNamespace(native=SimpleNamespace(choose=lambda path, step: path))
+    manager = SimpleNamespace(folder=str(tmp_path))
+    loaded = TitanCheckpoints(training, manager, 20).load(lambda step: (manager.folder, step), -1)
+    assert loaded == (str(tmp_path), 8)

@@ -1,0 +1,101 @@
+"""What a restarted script does with its files, and what the guard reports."""
+
+import json
+import sys
+
+import pytest
+
+from ....warm import run_warm
+
+pytestmark = pytest.mark.slow
+
+# Each case runs twice in its own directory: once as the round that leaves the files, and then under a guard.
+PROGRAM = """
+import json, os, pickle, shutil, sys, tempfile, time, warnings
+import torch, torch.distributed.checkpoint as dcp
+from safetensors.torch import load_file, save_file
+from transformers import GPT2Config, GPT2Model
+from perdure.protocol.patching.patches import Patches
+from perdure.protocol.reports.observation import TrainingSpan
+from perdure.worker_runtime.rank.observer.restart_guard import RestartGuard
+from perdure.worker_runtime.rank.observer.step_counter import StepCounter
+from perdure.worker_runtime.shared.beat_page import PAGE_BYTES
+
+class Held(BaseException):
+    pass
+
+def send(evidence):
+    if evidence.overwrites:
+        raise Held
+    results[name] = "resumed"
+    return True
+
+def train():
+    for _ in range(5):
+        steps.count()
+
+state, model = {"w": torch.ones(2)}, GPT2Model(GPT2Config(n_layer=1, n_head=1, n_embd=2, n_positions=2, vocab_size=2))
+results, root = {}, os.getcwd()
+for name, (earlier, restarted, _) in json.loads(sys.argv[1]).items():
+    os.chdir(tempfile.mkdtemp(dir=root))
+    exec(earlier)
+    files = [os.path.join(folder, each) for folder, _, names in os.walk(".") for each in names]
+    for file in files:
+        os.utime(file, (5, 5) if "pretrained" in file else (15, 15))
+    words = memoryview(bytearray(PAGE_BYTES)).cast("q")
+    steps = StepCounter(words)
+    guard = RestartGuard(1, [TrainingSpan(0, 10.0, 20.0, 20.0, 1, 101)], words, steps, send)
+    with Patches() as patches:
+        guard.install(patches)
+        try:
+            exec(restarted)
+        except BaseException as error:  # DCP wraps all exceptions
+            assert "Held" in repr(error), (name, error)
+            is_intact = all(os.path.getmtime(each) < 20 for each in files if "json" not in each)
+            results[name] = "held" if is_intact else "too late"
+    guard.is_active = False
+    results.setdefault(name, "allowed")
+print(json.dumps(results))
+"""
+
+SAVE, TENSORS = "torch.save(state, 'state')", "save_file(state, 'model.safetensors')"
+RENAME = "torch.save(state, 'new'); os.replace('new', 'latest')"
+DCP, PRETRAINED = "dcp.save(state, checkpoint_id='out', no_dist=True)", "model.save_pretrained('out')"
+PICKLE = "pickle.dump(1, open('ckpt.pkl', 'wb'))"
+BEST, LOG = "torch.save(state, 'best.pt')", "open('checkpoint.log', 'w').write('x'); open('a.json', 'w').write('1')"
+INTERRUPTED = f"{DCP}; os.remove('out/.metadata')"
+
+CASES = {
+    "torch.save": (SAVE, SAVE, "held"),
+    "a file object": (SAVE, "torch.save(state, open('state', 'wb'))", "held"),
+    "safetensors": (TENSORS, TENSORS, "held"),
+    "write and rename": (RENAME, RENAME, "held"),
+    "save_pretrained": (PRETRAINED, PRETRAINED, "held"),
+    "DCP": (DCP, DCP, "held"),
+    "pickle": (PICKLE, PICKLE, "held"),
+    "rotation": (PRETRAINED, "train(); shutil.rmtree('out')", "held"),
+    "fine-tuning": (f"{SAVE}; torch.save(1, 'pretrained.pt')", f"torch.load('pretrained.pt'); {SAVE}", "held"),
+    "a log is no resume": (f"{SAVE}; {LOG}", f"open('checkpoint.log').read(); open('a.json').read(); {SAVE}", "held"),
+    "torch.load": (f"{SAVE}; {BEST}", f"torch.load('state'); {BEST}", "resumed"),
+    "load_file": (f"{TENSORS}; {BEST}", f"load_file('model.safetensors'); {BEST}", "resumed"),
+    "from_pretrained": (PRETRAINED, f"GPT2Model.from_pretrained('out'); {PRETRAINED}", "resumed"),
+    "dcp.load": (DCP, f"dcp.load(state, checkpoint_id='out', no_dist=True); {DCP}", "resumed"),
+    "from a bucket": (SAVE, f"guard.on_optimizer_loaded(50); {SAVE}", "resumed"),
+    "no step counter": (SAVE, f"guard.on_optimizer_loaded(0); {SAVE}", "resumed"),
+    "logs": (LOG, LOG, "allowed"),
+    "a new name": (SAVE, TENSORS, "allowed"),
+    "an interrupted save": (INTERRUPTED, DCP, "allowed"),
+    "a temporary file": ("torch.save(1, 'ckpt.pt.tmp')", "torch.save(1, 'ckpt.pt.tmp')", "allowed"),
+    "cleaning up": (SAVE, "os.remove('state')", "allowed"),
+    "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "resumed"),
+    "after a warm-up": (f"{SAVE}; {TENSORS}", f"train(); torch.load('state'); {TENSORS}", "resumed"),
+    "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "resumed"),
+    "before the first periodic save": (BEST, f"train(); {BEST}", "allowed"),
+    "initial weights": ("torch.save(1, 'model_init.pt')", "torch.save(1, 'model_init.pt')", "allowed"),
+}
+
+
+def test_a_write_is_held_only_if_it_would_destroy_an_unread_checkpoint(tmp_path):
+    done = run_warm([sys.executable, "-W", "ignore", "-c", PROGRAM, json.dumps(CASES)], cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {name: expected for name, (_, _, expected) in CASES.items()}

@@ -1,0 +1,166 @@
+"""Finds models whose memory outlives their round, so that the process is replaced before it runs out of memory.
+
+The memory is watched, and not the model, because an optimizer or a stored loss also keeps it alive. Rules:
+
+1. Only what a round creates counts, so a model that is built outside the training function never does.
+2. One old copy may be held by a cache, or by a variable that each round overwrites. It is a leak only if the next round
+   might not fit beside it. Copies from two rounds grow with every fault.
+3. A garbage collection takes longer than most recoveries. It runs only if rule 2 would otherwise replace the process.
+
+This module never imports torch.
+"""
+
+import functools
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from ...protocol.host.memory import room
+from ...protocol.host.text import size
+from ...protocol.patching.patches import Patches
+
+MODULES = "torch.nn.modules.module"
+OPTIMIZER = ("torch.optim.optimizer", "Optimizer.add_param_group")
+OPTIONAL_INTERNALS = ("_local_tensor",)
+
+LEAKED_COPIES = 2
+GARBAGE_COPIES = 4
+"""Replaces `LEAKED_COPIES` as the reason for a collection, once a collection has freed the old copies."""
+LEAST_BYTES = 16 << 20
+"""Old parameters of a smaller total size are not worth a garbage collection or a new process."""
+HOST_FACTOR = 8
+"""Training on the host is assumed to need this multiple of the size of the parameters."""
+
+
+class KeptMemory(NamedTuple):
+    """A storage that is still alive."""
+
+    round: int
+    name: str
+    nbytes: int
+    is_on_host: bool
+
+
+class WatchedMemory:
+    """Weak references to the storages of parameters. A storage that several rounds use counts for the first."""
+
+    def __init__(self) -> None:
+        self._watched: dict[int, tuple[int, str, weakref.ref[Any]]] = {}
+
+    def add(self, round: int, name: str, storages: Iterable[Any]) -> None:
+        for storage in storages:
+            known = self._watched.get(id(storage))
+            if known is None or known[2]() is not storage:
+                self._watched[id(storage)] = round, name, weakref.ref(storage)
+
+    def alive(self) -> list[KeptMemory]:
+        found = {key: storage for key, (_, _, watched) in self._watched.items() if (storage := watched()) is not None}
+        self._watched = {key: self._watched[key] for key in found}
+        return [
+            KeptMemory(*self._watched[key][:2], storage.nbytes(), storage.device.type == "cpu")
+            for key, storage in found.items()
+        ]
+
+
+def storages_of(parameters: Iterable[Any]) -> Iterator[Any]:
+    """Yield the storages that hold this rank's part of the parameters. This runs no operation on any device."""
+    torch: Any = sys.modules["torch"]
+    for each in parameters:
+        local = getattr(each, "_local_tensor", getattr(each, "ds_tensor", each))  # a DTensor, or ZeRO-3
+        if isinstance(local, torch.Tensor) and not torch.nn.parameter.is_lazy(local) and not local.is_meta:
+            with suppress(RuntimeError):  # a sparse tensor has no storage
+                yield local.untyped_storage()
+
+
+class RoundLeaks:
+    """The modules and optimizers that the rounds of one resilient function create."""
+
+    def __init__(self) -> None:
+        self._patches = Patches()
+        # By id, because a module may define equality. Parameters cannot be tracked: torch refuses to swap a tensor
+        # that has a weak reference.
+        self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._memory = WatchedMemory()
+        self._copies = LEAKED_COPIES
+
+    def watch(self, module: ModuleType) -> None:
+        """Start tracking new modules. `module` is the one that `MODULES` names."""
+        handle = module.register_module_parameter_registration_hook(self._note_module)
+        self._patches.callback(handle.remove)
+
+    def _note_module(self, module: Any, name: str, parameter: object) -> None:
+        if not sys.modules["torch"].compiler.is_compiling():
+            self._modules[id(module)] = module
+
+    def tracking(self, original: Callable[..., None]) -> Callable[..., None]:
+        """Decorate the method that `OPTIMIZER` names. It finds the models that were copied or unpickled."""
+
+        @functools.wraps(original)
+        def add_param_group(optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+            original(optimizer, *args, **kwargs)
+            if not sys.modules["torch"].compiler.is_compiling():
+                self._optimizers[id(optimizer)] = optimizer
+
+        return add_param_group
+
+    def unwatch(self) -> None:
+        self._patches.close()
+
+    def end_round(self, round: int) -> None:
+        """Record the memory of what the round has created. Call this before the frames of its error are cleared."""
+        modules, optimizers = list(self._modules.values()), list(self._optimizers.values())
+        self._modules.clear()
+        self._optimizers.clear()
+        for each in modules:
+            self._memory.add(round, type(each).__name__, storages_of(each.__dict__.get("_parameters", {}).values()))
+        for each in optimizers:
+            groups: Any = each.__dict__.get("param_groups", ())
+            self._memory.add(round, "", storages_of(p for group in groups for p in group["params"]))
+
+    def find(self, devices: Sequence[int], node_ranks: int, collect: Callable[[], object]) -> str:
+        """Return why the process must be replaced, or an empty string. `collect` runs a garbage collection."""
+        if not self._reason(self._copies, devices, node_ranks):
+            return ""
+        reason = ""
+        for _ in range(2):  # the first collection may free autograd's nodes, which hold further cycles
+            collect()
+            if not (reason := self._reason(LEAKED_COPIES, devices, node_ranks)):
+                self._copies = GARBAGE_COPIES
+                break
+        return reason
+
+    def _reason(self, copies: int, devices: Sequence[int], node_ranks: int) -> str:
+        kept = self._memory.alive()
+        rounds, layers = Counter[int](), Counter[str]()
+        for each in kept:
+            rounds[each.round] += each.nbytes
+            layers[each.name] += each.nbytes
+        if rounds.total() < LEAST_BYTES:
+            return ""
+        # A large model that one round has cached, and a few bytes from the others, are no growth.
+        grows = len(rounds) >= copies and rounds.total() - max(rounds.values()) >= LEAST_BYTES / 2
+        if not grows and _fits_again(kept, devices, node_ranks):
+            return ""
+        what = f"the models of {len(rounds)} earlier rounds" if grows else "an earlier round's model"
+        layer = next((f", mostly in {name} layers" for name, _ in layers.most_common(1) if name), "")
+        return (
+            f"it keeps {what} alive ({size(rounds.total())} of parameters{layer}), so memory could run out; remove "
+            "the global variable, hook or cache that refers to the model, its optimizer or a loss"
+        )
+
+
+def _fits_again(kept: Sequence[KeptMemory], devices: Sequence[int], node_ranks: int) -> bool:
+    """Whether the next round has room beside the memory that is kept."""
+    on_host = sum(each.nbytes for each in kept if each.is_on_host)
+    if on_host and room().nbytes < on_host * HOST_FACTOR * node_ranks:
+        return False
+    cuda: Any = sys.modules.get("torch.cuda")
+    return all(each.is_on_host for each in kept) or all(
+        cuda.memory_allocated(each) + cuda.max_memory_reserved(each) < cuda.get_device_properties(each).total_memory
+        for each in devices
+    )

@@ -1,0 +1,33 @@
+"""Keeps one training one run: the same output directories and tracker IDs in all rounds, processes and jobs.
+
+The patches are applied once for each process, and act only inside a resilient function. They never replace a directory
+or an ID that the user has chosen.
+"""
+
+import functools
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+from ...protocol.messages.agent_rank import Enter
+from . import hydra_runs, lightning_loggers, trackers
+from .record import RunRecord, set_current
+
+
+@contextmanager
+def same_run(enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
+    """Apply the training's identity to one round. `warn` logs a warning."""
+    _install()
+    record = RunRecord(enter, warn)
+    set_current(record)
+    try:
+        hydra_runs.redirect_running_job(record)
+        trackers.begin_round(record)
+        yield
+    finally:
+        set_current(None)
+
+
+@functools.cache
+def _install() -> None:
+    for module in (hydra_runs, lightning_loggers, trackers):
+        module.install()

@@ -1,0 +1,155 @@
+"""Stores the values that a training chooses once, such as a logger's version or a tracker's run ID.
+
+Each value is a small file that the first rank to ask creates, so ranks agree without communicating. The files of one
+run are in a directory below `save`, or without it below the run directory. A job takes over the latest run of its
+training if that job has begun it, as after a requeue, or if there is a checkpoint to continue from. Any other job
+begins a new run.
+"""
+
+import hashlib
+import json
+import os
+from collections import Counter
+from collections.abc import Callable
+from datetime import datetime
+from fnmatch import filter as matching
+from functools import cached_property
+from typing import Any, TypeVar
+
+from ...checkpoint_io.restore.outages import patiently
+from ...checkpoint_io.storage.location import Location, location_of, storage
+from ...protocol.messages.agent_rank import Enter
+from ...protocol.patching.patches import PERMANENT
+from ...protocol.training import ID_BITS, NO_ID, training_id_of
+
+T = TypeVar("T")
+
+DIRECTORY = ".perdure-run"
+FORMAT = 1
+
+
+class RunRecord:
+    """One rank's access to the run's values in one round. `warn` logs a warning."""
+
+    def __init__(self, enter: Enter, warn: Callable[[str], None]) -> None:
+        self.rank, self._enter, self._warn = enter.rank, enter, warn
+        self._counts = Counter[str]()
+        self._values: dict[str, Any] = {}
+
+    def numbered(self, key: str) -> str:
+        """Return a key for the next use of `key` in this round, such as the second logger in one directory."""
+        self._counts[key] += 1
+        return f"{key} {self._counts[key]}"
+
+    def began(self) -> datetime:
+        """Return the local time at which the run began."""
+        epoch = self._enter.epoch
+        seconds = epoch if training_id_of(epoch) == NO_ID else (epoch >> ID_BITS) % (1 << 32)
+        first = datetime.fromtimestamp(seconds) if seconds else datetime.now()
+        return datetime.fromisoformat(self.value("began", first.isoformat))
+
+    def value(self, key: str, create: Callable[[], T]) -> T:
+        """Return the run's value for `key`. If there is none yet, `create` returns it."""
+        stored = self.get(key)
+        return self.put(key, create()) if stored is None else stored
+
+    def get(self, key: str) -> Any:
+        """Return the run's value for `key`, or None."""
+        if key not in self._values:
+            try:
+                stored = json.loads(self._patiently(lambda: self._path(key).read_bytes()))
+                if stored["format"] != FORMAT:
+                    raise ValueError(f"format {stored['format']} needs a newer perdure")
+                self._values[key] = stored["value"]
+            except (FileNotFoundError, NotADirectoryError):
+                pass
+            except (OSError, ValueError, KeyError, TypeError) as error:
+                self._warn_of(error)
+        return self._values.get(key)
+
+    def put(self, key: str, value: T, *, replace: bool = False) -> T:
+        """Store `value` and return it. Unless `replace` is set, a value that another rank has stored first wins."""
+        data, is_first = json.dumps({"format": FORMAT, "key": key, "value": value}).encode() + b"\n", True
+        try:
+            self._patiently(self._create_directory)
+            self._patiently(lambda: storage(self._path(key)).write(data, replace=replace))
+        except FileExistsError:
+            is_first = False
+        except OSError as error:
+            self._warn_of(error)
+        if is_first or self.get(key) is None:
+            self._values[key] = value
+        return self._values[key]
+
+    def _patiently(self, request: Callable[[], T]) -> T:
+        return patiently(request, self._enter.settings.save_timeout)
+
+    def _path(self, key: str) -> Location:
+        return self._directory / f"{_digest(key)}.json"
+
+    @cached_property
+    def _directory(self) -> Location:
+        enter, save = self._enter, self._enter.settings.save
+        home = location_of(save or os.environ.get("PERDURE_RUN_DIR", "."))
+        training, job = f"function{enter.function}-{training_id_of(enter.epoch):08x}", _digest(enter.job)
+        latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
+        has_checkpoint = enter.resume is not None or bool(save and _entries(home, ".perdure-framework-*.json"))
+        if latest is not None and (has_checkpoint or latest.name.endswith(job)):
+            return latest
+        return home / DIRECTORY / f"{training}-{enter.epoch:016x}-{job}"
+
+    def _create_directory(self) -> None:
+        """Create the run's directory, and delete those of earlier runs."""
+        directory = self._directory
+        if not directory.exists():
+            storage(directory).make()
+            for each in set(_entries(directory.parent, f"function{self._enter.function}-*")) - {directory}:
+                storage(each).delete()
+
+    def _warn_of(self, error: Exception) -> None:
+        reason = getattr(error, "strerror", None) or error
+        self._warn(f"cannot use {DIRECTORY} ({reason}), so a restart may log to another directory or tracker run")
+
+
+def _entries(directory: Location, pattern: str) -> list[Location]:
+    try:
+        return [directory / name for name in matching(storage(directory).names(), pattern)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
+
+
+class _Process:
+    record: RunRecord | None = None
+    pid = 0
+
+
+def set_current(record: RunRecord | None) -> None:
+    _Process.record, _Process.pid = record, os.getpid()
+
+
+def current() -> RunRecord | None:
+    """Return the record of the running round. A forked child has none."""
+    return _Process.record if _Process.pid == os.getpid() else None
+
+
+def intercept(module: str, name: str, around: Callable[..., Any]) -> None:
+    """In rounds, route a function or `Class.method` through `around(record, original, ...)`, once it is imported.
+
+    A version of the library that lacks the name stays unchanged.
+    """
+
+    def call(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        record = current()
+        return original(*args, **kwargs) if record is None else around(record, original, *args, **kwargs)
+
+    def patch(loaded: Any) -> None:
+        kind, _, function = name.rpartition(".")
+        owner = getattr(loaded, kind, None) if kind else loaded
+        if hasattr(owner, function):
+            PERMANENT.wrap(owner, function, call, also_in=() if kind else ("__main__",))
+
+    PERMANENT.when_imported(module, patch)

@@ -1,0 +1,216 @@
+"""Starts and stops the observation of an unmodified script's process.
+
+`start` runs before the script (`startup/sitecustomize.py`, or a fork of the fork server). It imports no torch: the
+patches are applied when the script has. The observer reads clocks and counters and never changes a value, and it does
+without `Supervision`, whose timeouts and handlers a script has not asked for. A resilient function ends the
+observation, because the runtime then owns the heartbeat page and the socket.
+"""
+
+import atexit
+import functools
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from types import ModuleType
+from typing import Any
+
+import msgspec
+
+from ....protocol.messages.agent_rank import Unwinding
+from ....protocol.names import Slot
+from ....protocol.patching.patches import Decorator, Patches
+from ....protocol.reports.observation import OBSERVED, TrainingSpan
+from ...collectives import hooks
+from ...collectives.backends import C10D
+from ...collectives.waits import Waits
+from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, BeatPage
+from ..exit_watch import at_exit
+from ..failure import FaultFactory, chain, exit_status
+from .agent_socket import AgentSocket
+from .optimizer_hooks import OptimizerHooks
+from .restart_guard import RestartGuard
+from .step_counter import SETUP_STEPS, StepCounter, steps_of
+
+Function = Callable[..., Any]
+
+BACKWARD = ("torch.autograd", "_engine_run_backward")
+_NOT_COMPILED = ("agent_socket", "checkpoint_files", "process", "restart_guard", "step_counter")
+
+
+class ScriptObserver:
+    """The observer of this process. Raises OSError or ValueError if the process has not inherited a rank's files."""
+
+    current: "ScriptObserver | None" = None
+
+    def __init__(self) -> None:
+        environ = os.environ
+        self._round = int(environ["PERDURE_ROUND"])
+        self._faults = FaultFactory(Slot(environ["PERDURE_SLOT"]), int(environ["PERDURE_GENERATION"]))
+        spans = msgspec.json.decode(environ[OBSERVED], type=tuple[TrainingSpan, ...])
+        self._page = BeatPage.attach(int(environ["PERDURE_BEAT_FD"]))
+        self._agent = AgentSocket(int(environ["PERDURE_RANK_FD"]))
+        self._steps = StepCounter(self._page.words)
+        self._guard = (
+            RestartGuard(self._round, spans, self._page.words, self._steps, self._agent.send) if spans else None
+        )
+        self._patches = Patches()
+        self._optimizers: OptimizerHooks | None = None
+        self._loaded_steps = 0
+        self._is_unwinding = False
+        self._pid = os.getpid()
+
+    def install(self) -> None:
+        if self._guard is not None:
+            self._guard.install(self._patches)
+        self._patches.when_imported("torch", self._try_torch)
+        os.register_at_fork(after_in_child=self._after_fork)
+        at_exit(self._on_exit)
+
+    def remove(self) -> None:
+        self._agent.close()
+        self._patches.close()
+        self._page.words[W_OBSERVED_ROUND] = self._page.words[W_OBSERVED_PID] = 0
+        if self._guard is not None:
+            self._guard.is_active = False
+
+    def _after_fork(self) -> None:
+        """A forked child, such as a DataLoader worker, must not report for its parent."""
+        self._page.detach_after_fork()
+        self._agent.close_in_child()
+        if self._guard is not None:
+            self._guard.is_active = False
+
+    def _try_torch(self, torch: ModuleType) -> None:
+        # The script's import must succeed with an old torch, and with its own module of that name.
+        with suppress(AttributeError, KeyError):
+            if os.getpid() == self._pid:
+                self._observe_torch(torch)
+
+    def _observe_torch(self, torch: Any) -> None:
+        optimizer = sys.modules["torch.optim.optimizer"]
+        self._optimizers = optimizers = OptimizerHooks(self._on_step, torch.compiler.is_compiling)
+        self._patches.callback(optimizer.register_optimizer_step_pre_hook(optimizers.before).remove)
+        self._patches.callback(optimizer.register_optimizer_step_post_hook(optimizers.after).remove)
+        # Garbage collection is not measured: Python discards what a signal handler raises within a collector's
+        # callback, such as the SystemExit of the script's SIGTERM handler.
+        waits = Waits(self._page)
+        makers: dict[tuple[str, str], Decorator] = {
+            **waits.makers,
+            BACKWARD: lambda original: _flushing(torch, optimizers, waits.makers[BACKWARD](original)),
+            hooks.HELPER: self._around_new_group,
+            (C10D, "ProcessGroup.shutdown"): self._around_shutdown,
+            ("torch.optim.optimizer", "Optimizer.load_state_dict"): self._around_load,
+        }
+        patched = hooks.TorchHooks({hooks.COMPILER_RULES: _exclude_from_compile}, makers=makers)
+        patched.install()
+        self._patches.callback(patched.remove)
+        self._page.words[W_OBSERVED_PID], self._page.words[W_OBSERVED_ROUND] = self._pid, self._round + 1
+        self._agent.serve(optimizers.flush)
+        atexit.register(lambda: os.getpid() == self._pid and self._agent.close())
+
+    # ---- steps ------------------------------------------------------------------------------------------------
+
+    def _on_step(self) -> None:
+        self._steps.count()
+        self._note_recovered()
+        if self._guard is not None and self._steps.taken == SETUP_STEPS + 1:
+            self._guard.on_training()
+
+    def _around_load(self, original: Function) -> Function:
+        @functools.wraps(original)
+        def load_state_dict(optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+            result = original(optimizer, *args, **kwargs)
+            if not self._steps.is_training and (steps := steps_of(optimizer)) is not None:
+                if steps > self._loaded_steps:
+                    self._loaded_steps = steps
+                    self._steps.resume_after(steps)
+                if self._guard is not None:
+                    self._guard.on_optimizer_loaded(steps)
+            return result
+
+        return load_state_dict
+
+    def _around_new_group(self, original: Function) -> Function:
+        @functools.wraps(original)
+        def helper(*args: Any, **kwargs: Any) -> Any:
+            self._note_recovered()
+            if (stage := hooks.pipeline_stage(args, kwargs)) is not None:
+                self._page.note_stage(stage)
+            return original(*args, **kwargs)
+
+        return helper
+
+    # ---- exceptions -------------------------------------------------------------------------------------------
+
+    def _around_shutdown(self, original: Function) -> Function:
+        # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
+        def shutdown(group: Any, /) -> Any:
+            self._report(sys.exc_info()[1])
+            return original(group)
+
+        return shutdown
+
+    def _on_exit(self) -> None:
+        if self._optimizers is not None:
+            self._optimizers.flush()
+        self._report(getattr(sys, "last_value", None))
+
+    def _report(self, error: BaseException | None) -> None:
+        """Report the exception with which the script is leaving, before its peers lose their connections.
+
+        The peers then fail and the round ends, often before this process has printed its traceback.
+        """
+        if error is None or self._is_unwinding:
+            return
+        if isinstance(error, SystemExit) and not exit_status(error):
+            return
+        if own := next((each for each in chain(error) if isinstance(each, Exception)), None):
+            self._is_unwinding = self._agent.send(Unwinding(self._faults.exception(own, self._round, -1)))
+        elif isinstance(error, SystemExit):
+            fault = self._faults.exit(error, exit_status(error), self._round, -1)
+            self._is_unwinding = self._agent.send(Unwinding(fault))
+
+    def _note_recovered(self) -> None:
+        """Withdraw a reported exception, which the script has evidently handled."""
+        if self._is_unwinding:
+            self._is_unwinding = False
+            self._agent.send(Unwinding(None))
+
+
+def _flushing(torch: Any, optimizers: OptimizerHooks, backward: Function) -> Function:
+    """Return `backward`, which first counts a compiled optimizer's previous step."""
+    # A compiled function may call `backward`. Importing the compiler is slow, so that waits until the script has.
+    flush = functools.cache(lambda: torch.compiler.disable(optimizers.flush))
+
+    @functools.wraps(backward)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if optimizers.compiled is not None:
+            flush()()
+        return backward(*args, **kwargs)
+
+    return call
+
+
+def _exclude_from_compile(rules: ModuleType) -> None:
+    """Make `torch.compile` skip the wrappers, but not the optimizer hooks, where a skip would be a graph break."""
+    if hasattr(rules, "add"):
+        for name in (hooks.__name__.rpartition(".")[0], *(f"{__package__}.{name}" for name in _NOT_COMPILED)):
+            rules.add(name)
+
+
+def start() -> None:
+    """Observe this process, if the agent has started it for that. A process below a wrapper may lack the files."""
+    if ScriptObserver.current is None and OBSERVED in os.environ:
+        with suppress(KeyError, OSError, ValueError):
+            ScriptObserver.current = ScriptObserver()
+        if ScriptObserver.current is not None:
+            ScriptObserver.current.install()
+
+
+def stop() -> None:
+    """End the observation, and prevent a later start."""
+    os.environ.pop(OBSERVED, None)
+    observer, ScriptObserver.current = ScriptObserver.current, None
+    if observer is not None:
+        observer.remove()

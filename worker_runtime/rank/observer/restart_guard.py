@@ -1,0 +1,159 @@
+"""Holds a restarted script before it destroys a checkpoint from which it has not resumed.
+
+The guard reports two things: that the script has resumed, and that it is about to overwrite or delete an earlier
+round's checkpoint. Another rank may have read the checkpoint for all, so the controller decides
+(`controller/core/policies/starting_over.py`), and the write waits until the agent permits it or kills the process.
+
+An audit hook sees what Python opens, renames and deletes. `torch.save` and safetensors open files in native code, so
+they are wrapped. The guard exists only in restarted processes, and does nothing once the script has resumed.
+"""
+
+import functools
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from types import ModuleType
+from typing import Any
+
+from ....protocol.log_events.job import StartedOverEvent
+from ....protocol.messages.agent_rank import FromRank
+from ....protocol.messages.log_line import LogLine
+from ....protocol.patching.patches import Patches
+from ....protocol.reports.observation import ResumeEvidence, TrainingSpan
+from ...shared.beat_page import W_MAY_OVERWRITE
+from .checkpoint_files import EarlierCheckpoints
+from .step_counter import StepCounter
+
+POLL_S = 0.02
+"""The interval at which a held write checks for the permission."""
+
+_EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
+
+
+class RestartGuard:
+    """Guards the checkpoints that were written in `spans`, for the process of a rank in `round`."""
+
+    def __init__(
+        self,
+        round: int,
+        spans: Sequence[TrainingSpan],
+        words: "memoryview[int]",
+        steps: StepCounter,
+        send: Callable[[FromRank], bool],
+    ) -> None:
+        self._round, self._words, self._steps, self._send = round, words, steps, send
+        self._files = EarlierCheckpoints(spans)
+        self._first_step = spans[0].first_step
+        self._thread = threading.local()
+        self.is_active = True
+
+    def install(self, patches: Patches) -> None:
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:  # a method would cost three times as much per event
+            if event in _EVENTS and self.is_active:
+                self._on_event(event, arguments)
+
+        sys.addaudithook(audit)
+        patches.when_imported("torch.serialization", functools.partial(self._wrap_torch, patches))
+        patches.when_imported("safetensors", functools.partial(self._wrap_safetensors, patches))
+
+    def on_optimizer_loaded(self, steps: int) -> None:
+        """Handle an optimizer's restored state, which may come from a place that the guard cannot see.
+
+        steps: the state's step counter, or 0. At the job's first step, it is from a checkpoint older than the job.
+        """
+        if self.is_active and (not steps or steps >= self._first_step):
+            self._resumed()
+
+    def on_training(self) -> None:
+        """Warn if the script trains without any sign of having resumed."""
+        if self.is_active and os.environ.get("RANK") == "0":
+            text = "rank 0 trains without having opened a checkpoint of an earlier round, so it has probably started"
+            text = f"{text} over; the command must resume by itself"
+            self._send(LogLine.of(StartedOverEvent(text, level="warning")))
+
+    def _wrap_torch(self, patches: Patches, serialization: ModuleType) -> None:
+        if hasattr(serialization, "_open_zipfile_writer"):
+            patches.decorate(serialization, "_open_zipfile_writer", self._writing(0, "name_or_buffer"))
+
+    def _wrap_safetensors(self, patches: Patches, safetensors: ModuleType) -> None:
+        for name, module in list(sys.modules.items()):
+            if name.partition(".")[0] == "safetensors" and "serialize_file" in vars(module):
+                patches.decorate(module, "serialize_file", self._writing(1, "filename"))
+
+        def opened(handle: object, filename: object = None, *args: Any, **kwargs: Any) -> None:
+            self._check(self._on_read, filename)
+
+        # Libraries import the class by name, so only a change of the class itself reaches them all.
+        with suppress(AttributeError, TypeError):
+            safetensors.safe_open.__init__ = opened
+
+    def _writing(self, position: int, name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+        """Return a decorator for a function that overwrites the path in the given parameter."""
+
+        def decorate(original: Callable[..., Any]) -> Callable[..., Any]:
+            @functools.wraps(original)
+            def write(*args: Any, **kwargs: Any) -> Any:
+                self._check(self._on_overwrite, args[position] if position < len(args) else kwargs.get(name))
+                return original(*args, **kwargs)
+
+            return write
+
+        return decorate
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        match event, arguments:
+            case "open", (path, _, int(flags)) if flags & os.O_TRUNC:
+                self._check(self._on_overwrite, path)
+            case "open", (path, _, int(flags)) if not flags & (os.O_WRONLY | os.O_APPEND):
+                self._check(self._on_read, path)
+            case "os.rename", (_, path, _, -1):
+                self._check(self._on_overwrite, path)
+            # Before it trains, a script may delete incomplete or old checkpoints, and then resume from another.
+            case "os.remove", (path, -1) if self._steps.taken:
+                self._check(self._on_overwrite, path)
+            case "shutil.rmtree", (path, *_) if self._steps.taken:
+                self._check(self._on_delete_tree, path)
+            case _:
+                pass
+
+    def _check(self, handle: Callable[[str], None], path: Any) -> None:
+        """Call `handle` with an absolute path, unless the guard itself is examining a file."""
+        if not self.is_active or getattr(self._thread, "is_busy", False):
+            return
+        self._thread.is_busy = True
+        try:
+            with suppress(OSError, TypeError, ValueError):  # a new file, a descriptor or a buffer
+                handle(os.path.abspath(os.fsdecode(path)))
+        finally:
+            self._thread.is_busy = False
+
+    def _on_read(self, path: str) -> None:
+        # A late read counts too, because a script may run steps to warm up before it resumes.
+        if (step := self._files.step_of(path)) is not None:
+            self._steps.resume_after(step)
+            self._resumed()
+
+    def _resumed(self) -> None:
+        self.is_active = False
+        self._send(ResumeEvidence(self._round))
+
+    def _on_delete_tree(self, folder: str) -> None:
+        if path := self._files.find_below(folder):
+            self._on_overwrite(path)
+
+    def _on_overwrite(self, path: str) -> None:
+        if not self._files.is_checkpoint(path):
+            return
+        if self._files.was_read(path):
+            self._resumed()
+            return
+        shown = path.encode("utf-8", "backslashreplace").decode()
+        if self._send(ResumeEvidence(self._round, overwrites=shown)):
+            self._thread.is_busy = False  # a signal handler that saves during the wait must be held too
+            # The deadline is the agent's: without a controller, it kills the process after `controller_timeout`.
+            while not self._words[W_MAY_OVERWRITE]:
+                time.sleep(POLL_S)
+        self.is_active = False

@@ -1,0 +1,67 @@
+"""Numbers the steps of an unmodified script, and records them in the heartbeat page as pings."""
+
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from time import clock_gettime_ns, monotonic_ns
+from types import FrameType
+from typing import Any
+
+from ...shared.beat_page import W_FIRST_PING, W_PING, W_STEP, W_STRIDE, W_TRAINS_SINCE, note_early_ping
+from ...shared.step_times import SPENT, SPENT_THEN
+
+FILE_CLOCK = 5
+"""CLOCK_REALTIME_COARSE, from which Linux takes the modification times of files."""
+
+SETUP_STEPS = 3
+"""Libraries step an optimizer to allocate its state, so a script may still resume after this many steps."""
+
+
+class StepCounter:
+    """Counts steps from 1, or from the step at which the script has resumed."""
+
+    def __init__(self, words: "memoryview[int]") -> None:
+        self._words = words
+        self._step = 0
+        self.taken = 0
+        """The number of steps that this process has run."""
+
+    @property
+    def is_training(self) -> bool:
+        return self.taken > SETUP_STEPS
+
+    def resume_after(self, step: int) -> None:
+        """Continue the count after `step`, unless the training is under way."""
+        if not self.is_training:
+            self._step = step
+            self._words[W_PING] = self._words[W_FIRST_PING] = self._words[W_STRIDE] = 0
+
+    def count(self) -> None:
+        words, now = self._words, monotonic_ns()
+        if not words[W_FIRST_PING]:
+            if _is_allocating_state():
+                return
+            words[W_TRAINS_SINCE] = clock_gettime_ns(FILE_CLOCK)
+        self.taken += 1
+        words[W_STEP] = self._step = self._step + 1
+        if not words[W_STRIDE]:
+            note_early_ping(words, now)
+        words[W_PING] = now
+        words[SPENT_THEN] = words[SPENT]
+
+
+def _is_allocating_state() -> bool:
+    """Whether the caller is within the empty step by which torch's `get_state_dict` creates an optimizer's state."""
+    frame: FrameType | None = sys._getframe()  # pyright: ignore[reportPrivateUsage]
+    while frame is not None and frame.f_code.co_name != "_init_optim_state":
+        frame = frame.f_back
+    return frame is not None
+
+
+def steps_of(optimizer: Any) -> int | None:
+    """Return how many steps the state of `optimizer` has recorded: 0 if it has no counter, None if it is empty."""
+    with suppress(Exception):  # an optimizer may keep anything in its state
+        states: Iterable[Mapping[str, Any]] = (*optimizer.state.values(), *optimizer.param_groups)
+        if any(optimizer.state.values()):
+            return min(max(next((int(each["step"]) for each in states if "step" in each), 0), 0), 1 << 62)
+    return None
