@@ -66,6 +66,8 @@ LOG_WAIT_AFTER_S = 10.0
 STUCK = "checkpoints: abandoning a background thread that is stuck in the client of the round's store"
 TENTATIVE_TRIES = 3
 """How often a write is tried while the ranks wait for it although they could train on."""
+REPLACE_S = 2.0
+"""How long a checkpoint waits for the buffer of one that it replaces. A responsive writer needs a millisecond."""
 _NAMES_LOGGED = 5
 _STEPS_REMEMBERED = 10_000
 _STEPS = 1 << 63
@@ -393,12 +395,19 @@ class Saver:
         return self._savings[asked.save][0]
 
     def _make_way(self, asked: _SaveRequest) -> bool:
-        """Let a last checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
-        if not (asked.last or asked.context.is_last(asked.save.step)):
-            return self._settings.on_busy == "wait" or self._is_behind_automatic(asked)
-        with asked.context.atomic():
-            self._writer.supersede()
-        return True
+        """Let a checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
+        context, staging = asked.context, self._buffers.staging
+        if asked.last or context.is_last(asked.save.step):
+            with context.atomic():
+                self._writer.supersede()
+            return True
+        can_replace = Tier.DURABLE in asked.folders and monotonic() - self._writer.replaceable_at < REPLACE_S
+        if can_replace and staging is not None and staging.is_busy:
+            with context.atomic():
+                self._writer.supersede()
+            with context.pause(REPLACE_S):
+                staging.wait_free(REPLACE_S)
+        return self._settings.on_busy == "wait" or self._is_behind_automatic(asked)
 
     def _is_behind_automatic(self, asked: _SaveRequest) -> bool:
         """Whether an automatic local checkpoint holds a buffer, which must not cost a durable checkpoint."""

@@ -143,6 +143,7 @@ class Child:
             while it is healthy.
         ends: The monotonic time by which the process must exit, once it has been asked to.
         moved_at: The monotonic time at which the process last made progress.
+        replaceable_at: See `Deadlines`.
     """
 
     def __init__(self, agent: int, *, outlives: bool) -> None:
@@ -168,7 +169,7 @@ class Child:
         self.ready = False
         self.lost = ""
         self.ends = inf
-        self.moved_at = 0.0
+        self.moved_at = self.replaceable_at = 0.0
 
     def handle_reply(self, reply: FromWriter) -> Outcome | LogLine | None:
         """Update the pending checkpoints from a writer process's reply, and return what to report, if anything."""
@@ -176,7 +177,7 @@ class Child:
             self.ready = True
             return None
         if isinstance(reply, Deadlines):
-            self.moved_at = max(self.moved_at, reply.moved_at)
+            self.moved_at, self.replaceable_at = max(self.moved_at, reply.moved_at), reply.replaceable_at
             for save, due in reply.due:
                 if save in self.flights and not self.flights[save].abandoned:
                     self.flights[save].due = due + GRACE_S
@@ -390,10 +391,16 @@ class Writer:
         """The monotonic time at which a write last made progress. Takes no lock, so the caller may be interrupted."""
         return max((child.moved_at for child in self._children[:]), default=0.0)
 
+    @property
+    def replaceable_at(self) -> float:
+        """When `supersede` was last known to release a staging buffer, or 0. Takes no lock."""
+        return max((child.replaceable_at for child in self._children[:]), default=0.0)
+
     def supersede(self) -> None:
-        """Let a last checkpoint, which is not staged yet, replace the periodic ones that wait behind a slow write."""
+        """Let a checkpoint that is not staged yet replace the periodic ones that wait behind a slow write."""
         with self._open():
             for child in self._children:
+                child.replaceable_at = 0.0
                 child.try_send(Supersede())
 
     def is_writing(self, save: SaveId) -> bool:

@@ -183,7 +183,7 @@ class DropSave(msgspec.Struct, frozen=True, tag="drop"):
 
 
 class Supersede(msgspec.Struct, frozen=True, tag="supersede"):
-    """Announces a last checkpoint, which may need the staging buffer of a periodic one that is still queued."""
+    """Announces a checkpoint that may need the staging buffer of a periodic one that is still queued."""
 
 
 class AssignWriters(msgspec.Struct, frozen=True, tag="assign"):
@@ -229,10 +229,14 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
 
 
 class Deadlines(msgspec.Struct, frozen=True, tag="deadlines"):
-    """The current deadline of each pending shard, and the time at which any of them last advanced."""
+    """The current deadline of each pending shard, and the time at which any of them last advanced.
+
+    replaceable_at: the current time if `Supersede` would release a staging buffer, or else 0.
+    """
 
     due: tuple[tuple[SaveId, float], ...]
     moved_at: float
+    replaceable_at: float = 0.0
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):

@@ -261,13 +261,15 @@ class ShardWriter:
 
     def _replace_superseded(self) -> None:
         with self._changed:
-            queue, active = self._queues[Tier.DURABLE], self._active.get(Tier.DURABLE)
-            is_slow = active is not None and active.transfer.write_s >= SLOW_S
-            replaced = [task for task in queue if is_slow and task.is_superseded]
+            replaced = [task for task in self._behind_slow_write() if task.is_superseded]
             for task in replaced:
-                queue.remove(task)
+                self._queues[Tier.DURABLE].remove(task)
         for task in replaced:
             self._finish(task, REPLACED)
+
+    def _behind_slow_write(self) -> Iterable[SaveTask]:
+        active = self._active.get(Tier.DURABLE)
+        return self._queues[Tier.DURABLE] if active is not None and active.transfer.write_s >= SLOW_S else ()
 
     def _assign(self, order: AssignWriters) -> None:
         with self._changed:
@@ -319,8 +321,9 @@ class ShardWriter:
                 self._report_progress()
                 due = tuple((task.order.save, task.transfer.due) for task in self._tasks)
                 moved_at = max((task.transfer.moved_at for task in self._active.values()), default=0.0)
+                can_release = any(task.order.periodic and task.copy is None for task in self._behind_slow_write())
             if due and _has_room(self._end):
-                self._reply(Deadlines(due, moved_at))
+                self._reply(Deadlines(due, moved_at, monotonic() if can_release else 0.0))
             self._replace_superseded()
 
     def _report_progress(self) -> None:

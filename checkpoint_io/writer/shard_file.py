@@ -297,10 +297,14 @@ class _Attempt:
             reserve(file, 0, size, grow=True)
             return
         for at in range(0, size, STRIDE):
-            if why := tmpfs_shortage(file, size, size - at, is_optional=self._is_optional):
-                raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}: {why}")
+            self._check_budget(file, size, size - at)
             reserve(file, at, min(STRIDE, size - at), grow=True)
             self._advance(0)
+        self._check_budget(file, size, 0)  # other ranks may have passed their last check at the same time
+
+    def _check_budget(self, file: int, size: int, missing: int) -> None:
+        if why := tmpfs_shortage(file, size, missing, is_optional=self._is_optional):
+            raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}: {why}")
 
     def _copy(self, file: int, source: ByteSource) -> tuple[int, ...]:
         digests: list[int] = []

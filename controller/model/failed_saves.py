@@ -42,10 +42,10 @@ def _after_failure(before: FailedSaves | None, line: LoggedLine, *, is_new: bool
     if before is None:
         return FailedSaves(1, line.at, line.text, is_failing)
     # Writes that are being retried keep the buffers busy, and the skips that follow must not hide their error.
-    keeps_reason = before.is_failing and _is_skip(line.text) and not _is_skip(before.reason)
+    keeps_reason = before.is_failing and is_skip(line.text) and not is_skip(before.reason)
     reason = before.reason if keeps_reason else line.text
     return FailedSaves(before.count + is_new, line.at, reason, is_failing or before.is_failing)
 
 
-def _is_skip(text: str) -> bool:
+def is_skip(text: str) -> bool:
     return any(SKIPPED + why in text for why in BUSY)

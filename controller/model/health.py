@@ -9,6 +9,7 @@ from ..history.attempt import AttemptHistory
 from ..history.progress import stall_limit_s
 from ..history.records import AttemptEnded, LiveStatus
 from ..history.waits import NAMED
+from .failed_saves import is_skip
 from .types import FailedSaves, Health, HealthState
 
 SILENCE_LIMIT_S = 20.0
@@ -23,12 +24,14 @@ STOPPED_QUIET_S = 4.0
 _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
 _FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY})
 _SAVE_FAILED = "the latest checkpoint failed: "
+_SAVE_SKIPPED = "the latest checkpoint was skipped, because earlier ones are still being written: "
 
 
 def health_of(attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves] = ()) -> Health:
     """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`."""
     health = _apart_from_saves(attempt, now)
-    failing = tuple(_SAVE_FAILED + each.reason for each in failed if each.is_failing)
+    reasons = (each.reason for each in failed if each.is_failing)
+    failing = tuple((_SAVE_SKIPPED if is_skip(reason) else _SAVE_FAILED) + reason for reason in reasons)
     if failing and health.state in _FINE:
         return Health(HealthState.DEGRADED, (*failing, *health.reasons))
     return Health(health.state, (*health.reasons[:1], *failing, *health.reasons[1:]))
@@ -36,7 +39,7 @@ def health_of(attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves]
 
 def shown_reason(reason: str, width: int) -> str:
     """Shorten a reason for display. A checkpoint's error and a suspected rank stay whole, because of their paths."""
-    return reason if reason.startswith((_SAVE_FAILED, "rank ", "ranks ")) else shortened(reason, width)
+    return reason if reason.startswith((_SAVE_FAILED, _SAVE_SKIPPED, "rank ", "ranks ")) else shortened(reason, width)
 
 
 def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:

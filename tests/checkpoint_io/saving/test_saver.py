@@ -484,7 +484,7 @@ def test_what_all_ranks_hold_is_written_once(tmp_path: Path, ranks: Callable[...
     for rank in both:
         rank.saver.prepare(state_of(4))
     futures = [rank.publish(4, state_of(4)) for rank in both]
-    assert [future.result(DEADLINE_S) is not None for future in futures] == [True, False]
+    assert [future.result(DEADLINE_S).step for future in futures] == [4, 4]
     folder = tmp_path / committed_name(4)
     sidecars = [decode_sidecar((folder / f"__{rank}.shard").read_bytes()) for rank in range(2)]
     names = [{item.fqn for item in sidecar.items} for sidecar in sidecars]

@@ -79,6 +79,20 @@ def test_the_last_checkpoint_takes_the_buffer_of_a_waiting_one(slow):
     assert (running.done, waiting.failures) == (False, {Tier.DURABLE: REPLACED})
 
 
+@pytest.mark.parametrize(("waiting_step", "is_replaced"), [(20, True), (25, False)])
+def test_without_a_local_tier_the_newest_checkpoint_takes_the_buffer_of_a_periodic_one(
+    slow, tmp_path, waiting_step, is_replaced
+):
+    saver, reports = slow(save_interval=10)
+    running, waiting = saver.save(10, STATE), saver.save(waiting_step, STATE)
+    next(each for each in reports if each.write_s > 2 * process.SLOW_S)
+    newest = saver.save(30, STATE)
+    (tmp_path / "fast").touch()
+    assert saver.finish() == []
+    assert (running.failures, waiting.failures) == ({}, {Tier.DURABLE: REPLACED} if is_replaced else {})
+    assert newest.failures == {} if is_replaced else newest is None
+
+
 def test_the_queue_of_checkpoints_that_are_not_replaced_is_bounded(slow, tmp_path):
     saver, reports = slow(local=str(tmp_path / "local"), save_interval=1000)
     save_locally(saver, 1)

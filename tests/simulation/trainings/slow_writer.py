@@ -36,6 +36,10 @@ class SlowWriter:
         if len(self._queue) == 1:
             self._clock.after(0.0, self._advance)
 
+    @property
+    def has_replaceable(self) -> bool:
+        return any(each.is_periodic for each in self._queue[1:]) and self._queue[0].done_s >= SLOW_S
+
     def _advance(self) -> None:
         trainer = self._trainer
         self._queue = [each for each in self._queue if trainer.is_writing(each.save, each.rank)]

@@ -364,7 +364,8 @@ class Trainer(SimRank):
         busy = len(self._writing)
         if self.attempt.slow_write_s is not None:  # the first tier releases the buffer
             busy = sum(self._tiers[0] in left for left in self._writing.values())
-        if save in self._cancelled or (busy >= BUFFERS and not waits):
+        replaces = tiers == [Tier.DURABLE] and self._slow_writer.has_replaceable
+        if save in self._cancelled or (busy >= BUFFERS and not waits and not replaces):
             for tier in tiers:
                 self._report(save, self.rank, tier, GIVEN_UP if save in self._cancelled else SKIPPED + BUSY[0])
         else:
