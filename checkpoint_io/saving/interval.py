@@ -73,7 +73,9 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
 
 def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
     why = f", a checkpoint costs {_time(cost.held_s)} of training, a fault"
-    return f"{why} {'occurs' if rate.faults else 'is assumed'} every {_time(between_s)} ({rate.faults or 'none'} so far)"
+    return (
+        f"{why} {'occurs' if rate.faults else 'is assumed'} every {_time(between_s)} ({rate.faults or 'none'} so far)"
+    )
 
 
 def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]:

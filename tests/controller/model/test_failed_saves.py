@@ -46,3 +46,11 @@ def test_the_next_attempt_is_degraded_and_sends_the_reason(tmp_path):
     finder.news(model)
     (event,) = finder.news(msgspec.structs.replace(model, now=model.now + DEGRADED_S))
     assert REASON in event.text
+
+
+def test_a_skipped_checkpoint_is_not_called_a_failure(tmp_path):
+    past = running(tmp_path)
+    text = "skipped: both buffers are in use"
+    past.store([LoggedLine(past.wall, "save_failed", text, round=0, fields={"step": 10, "tier": "durable"})])
+    past.recover()
+    assert any(each.startswith("the latest checkpoint was skipped") for each in past.model().health.reasons)
