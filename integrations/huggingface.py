@@ -319,7 +319,7 @@ class _TrainerAdapter:
                 self._training.round.log(text, "warning")
             trainer.state.best_model_checkpoint = None
         trainer.current_flos = progress["flos"]
-        stopped_early = progress["stopped_early"] and self._native.is_over(progress.get("paused_in"))
+        stopped_early = progress["stopped_early"] and self._training.native.is_over(progress.get("paused_in"))
         self._is_finished = stopped_early or trainer.state.global_step >= max_steps
         self._restored, self._random = progress, for_this_rank(progress["random"])
         self._data.stretch_schedule()

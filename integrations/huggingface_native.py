@@ -55,7 +55,6 @@ class TrainerCheckpoints:
     def follow(self) -> None:
         training, trainer = self._training, self._trainer
         patches, handler = training.patches, trainer.callback_handler
-        training.native.paused_in = training.round.attempt_id
         for event in ("on_evaluate", "on_log"):
             patches.wrap(handler, event, self._receive_metrics)
         patches.after(handler, "on_train_begin", self._begin)
@@ -89,11 +88,11 @@ class TrainerCheckpoints:
     # ---- the loop ---------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        trainer, chosen = self._trainer, self._training.native.chosen
+        trainer, native = self._trainer, self._training.native
         step, last = trainer.state.global_step, trainer.state.max_steps
-        if chosen is not None:
+        if (chosen := native.chosen) is not None:
             # A training that has reached max_steps may be extended, but the trainer would take one more step anyway.
-            stopped_early = chosen.has_ended and step < _planned_steps(chosen.path) and self.is_over(chosen.paused_in)
+            stopped_early = chosen.has_ended and step < _planned_steps(chosen.path) and native.is_over(chosen.paused_in)
             self._is_finished, self._saved_step = step >= last or stopped_early, step
             self._restore_callbacks()
         if self.is_alone:
@@ -105,12 +104,6 @@ class TrainerCheckpoints:
         if control.should_training_stop and not was_stopping:
             self._training.native.paused_in = None
         return control
-
-    def is_over(self, paused_in: int | None) -> bool:
-        """Return whether a training that a callback has stopped stays so, given its checkpoint's `paused_in`."""
-        native = self._training.native
-        native.paused_in = None if paused_in is None else native.paused_in
-        return paused_in == native.paused_in
 
     def _restore_callbacks(self) -> None:
         """Restore attributes such as the patience of early stopping, which the trainer does only on request."""

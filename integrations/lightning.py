@@ -39,6 +39,7 @@ from .pytorch.dealing import length_of
 from .pytorch.loader import FrameworkLoader
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
 from .pytorch.resizing import GlobalBatch, read_entry
+from .pytorch.small_files import has_flag, set_flag
 from .pytorch.state import bucket_layouts
 
 __all__ = ["resilient"]
@@ -212,6 +213,7 @@ class _FitAdapter:
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             "persistent": [getattr(each, "_iterator", None) is not None for each in self._validation_loaders()],
             "should_stop": trainer.should_stop,
+            "paused_in": self._training.native.paused_in,
             "accumulation": trainer.accumulate_grad_batches,
             "global_batch": self._batch and self._batch.state_dict(),
             "schedule": self._schedule.state(),
@@ -418,6 +420,7 @@ class _FitAdapter:
         self._buckets = bucket_layouts("model", trainer.strategy.model)
         training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
         self._find_abandoned()
+        self._saves.restore_stop()
         if saved is not None:
             for name in self._buckets.keys() & saved["buckets"].keys():
                 self._buckets[name].load_state_dict(saved["buckets"][name])
@@ -425,7 +428,15 @@ class _FitAdapter:
             trainer._logger_connector._callback_metrics.update(
                 {n: each.to(device) for n, each in saved["metrics"].items()}
             )
-            trainer.should_stop, self._partial_metrics = saved["should_stop"], saved["sums"]
+            self._partial_metrics = saved["sums"]
+            # A stop that has taken effect ends only its own attempt. One that waits for `min_epochs` still applies.
+            is_pending = not trainer.fit_loop._can_stop_early
+            if saved["should_stop"] and (is_pending or training.native.is_over(saved.get("paused_in", 0))):
+                trainer.should_stop = True
+            elif training.round.index:
+                trainer.should_stop |= trainer.strategy.broadcast(
+                    trainer.is_global_zero and has_flag(self._stop_flag())
+                )
         original()
         if saved is not None and not self._has_ended:
             self._repeat_end(saved)
@@ -472,12 +483,13 @@ class _FitAdapter:
         original(*args)
         trainer, loop = self._trainer, self._trainer.fit_loop
         self._training.phases.progress()
-        if loop.epoch_loop._num_ready_batches_reached() or (trainer.should_stop and loop._can_stop_early):
+        if loop.epoch_loop._num_ready_batches_reached():
             return
         self._in_epoch = True
         self._saves.before_boundary()
-        if trainer.global_step == trainer.max_steps:  # saved in the middle of the epoch, so that it can be extended
-            self._training.end_last_step(trainer.global_step, self)
+        if trainer.global_step == trainer.max_steps or (trainer.should_stop and loop._can_stop_early):
+            # Saved before Lightning counts the epoch as complete, so that a later job can continue it.
+            self._end_last_step()
         else:
             self._training.end_step(trainer.global_step, self)
 
@@ -491,7 +503,17 @@ class _FitAdapter:
     def _finish(self) -> None:
         self._has_ended = True
         self._saves.before_boundary()
-        self._training.end_last_step(self._trainer.global_step, self)
+        self._end_last_step()
+
+    def _end_last_step(self) -> None:
+        training, trainer = self._training, self._trainer
+        if trainer.should_stop and trainer.is_global_zero and training.saves and trainer.global_step == training.step:
+            # The stop has come after the step's boundary, as during an accumulation. No step is saved twice.
+            set_flag(self._stop_flag())
+        training.end_last_step(trainer.global_step, self)
+
+    def _stop_flag(self) -> str:
+        return f"stopped {self._training.round.attempt_id} {self._trainer.global_step}"
 
 
 @contextmanager

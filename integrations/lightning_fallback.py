@@ -77,6 +77,12 @@ class LightningSaves:
             name = f"lightning-step={trainer.global_step}-{trainer.strategy.broadcast(secrets.token_hex(4))}.ckpt"
             trainer.save_checkpoint(str(Path(save, name)))
 
+    def restore_stop(self) -> None:
+        """Keep a training ended that has ended in this attempt. Lightning's checkpoints lack `should_stop`."""
+        native = self._training.native
+        if native.chosen is not None and native.chosen.has_ended and native.is_over(native.chosen.paused_in):
+            self._trainer.should_stop = True
+
     def before_boundary(self) -> None:
         """Count only a checkpoint of the present step as this boundary's."""
         if not self._training.saves:
@@ -124,6 +130,7 @@ def _fit(training: FrameworkRound, package: Any, original: Any, trainer: Any, *a
     class Boundaries(package.Callback):
         def on_train_start(self, *_: Any) -> None:
             training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
+            saves.restore_stop()
 
         def on_train_batch_end(self, *_: Any, **__: Any) -> None:
             training.phases.progress()

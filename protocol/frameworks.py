@@ -11,6 +11,9 @@ FRAMEWORKS = {
 }
 """The modules that a script imports to train with each framework."""
 
+RECORD = ".perdure-framework-{}.json"
+"""The file that lists the framework's own committed checkpoints, for the number of a decorated function's call."""
+
 
 def script_arguments(module: str, arguments: tuple[str, ...]) -> tuple[str, ...]:
     """Return the `sys.argv` with which `python -m module arguments` imports the script's libraries."""

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch.distributed as dist
 
 from ... import Round, report_checkpoint
+from ...protocol.frameworks import RECORD
 from . import files
 
 T = TypeVar("T")
@@ -144,7 +145,7 @@ class NativeCheckpoints:
         self._record: Record | None = None
         self.chosen: Committed | None = None
         self.listed: list[Committed] = []
-        self.paused_in: int | None = None
+        self.paused_in: int | None = round.attempt_id
         self.kept = round.settings.most_recent_k
         self.is_requested = False
         self._initial: str | None = None
@@ -159,12 +160,17 @@ class NativeCheckpoints:
 
     def open(self, directory: str) -> None:
         """Read the record, given the framework's output directory."""
-        settings, name = self._round.settings, f".perdure-framework-{self._call}.json"
+        settings, name = self._round.settings, RECORD.format(self._call)
         if settings.save is not None and "://" not in settings.save:
             self._record = Record(Path(settings.save, name), "", Path(settings.save, f"framework-{self._call}"))
         elif "://" not in directory:
             owner = settings.save or settings.non_persistent_local_ckpt_dir or os.environ["TORCHELASTIC_RUN_ID"]
             self._record = Record(Path(directory, name).absolute(), owner)
+
+    def is_extra(self, directory: str, path: str) -> bool:
+        """Return whether only perdure has asked for the checkpoint `path`, given the framework's output directory."""
+        self.open(directory)
+        return any(each.is_extra and each.path == path for each in (self._record.checkpoints if self._record else ()))
 
     def supersedes(self, step: int) -> bool:
         """Return whether the framework has continued beyond perdure's checkpoint of `step`."""
@@ -200,6 +206,11 @@ class NativeCheckpoints:
         if chosen.world_size != self._round.world_size:
             sizes = f"{chosen.world_size} ranks have saved it, and {self._round.world_size} load it"
             self._round.log(f"the framework's resume may repeat or skip samples, because {sizes}", "warning")
+
+    def is_over(self, paused_in: int | None) -> bool:
+        """Return whether a training that a callback has stopped stays so, given its checkpoint's `paused_in`."""
+        self.paused_in = None if paused_in is None else self.paused_in
+        return paused_in == self.paused_in
 
     def begin_steps(self, step: int, *, is_restored: bool) -> None:
         """Note the step at which training begins. is_restored: it comes from perdure's checkpoint.
@@ -294,9 +305,11 @@ class NativeCheckpoints:
     def note_ended(self, step: int) -> None:
         """Record that the training has ended at `step`, which may have been decided after its checkpoint."""
         record = self._record
-        last = record.checkpoints[-1] if record is not None and record.checkpoints else None
-        if record is not None and last is not None and self._round.rank == 0 and last.step == step:
-            record.checkpoints[-1] = last._replace(has_ended=True, paused_in=self.paused_in)
+        if record is not None and self._round.rank == 0 and any(each.step == step for each in record.checkpoints):
+            record.checkpoints = [
+                each._replace(has_ended=True, paused_in=self.paused_in) if each.step == step else each
+                for each in record.checkpoints
+            ]
             self._write(record)
 
     # ---- communication, within the timeouts of the setup and of `checkpointing` -------------------------------

@@ -1,6 +1,7 @@
 """Reads and writes an adapter's small files in `save`, which is a directory or the URL of an object store."""
 
 from ...checkpoint_io.storage.location import location_of, storage
+from ...worker_runtime.identity.record import current
 
 
 def read_file(place: str) -> bytes | None:
@@ -17,6 +18,17 @@ def write_file(place: str, data: bytes) -> None:
     storage(location.parent).make()
     storage(location).write(data)
     storage(location.parent).sync()
+
+
+def set_flag(name: str) -> None:
+    """Store a flag among the values of the training's run. A failure is logged."""
+    if (record := current()) is not None:
+        record.put(name, True)
+
+
+def has_flag(name: str) -> bool:
+    record = current()
+    return record is not None and bool(record.get(name))
 
 
 def remove_file(place: str) -> None:

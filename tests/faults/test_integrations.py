@@ -324,6 +324,38 @@ def test_lightning_repeats_averaging_reloads_and_its_own_saves_exactly(script):
     assert sorted(os.listdir(run.work / "last")) == ["epoch=3-step=24.ckpt", "last.ckpt"]
 
 
+def test_lightnings_should_stop_ends_only_its_own_job_and_the_next_continues_the_epoch(script):
+    """The first stop is in the middle of the first epoch, and the second at its end."""
+    args = {"max_steps": -1, "max_epochs": 2, "limit_val_batches": 0}
+    run = script("lightning", 1, limit=8, args=args)
+    run.run_job({"end 0": "raise 0"})
+    assert (run.last_step(), run.first_steps()) == (4, [1])
+    run.env["SCRIPT_OPTIONS"] = json.dumps({"limit": 3, "args": args})
+    run.run_job({})
+    assert (run.last_step(), run.first_steps()) == (6, [5])
+    run.env["SCRIPT_OPTIONS"] = json.dumps({"args": args})
+    run.run_job({})
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"own_strategy": True, "limit": 8},
+        pytest.param({"old": True, "limit": 8}, marks=pytest.mark.release),
+        pytest.param({"limit": 7}, id="pending-gradients"),
+        pytest.param({"patience": 1}, marks=pytest.mark.release, id="early-stopping"),
+    ],
+)
+def test_a_fault_after_lightnings_should_stop_trains_no_further_but_the_next_job_does(script, options):
+    run = script("lightning", 1, resumes=False, **options)
+    run.run_job({"end 0": "raise 0"})
+    stopped = run.last_step()
+    assert run.first_steps() == [1]
+    run.run_job({})
+    assert run.first_steps() == [stopped + 1]
+
+
 def test_lightning_saves_its_last_epoch_durably_if_only_the_local_tier_is_due(script):
     run = script("lightning", 1, args={"max_steps": -1, "max_epochs": 1})
     run.run_job(

@@ -78,6 +78,16 @@ class Sparse(pl.Callback):
         return {"table": torch.eye(2).to_sparse() if rank() else torch.eye(2)}
 
 
+class TimeLimit(pl.Callback):
+    """Stops after a number of batches in each process and round, as a callback with a clock would."""
+
+    batches = 0
+
+    def on_train_batch_end(self, trainer, *_):
+        self.batches += 1
+        trainer.should_stop |= self.batches == OPTIONS["limit"]
+
+
 class Remembering(pl.strategies.DDPStrategy):
     def load_checkpoint(self, *args, **kwargs):
         Path("loaded").touch()
@@ -115,6 +125,8 @@ def main():
         callbacks = [pl.callbacks.ModelCheckpoint("last", every_n_train_steps=6, save_last=True)]
     if OPTIONS.get("sparse"):
         callbacks.append(Sparse())
+    if OPTIONS.get("limit"):
+        callbacks.append(TimeLimit())
     if OPTIONS.get("average"):
         callbacks.append(pl.callbacks.WeightAveraging())
     if OPTIONS.get("swa"):
