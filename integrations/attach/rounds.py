@@ -44,7 +44,7 @@ class _Rounds:
         self._training: FrameworkRound | None = None
         self._pause = ExitStack()
         self._guarded: set[type] = set()
-        self._first = FirstTraining()
+        self._first, self._call = FirstTraining(), Call("", [])
         self._is_training = self._is_detached = self._has_run = False
 
     def attach(self, training: FrameworkRound) -> None:
@@ -120,14 +120,20 @@ class _Rounds:
         def train(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_training:
                 return original(trainer, *args, **kwargs)
-            call = call_with(trainer.default_root_dir if method == "fit" else trainer.args.output_dir)
+            directory = trainer.default_root_dir if method == "fit" else trainer.args.output_dir
+            call = call_with(directory)
+            at, name = (4, "ckpt_path") if method == "fit" else (0, "resume_from_checkpoint")
+            requested = args[at] if at < len(args) else kwargs.get(name)
             if training.has_trained:
+                self._first.note(0, self._call)  # the script may have caught an exception of it
                 self._first.note(1, call)
                 self._detach(training, "trains a second time")
-            elif not self._is_first(training, call):
+            elif not self._is_first(training, call, resumes=bool(requested)):
                 self._detach(training, "may have skipped the first of its trainings")
             if self._is_detached:
+                _refuse_extra(training, directory, requested)
                 return getattr(kind, method)(trainer, *args, **kwargs)
+            self._call = call
             with Patches() as patches:
                 patches.replace(self, "_is_training", True)
                 result = original(trainer, *args, **kwargs)
@@ -139,9 +145,9 @@ class _Rounds:
             self._guarded.add(kind)
             training.patches.wrap(kind, method, train)
 
-    def _is_first(self, training: FrameworkRound, call: Call) -> bool:
+    def _is_first(self, training: FrameworkRound, call: Call, *, resumes: bool) -> bool:
         try:
-            return self._first.is_same(training.round, call)
+            return self._first.is_same(training.round, call, resumes=resumes)
         except ValueError as error:
             training.refuse(str(error))
 
@@ -155,6 +161,23 @@ class _Rounds:
                 "only if the script does that; to protect each training, run it as its own job"
             )
             training.round.log(text, "warning")
+
+
+def _refuse_extra(training: FrameworkRound, directory: str, requested: object) -> None:
+    """Keep a later training from finding a checkpoint of the first that would not exist without perdure.
+
+    requested: the checkpoint that the script has chosen, or True for the last one in `directory`.
+    """
+    if requested is True and os.path.isdir(directory):
+        requested = import_module("transformers.trainer_utils").get_last_checkpoint(directory)
+    if not isinstance(requested, str | os.PathLike):
+        return
+    path = os.path.abspath(str(requested))
+    if os.path.dirname(path) == os.path.abspath(directory) and training.native.is_extra(directory, path):
+        training.refuse(
+            f"the script would resume from {path}, which perdure has added for the script's first training, in what "
+            "may be another training: give each training an output directory of its own, or run it as its own job"
+        )
 
 
 def _setup_timeout(settings: Any) -> list[str]:

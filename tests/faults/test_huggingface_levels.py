@@ -199,11 +199,25 @@ def test_a_callbacks_time_limit_ends_only_its_own_job(script, subclass):
 
 
 def test_a_later_fold_does_not_get_the_weights_of_a_skipped_one(script):
-    run = script(ranks=1, folds=True)
+    run = script(ranks=1, folds="fold{}")
     job = run.run_job({"trained 0": "raise 0", "trained 1": "raise 0"})
     assert "may have skipped the first of its trainings" in job.output()
     assert len((run.work / "steps").read_text().splitlines()) == 3 * 14, "only the second fold is repeated"
     assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("subclass", [pytest.param(False, marks=pytest.mark.release), True])
+def test_folds_with_one_directory_do_not_get_each_others_checkpoints(script, subclass):
+    """The first fault follows the first fold, which the script then skips, and precedes the second."""
+    run = script(ranks=1, folds="out", subclass=subclass)
+    run.run_job({"fold 1": "raise 0", "trained 1": "raise 0"})
+    assert len((run.work / "steps").read_text().splitlines()) == 3 * 14
+    assert run.digests() == run.run_alone()
+
+
+def test_a_fold_that_would_resume_from_an_extra_checkpoint_of_another_is_refused(script):
+    run = script(ranks=1, folds="out", subclass=True, resumes=True, args={"save_strategy": "no"})
+    assert "checkpoint-14, which perdure has added" in run.run_job({}, ExitCode.FAILED).reason()
 
 
 def test_a_job_with_perdures_checkpoint_continues_at_the_fallback_level_and_back(script):

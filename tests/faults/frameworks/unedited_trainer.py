@@ -86,10 +86,10 @@ def plain_trainer(directory="out"):
 def train_unfinished_folds():
     for fold in range(2):
         transformers.set_seed(fold)
-        trainer, done = plain_trainer(f"fold{fold}"), Path(f"fold{fold}", "done")
+        trainer, done = plain_trainer(OPTIONS["folds"].format(fold)), Path(f"done{fold}")
         if not done.exists():
             reach("fold", fold)
-            trainer.train()
+            trainer.train(get_last_checkpoint("out") if OPTIONS.get("resumes") else None)
             reach("trained", fold)
             done.touch()
 

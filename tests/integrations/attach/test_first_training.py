@@ -8,10 +8,13 @@ import pytest
 from perdure.integrations.attach.first_training import Call, FirstTraining, call_with
 
 A, B, LATER_A = Call("/a", [1]), Call("/b", [1]), Call("/a", [2])
+FOLD, NEXT_FOLD, NEXT_DIRECTORY = Call("/a", [1], ["[0]"]), Call("/a", [1], ["[1]"]), Call("/b", [1], ["[1]"])
+UNKNOWN_FOLD = Call("/a", [1], [None])
 
 
-def is_first(folder, call, process=None):
-    return (process or FirstTraining()).is_same(MagicMock(rank=0, settings=MagicMock(save=str(folder))), call)
+def is_first(folder, call, process=None, **options):
+    round = MagicMock(rank=0, settings=MagicMock(save=str(folder)))
+    return (process or FirstTraining()).is_same(round, call, **options)
 
 
 def after(folder, *calls):
@@ -26,12 +29,17 @@ def after(folder, *calls):
     ("earlier", "call", "is_same"),
     [
         ((), B, True),
-        ((A,), LATER_A, True),
+        ((A,), A, True),
         ((A, B), A, True),
         ((A, B), B, False),
-        ((A, LATER_A), A, True),
+        ((A, LATER_A), A, False),
         ((A, LATER_A), LATER_A, False),
         ((A, A), A, False),
+        ((FOLD,), FOLD, True),
+        ((FOLD,), NEXT_FOLD, False),
+        ((FOLD, NEXT_FOLD), FOLD, False),
+        ((FOLD, NEXT_DIRECTORY), FOLD, True),
+        ((FOLD, Call("/b", [2], ["[0]"])), FOLD, False),
     ],
 )
 def test_a_later_training_is_never_taken_for_the_first(tmp_path, earlier, call, is_same):
@@ -45,6 +53,40 @@ def test_another_directory_is_refused_unless_the_script_has_finished_without_a_s
         is_first(tmp_path, B)
     first.end_script()
     assert is_first(tmp_path, B)
+
+
+def test_a_call_that_may_be_another_training_in_the_same_directory_is_refused(tmp_path):
+    after(tmp_path / "loop", UNKNOWN_FOLD)
+    with pytest.raises(ValueError, match="in a loop whose iterations perdure cannot tell apart"):
+        is_first(tmp_path / "loop", UNKNOWN_FOLD, resumes=True)
+    after(tmp_path, A)
+    with pytest.raises(ValueError, match="from another line"):
+        is_first(tmp_path, LATER_A)
+    assert is_first(tmp_path, LATER_A, resumes=True)
+
+
+def test_a_later_job_recognizes_the_next_fold_of_a_loop_that_was_left_early(tmp_path):
+    after(tmp_path, FOLD).end_script()
+    assert is_first(tmp_path, FOLD)
+    assert not is_first(tmp_path, NEXT_FOLD)
+
+
+@pytest.mark.parametrize(
+    ("source", "loops"),
+    [
+        ("for fold in [7]: pass\ntrain()", []),
+        ("for fold in [7]:\n for rate in [{'a': 0.5}]: train()", ["[7]", "[{'a': 0.5}]"]),
+        ("def main():\n for fold, rows in enumerate([numpy.ones(2)]): train()\nmain()", ["[0]"]),
+        ("for fold, data in enumerate([object()]): train()", [None]),
+        ("for index in range(len([7])): train()", [None]),
+        ("while not calls: train()", [None]),
+    ],
+)
+def test_a_call_has_the_iterations_of_its_loops(tmp_path, source, loops):
+    calls, script = [], tmp_path / "script.py"
+    script.write_text(f"import numpy\ndef train(): calls.append(call_with('out'))\n{source}")
+    exec(compile(script.read_text(), script, "exec"), {"__name__": "__main__", "calls": calls, "call_with": call_with})
+    assert calls[0].loops == loops
 
 
 def test_only_a_new_process_needs_the_storage(tmp_path):

@@ -1,0 +1,44 @@
+"""Describes which iteration a running `for` loop is in, so that a later process can recognize it."""
+
+import ast
+import linecache
+import warnings
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, cast
+
+_COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+
+
+def iterations_of(frame: FrameType, line: int) -> list[str | None]:
+    """Return the values of the variables of each loop around `line`, or None if they do not identify an iteration."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+    except (SyntaxError, ValueError):  # the file has been edited since it was loaded
+        return []
+    loops = (each for each in ast.walk(tree) if isinstance(each, (ast.For, ast.While, *_COMPREHENSIONS)))
+    return [
+        _iteration(each, frame) if isinstance(each, ast.For) else None
+        for each in loops
+        if each.lineno <= line <= (each.end_lineno or line)
+    ]
+
+
+def _iteration(loop: ast.For, frame: FrameType) -> str | None:
+    names = [each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name)]
+    if names == ["_"] or "len(" in ast.unparse(loop.iter):  # it may only count the folds that remain
+        return None
+    values = [frame.f_locals.get(name, frame) for name in names]
+    # The arrays of a split are skipped, because they may be large or differ between the ranks.
+    values = [each for each in values if not hasattr(each, "shape")]
+    return repr(values) if values and _is_plain(values) else None
+
+
+def _is_plain(value: object) -> bool:
+    """Whether the `repr` of `value` is complete, and the same in each process."""
+    if isinstance(value, dict):
+        return _is_plain(list(cast("dict[Any, Any]", value).items()))
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, cast("list[Any]", value)))
+    return value is None or isinstance(value, int | float | str | PurePath)
