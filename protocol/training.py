@@ -126,6 +126,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
         problem: Why the job's own record cannot be read, with the fix.
         element: This job's `JobIdentity.element`.
         saved_here, saved_elsewhere: Epochs of an earlier release whose run directories name this home, and another.
+        has_framework_checkpoint: The home lists a framework's own checkpoint, which the ranks will load.
     """
 
     new_id: int
@@ -140,6 +141,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     element: str = ""
     saved_here: tuple[int, ...] = ()
     saved_elsewhere: tuple[int, ...] = ()
+    has_framework_checkpoint: bool = False
 
 
 def may_evict(

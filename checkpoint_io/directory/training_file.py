@@ -3,6 +3,7 @@
 The home has one such file. A node's local directory has one for each training that keeps checkpoints there.
 """
 
+import json
 import os
 import re
 from contextlib import suppress
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocol.frameworks import RECORD
 from ...protocol.host.directory_trial import TRIAL_S, within
 from ...protocol.host.text import clean
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
@@ -86,6 +88,15 @@ def has_checkpoints(home: Location) -> bool:
     """Whether `home` has a committed checkpoint or a tracker file. Raises OSError."""
     names = storage(home).names()
     return TRACKER in names or bool(committed_steps(names))
+
+
+def lists_framework_checkpoints(home: Location) -> bool:
+    """Whether `home` lists a checkpoint that a framework has committed at the fallback level."""
+    for path in home.glob(RECORD.format("*")) if isinstance(home, Path) else ():
+        with suppress(OSError, ValueError, KeyError, TypeError):  # the ranks report a record that cannot be read
+            if json.loads(path.read_bytes())["checkpoints"]:
+                return True
+    return False
 
 
 def is_copy(home: Location, record: TrainingRecord) -> bool:

@@ -10,7 +10,7 @@ from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies import learned_limits, node_replacement, process_replacement, resizing
 from ..policies.placement import CannotPlace, place, world_size
-from ..policies.round_summary import NO_CHECKPOINT
+from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
 from ..saves import carried, fault_rate, quarantine, resume_wait, retention, rollback
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
@@ -70,7 +70,7 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
             return True
         quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
         return job.end(error.code, f"{error}{_last_cause(job)}")
-    if plan is None and index == 0 and job.keeps_saves:
+    if plan is None and index == 0 and job.keeps_saves and not framework_resumes(job):
         job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
     _warn_of_higher_step(job, plan, index)
     log_unreachable_checkpoint(job, plan, first=index == 0)

@@ -64,7 +64,16 @@ def _resumes(job: JobState, round: RoundState) -> str:
         return round.resumes_from.text + (", unless the trainer has a newer checkpoint" if has_other else "")
     if not job.keeps_saves or not round.index:
         return ""
+    if framework_resumes(job):
+        return "the framework has a checkpoint of its own"
     return f"{NO_CHECKPOINT} of this function" if job.completed else NO_CHECKPOINT
+
+
+def framework_resumes(job: JobState) -> bool:
+    """Whether the script's framework is known to have a checkpoint of its own for the next round."""
+    if job.script.framework_function == job.completed:
+        return True
+    return not job.completed and any(scan.has_framework_checkpoint for scan in job.training.scans.values())
 
 
 def _budget_use(job: JobState, index: int) -> str:

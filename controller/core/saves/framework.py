@@ -3,7 +3,7 @@
 The controller neither chooses nor deletes them. It needs their steps to report which work is safe.
 """
 
-from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport
+from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from ....protocol.control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
@@ -36,6 +36,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     function = job.function_of(save)
     if event.seconds is not None:
         outcomes.note_stored(job, save)
+        job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
         lead_time.note_stored(job, event.seconds)
     if (script.framework_function, script.framework_step) == (function, event.step):
         return

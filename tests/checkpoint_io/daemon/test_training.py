@@ -294,3 +294,11 @@ def test_a_daemon_of_an_earlier_attempt_does_not_replace_the_record():
     old, new = (Attempt("a").orders("n0").training for _ in range(2))
     write_training(Path("a", IN_HOME), replace(old, revision=9), had_checkpoint=False)
     assert read_training(Path("a", IN_HOME)).training == new
+
+
+def test_no_resume_is_not_logged_if_the_home_lists_a_checkpoint_of_the_framework():
+    shutil.copytree(STORED / "framework-1", "committed")
+    assert not Attempt("committed").logged("no_resume")
+    Path("begun").mkdir()
+    Path("begun/.perdure-framework-0.json").write_text('{"format": 1, "checkpoints": []}')
+    assert Attempt("begun").logged("no_resume")

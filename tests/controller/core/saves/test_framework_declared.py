@@ -17,6 +17,16 @@ def test_a_stop_requires_the_checkpoint(saved, code):
     assert code_after(core, 20) == code
 
 
+def test_the_log_knows_the_frameworks_checkpoints():
+    core = running()
+    core.do(FrameworkCheckpoint(5, 0))  # of an earlier job
+    for step in (10, 20):
+        core.do(FrameworkCheckpoint(step, 0, 100, 1.0))
+    core.restart()
+    assert "the framework has a checkpoint of its own" in core.logged("recovered")[0]
+    assert (code_after(core, 20), core.finished.saves) == (0, "2 of 2 checkpoints committed")
+
+
 @pytest.mark.parametrize(("asks", "respawn"), [(True, True), (True, False), (False, True)])
 def test_the_next_restart_replaces_the_processes_if_that_is_possible(asks, respawn):
     core = CoreHarness(settings=Settings(respawn=respawn)).form()
