@@ -2,8 +2,8 @@
 
 Each value is a small file that the first rank to ask creates, so ranks agree without communicating. The files of one
 run are in a directory below `save`, or without it below the run directory. A job takes over the latest run of its
-training if that job has begun it, as after a requeue, or if there is a checkpoint to continue from. Any other job
-begins a new run.
+training if there is a checkpoint to continue from, or if the job has begun that run before Slurm requeued it. If the
+trainer keeps its checkpoints by itself, the same job ID suffices. Any other job begins a new run.
 """
 
 import hashlib
@@ -16,6 +16,7 @@ from fnmatch import filter as matching
 from functools import cached_property
 from typing import Any, TypeVar
 
+from ...checkpoint_io.directory.training_file import lists_framework_checkpoints
 from ...checkpoint_io.restore.outages import patiently
 from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.messages.agent_rank import Enter
@@ -93,8 +94,10 @@ class RunRecord:
         home = location_of(save or os.environ.get("PERDURE_RUN_DIR", "."))
         training, job = f"function{enter.function}-{training_id_of(enter.epoch):08x}", _digest(enter.job)
         latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
-        has_checkpoint = enter.resume is not None or bool(save and _entries(home, ".perdure-framework-*.json"))
-        if latest is not None and (has_checkpoint or latest.name.endswith(job)):
+        has_checkpoint = enter.resume is not None or bool(save and lists_framework_checkpoints(home))
+        is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
+        may_resume = enter.settings.trainer_save_dir or not (save or enter.settings.non_persistent_local_ckpt_dir)
+        if latest is not None and (has_checkpoint or ((is_requeued or may_resume) and latest.name.endswith(job))):
             return latest
         return home / DIRECTORY / f"{training}-{enter.epoch:016x}-{job}"
 
