@@ -348,7 +348,7 @@ def test_lightnings_should_stop_ends_only_its_own_job_and_the_next_continues_the
     ],
 )
 def test_a_fault_after_lightnings_should_stop_trains_no_further_but_the_next_job_does(script, options):
-    run = script("lightning", 1, resumes=False, **options)
+    run = script("lightning", resumes=False, **options)
     run.run_job({"end 0": "raise 0"})
     stopped = run.last_step()
     assert run.first_steps() == [1]

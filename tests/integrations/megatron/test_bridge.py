@@ -191,6 +191,20 @@ def test_an_unmodified_script_runs_through_the_module_with_process_restarts(pret
     assert weights(job) == undisturbed("dp")
 
 
+@pytest.mark.release
+def test_the_framework_option_attaches_to_an_unedited_script(pretrain, undisturbed, tmp_path):
+    """The launcher would ignore the option if it saw the imports of tiny_bridge.py."""
+    script = tmp_path / "unedited.py"
+    script.write_text("import os, runpy\nrunpy.run_path(os.environ['RECIPE'], run_name='__main__')")
+    given = options("dp", ("raise:1:6",)) | {"enable": False}
+    recipe = str(Path(__file__).with_name("tiny_bridge.py"))
+    job = pretrain(given, script=script, env={"RECIPE": recipe}, framework="megatron")
+    assert job.wait_end(DEADLINE_S) == 0
+    assert not job.log("program"), "the script does not run as an unmodified one"
+    assert resumed_from(job) == [0, 5]
+    assert weights(job) == undisturbed("dp")
+
+
 def test_bridges_caches_are_reset_in_a_resilient_function_without_the_adapter(pretrain, undisturbed):
     given = options("dp", ("raise:1:6", "raise:0:10", "kill:0:14"))
     job = pretrain({**given, "enable": False, "decorated": True}, old=True)
