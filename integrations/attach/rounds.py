@@ -13,6 +13,7 @@ import os
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from ... import declare_own_checkpoints
@@ -170,9 +171,9 @@ def _refuse_extra(training: FrameworkRound, directory: str, requested: object) -
     """
     if requested is True and os.path.isdir(directory):
         requested = import_module("transformers.trainer_utils").get_last_checkpoint(directory)
-    if not isinstance(requested, str | os.PathLike):
+    if not isinstance(requested, str | Path):
         return
-    path = os.path.abspath(str(requested))
+    path = os.path.abspath(requested)
     if os.path.dirname(path) == os.path.abspath(directory) and training.native.is_extra(directory, path):
         training.refuse(
             f"the script would resume from {path}, which perdure has added for the script's first training, in what "
