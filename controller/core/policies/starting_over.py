@@ -2,7 +2,8 @@
 
 The agents report when each round trained, and later rounds' ranks recognize its checkpoints by those times
 (`worker_runtime/rank/observer/restart_guard.py`). A rank that is about to overwrite one waits for `may_overwrite`. It
-gets that if any rank of the round has resumed, or if the user has asked for restarts, as torchrun requires.
+gets that if any rank of the round has resumed, or if the user has asked for restarts, with their number or with an
+elastic range of nodes, as torchrun requires.
 """
 
 import msgspec
@@ -41,7 +42,9 @@ def on_span(job: JobState, span: TrainingSpan) -> None:
     known = spans.get(span.round, span)
     ended_at = max(known.ended_at, span.ended_at)
     best = max(known, span, key=lambda each: (each.has_steps, each.last_step))
-    began_at = min(each.began_at for each in (known, span) if each.has_steps == best.has_steps)
+    # The training begins once no rank is in its setup any more.
+    starts = [each.began_at for each in (known, span) if each.has_steps == best.has_steps]
+    began_at = max(starts) if best.has_steps else min(starts)
     spans[span.round] = msgspec.structs.replace(best, began_at=began_at, ended_at=ended_at)
     ordered = [spans[round] for round in sorted(spans)]
     ordered = [each for each in ordered if each.has_steps] or ordered
@@ -72,9 +75,16 @@ def decide(job: JobState) -> bool:
         return False
     text = f"the restarted script has started over: it is about to overwrite or delete {path}, a checkpoint of an"
     text = f"{text} earlier round, and no rank has opened any of those"
-    if "num_in_job_restarts" in job.sources:
-        job.log(StartedOverEvent(f"{text}; continuing, because num_in_job_restarts is set", level="warning"))
+    if why := _why_restarts_are_wanted(job):
+        job.log(StartedOverEvent(f"{text}; continuing, because {why}", level="warning"))
         _permit(job)
         return False
-    fix = "make the command resume by itself, or pass --max-restarts to permit this"
+    fix = "make the command resume by itself, or pass --max-restarts=10 to permit this"
     return job.end(ExitCode.STATE_MISMATCH, f"{text}; the file is unchanged; {fix}")
+
+
+def _why_restarts_are_wanted(job: JobState) -> str:
+    if "num_in_job_restarts" in job.sources:
+        return "num_in_job_restarts is set"
+    nnodes = job.nnodes[1] if job.nnodes else ""
+    return f"--nnodes={nnodes} asks for restarts" if ":" in nnodes else ""

@@ -3,18 +3,26 @@
 Such a file was last modified while an earlier round trained, and looks like a checkpoint by its name or its first
 bytes. The time excludes pretrained weights and the caches that a script writes before it trains, and needs no record of
 the files that the earlier rounds wrote.
+
+A doubt must never end a job. So the read of almost any such file counts as a resume (`step_of`), but only the loss of
+a finished checkpoint counts as proof of the opposite (`is_finished`).
 """
 
 import os
 import re
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 
 from ....protocol.reports.observation import TrainingSpan
 
 FILES_SEARCHED = 1000
-"""The maximum number of files that are examined in a directory that is about to be deleted."""
+"""The maximum number of files that are examined in a directory."""
+BYTES_SEARCHED = 1 << 16
+"""The length of a file's beginning, in which torch.save, pickle and safetensors store the names of the tensors."""
+TICK_S = 0.01
+"""The longest time by which a file's modification time lags behind the clock."""
 
 _CODE = (".py", ".pyc", ".so")
 _LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents")
@@ -25,10 +33,21 @@ _RESULT = re.compile(r"best|\.(png|jpe?g|svg|pdf|html)$")
 _INITIAL = re.compile(r"(^|[._-])(init|initial|pretrained|converted)($|[._-])")
 _WEIGHTS = re.compile(r"\.(pt|pth|ckpt|safetensors|distcp)$")
 _NAMED = re.compile("ckpt|checkpoint|snapshot")
-_STATE = re.compile(r"model|state|last|latest|weights|\.distcp$")
 _DATA = re.compile(r"\.(pkl|pickle|npy|npz|bin|tar|h5|msgpack)$|state\.json$")
-_CONTENT = re.compile(rb'PK\x03\x04.{26,200}?/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
+
+_STATE = f"{_NAMED.pattern}|model|state|last|latest|weights"
+_USUAL_NAME = re.compile(rf"(?=.*({_STATE}))({_STATE}|epoch|step|iter|rank|[\d_=-])+(\.\w+){{0,2}}")
+"""A name without a word that suggests another content, as in `model_outputs.pt` or `memory_snapshot.pickle`."""
+_WHOLE = re.compile(rf"{_NAMED.pattern}|last|latest")
+"""The name of a file that is a checkpoint by itself, and not one of its parts."""
+_NUMBERED = re.compile(r"^\d+$|(ckpt|checkpoint|snapshot|epoch|step|iter)[._=-]?\d+")
+"""The name of a directory that holds one checkpoint of a series."""
+
+_ZIP, _ZIP_END, _PICKLE = b"PK\x03\x04", b"PK\x05\x06", b"\x80"
+_TENSORS = re.compile(rb'PK\x03\x04.{26,200}?/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
 """The beginning of a file of `torch.save`, or of safetensors."""
+_STATE_KEY = re.compile(rb"\.weight(?!s)|[\0\t]_metadata|param_groups")
+"""A key in the state dict of a module or an optimizer."""
 
 
 class EarlierCheckpoints:
@@ -39,29 +58,42 @@ class EarlierCheckpoints:
 
     def step_of(self, path: str) -> int | None:
         """Return the estimated step of a file from which the script may resume; None for any other file."""
-        name = os.path.basename(path).lower()
+        name = _name(path)
         found = None if name.endswith(_CODE) or _LOG.search(name) else self._written(path)
         if found is None:
             return None
         span, modified_at = found
-        is_state = _DATA.search(name) or _NAMED.search(os.path.basename(os.path.dirname(path)).lower())
-        is_state = is_state or _NAMED.search(name) or _WEIGHTS.search(name) or _has_tensors(path)
+        is_state = _DATA.search(name) or _NAMED.search(_name(os.path.dirname(path))) or _NAMED.search(name)
+        is_state = is_state or _WEIGHTS.search(name) or _is_serialized(_read(path))
         return span.step_at(modified_at) if is_state else None
 
     def is_checkpoint(self, path: str) -> bool:
-        """Whether the loss of the file at `path` would be the loss of an earlier round's checkpoint."""
-        folder, name = os.path.dirname(path), os.path.basename(path).lower()
+        """Whether the file at `path` holds an earlier round's training state, or a part of it."""
+        name = _name(path)
         if name.endswith(_CODE) or any(each.search(name) for each in (_LOG, _TEXT, _TEMPORARY, _RESULT, _INITIAL)):
             return False
-        if folder.endswith(".tmp") or (found := self._written(path)) is None:
+        if os.path.dirname(path).endswith(".tmp") or self._written(path) is None:
             return False
-        if name.endswith(".distcp") and not os.path.exists(os.path.join(folder, ".metadata")):
-            return False  # the fault has interrupted this save
-        if _NAMED.search(name):
+        head = _read(path)
+        if name.endswith((".ckpt", ".distcp")) or (_is_serialized(head) and _STATE_KEY.search(head)):
             return True
-        # In a script without steps, the time does not tell a checkpoint from a file of the setup.
-        is_likely = found[0].has_steps or _STATE.search(name) or _NAMED.search(os.path.basename(folder).lower())
-        return bool(is_likely and (_WEIGHTS.search(name) or _has_tensors(path)))
+        return bool(_USUAL_NAME.fullmatch(name) and (_NAMED.search(name) or _TENSORS.match(head)))
+
+    def is_finished(self, path: str) -> bool:
+        """Whether the checkpoint at `path` is known to be from the training, and from a save that has ended."""
+        folder, head = os.path.dirname(path), _read(path)
+        if (found := self._written(path)) is None or (head.startswith(_ZIP) and _ZIP_END not in _read(path, end=True)):
+            return False
+        span, modified_at = found
+        may_be_setup = modified_at < span.began_at + TICK_S if span.has_steps else _TENSORS.match(head)
+        if may_be_setup:
+            return False
+        if path.endswith(".distcp"):
+            return os.path.exists(os.path.join(folder, ".metadata"))
+        if span.has_steps and modified_at + TICK_S < span.stepped_at:
+            return True
+        # No step has followed, so other files of this save may be missing.
+        return bool(_WHOLE.search(_name(path))) and not _NUMBERED.search(_name(folder))
 
     def was_read(self, path: str) -> bool:
         """Whether any process has read the checkpoint after its round, if the file system records that.
@@ -71,10 +103,21 @@ class EarlierCheckpoints:
         found = self._written(path)
         return found is not None and os.stat(path).st_atime > found[0].ended_at
 
-    def find_below(self, folder: str) -> str | None:
-        """Return a checkpoint within `folder`, or None."""
-        paths = (os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names)
-        return next(filter(self.is_checkpoint, islice(paths, FILES_SEARCHED)), None)
+    def lost_with(self, path: str) -> list[str]:
+        """Return the checkpoints in the file or directory `path`; nothing if another one remains beside it.
+
+        A script that rotates its checkpoints, or removes a damaged one, keeps one from which it can resume.
+        """
+        lost, around = list(self._search(path)), os.path.dirname(path)
+        if _NUMBERED.search(_name(around)):
+            around = os.path.dirname(around)
+        return [] if not lost or any(self._search(around, without=path)) else lost
+
+    def _search(self, top: str, without: str = "") -> Iterator[str]:
+        for path in islice(_files(top, without), FILES_SEARCHED):
+            with suppress(OSError):  # a broken link, or a file that another rank has deleted
+                if self.is_checkpoint(path):
+                    yield path
 
     def _written(self, path: str) -> tuple[TrainingSpan, float] | None:
         about = os.stat(path)
@@ -84,6 +127,27 @@ class EarlierCheckpoints:
         return next(((span, at) for span in self._spans if span.began_at <= at <= span.ended_at), None)
 
 
-def _has_tensors(path: str) -> bool:
-    with open(os.open(path, os.O_RDONLY | os.O_NOATIME), "rb") as file:  # see `was_read`
-        return _CONTENT.match(file.read(256)) is not None
+def _files(top: str, without: str) -> Iterator[str]:
+    """Yield the files at or below `top`, except links and those at or below `without`."""
+    if os.path.isfile(top) and not os.path.islink(top):
+        yield top
+    for parent, folders, names in os.walk(top):
+        folders[:] = (name for name in folders if os.path.join(parent, name) != without)
+        paths = (os.path.join(parent, name) for name in names)
+        yield from (path for path in paths if path != without and not os.path.islink(path))
+
+
+def _name(path: str) -> str:
+    return os.path.basename(path).lower()
+
+
+def _is_serialized(head: bytes) -> bool:
+    return head.startswith(_PICKLE) or _TENSORS.match(head) is not None
+
+
+def _read(path: str, *, end: bool = False) -> bytes:
+    """Return the beginning or the end of a file, without changing its access time (see `was_read`)."""
+    with open(os.open(path, os.O_RDONLY | os.O_NOATIME), "rb") as file:
+        if end:
+            file.seek(max(os.fstat(file.fileno()).st_size - BYTES_SEARCHED, 0))
+        return file.read(BYTES_SEARCHED)

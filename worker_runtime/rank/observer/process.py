@@ -92,8 +92,6 @@ class ScriptObserver:
         self._optimizers = optimizers = OptimizerHooks(self._on_step, torch.compiler.is_compiling)
         self._patches.callback(optimizer.register_optimizer_step_pre_hook(optimizers.before).remove)
         self._patches.callback(optimizer.register_optimizer_step_post_hook(optimizers.after).remove)
-        # Garbage collection is not measured: Python discards what a signal handler raises within a collector's
-        # callback, such as the SystemExit of the script's SIGTERM handler.
         waits = Waits(self._page)
         makers: dict[tuple[str, str], Decorator] = {
             **waits.makers,

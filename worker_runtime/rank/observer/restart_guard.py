@@ -48,6 +48,7 @@ class RestartGuard:
         self._files = EarlierCheckpoints(spans)
         self._first_step = spans[0].first_step
         self._thread = threading.local()
+        self._has_warned = False
         self.is_active = True
 
     def install(self, patches: Patches) -> None:
@@ -71,8 +72,11 @@ class RestartGuard:
         """Warn if the script trains without any sign of having resumed."""
         if self.is_active and os.environ.get("RANK") == "0":
             text = "rank 0 trains without having opened a checkpoint of an earlier round, so it has probably started"
-            text = f"{text} over; the command must resume by itself"
-            self._send(LogLine.of(StartedOverEvent(text, level="warning")))
+            self._warn(f"{text} over; the command must resume by itself")
+
+    def _warn(self, text: str) -> None:
+        self._has_warned = True
+        self._send(LogLine.of(StartedOverEvent(text, level="warning")))
 
     def _wrap_torch(self, patches: Patches, serialization: ModuleType) -> None:
         if hasattr(serialization, "_open_zipfile_writer"):
@@ -111,11 +115,8 @@ class RestartGuard:
                 self._check(self._on_read, path)
             case "os.rename", (_, path, _, -1):
                 self._check(self._on_overwrite, path)
-            # Before it trains, a script may delete incomplete or old checkpoints, and then resume from another.
-            case "os.remove", (path, -1) if self._steps.taken:
-                self._check(self._on_overwrite, path)
-            case "shutil.rmtree", (path, *_) if self._steps.taken:
-                self._check(self._on_delete_tree, path)
+            case ("os.remove", (path, -1)) | ("shutil.rmtree", (path, *_)):
+                self._check(self._on_delete, path)
             case _:
                 pass
 
@@ -140,20 +141,31 @@ class RestartGuard:
         self.is_active = False
         self._send(ResumeEvidence(self._round))
 
-    def _on_delete_tree(self, folder: str) -> None:
-        if path := self._files.find_below(folder):
-            self._on_overwrite(path)
+    def _on_delete(self, path: str) -> None:
+        if lost := self._files.lost_with(path):
+            self._on_loss(lost)
 
     def _on_overwrite(self, path: str) -> None:
-        if not self._files.is_checkpoint(path):
-            return
-        if self._files.was_read(path):
+        if self._files.is_checkpoint(path):
+            self._on_loss([path])
+
+    def _on_loss(self, checkpoints: Sequence[str]) -> None:
+        if any(map(self._files.was_read, checkpoints)):
             self._resumed()
-            return
-        shown = path.encode("utf-8", "backslashreplace").decode()
-        if self._send(ResumeEvidence(self._round, overwrites=shown)):
+        elif path := next(filter(self._files.is_finished, checkpoints), None):
+            self._hold(path)
+        elif not self._has_warned and os.environ.get("RANK") == "0":
+            text = f"rank 0 overwrites or deletes {_shown(checkpoints[0])} without having opened a checkpoint of an"
+            self._warn(f"{text} earlier round; continuing, because it may be from the setup or an unfinished save")
+
+    def _hold(self, path: str) -> None:
+        if self._send(ResumeEvidence(self._round, overwrites=_shown(path))):
             self._thread.is_busy = False  # a signal handler that saves during the wait must be held too
             # The deadline is the agent's: without a controller, it kills the process after `controller_timeout`.
             while not self._words[W_MAY_OVERWRITE]:
                 time.sleep(POLL_S)
         self.is_active = False
+
+
+def _shown(path: str) -> str:
+    return path.encode("utf-8", "backslashreplace").decode()

@@ -59,9 +59,11 @@ def _is_allocating_state() -> bool:
 
 
 def steps_of(optimizer: Any) -> int | None:
-    """Return how many steps the state of `optimizer` has recorded: 0 if it has no counter, None if it is empty."""
+    """Return how many steps the state of `optimizer` has recorded: 0 if it has no counter, None if it is new."""
     with suppress(Exception):  # an optimizer may keep anything in its state
         states: Iterable[Mapping[str, Any]] = (*optimizer.state.values(), *optimizer.param_groups)
         if any(optimizer.state.values()):
-            return min(max(next((int(each["step"]) for each in states if "step" in each), 0), 0), 1 << 62)
+            counters = [each["step"] for each in states if "step" in each]
+            # Adagrad has its state from the start, and the counter of a frozen parameter stays at 0.
+            return next((min(steps, 1 << 62) for steps in map(int, counters) if steps > 0), None) if counters else 0
     return None

@@ -6,6 +6,7 @@ from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.reports.observation import ResumeEvidence, TrainingSpan
 
+from ..agents.test_sizing import joined
 from .test_stalls import started
 
 
@@ -38,6 +39,22 @@ def test_a_user_who_has_asked_for_restarts_gets_a_warning():
     core.wait()
     assert (core.phase, core.order("n1").may_overwrite) == (JobPhase.RUNNING, True)
     assert "has started over" in core.logged("starts_over")[-1]
+
+
+@pytest.mark.parametrize(("min_agents", "may_overwrite"), [(1, True), (2, False)])
+def test_an_elastic_range_of_nodes_asks_for_restarts(min_agents, may_overwrite):
+    core = joined((1, 1), min_agents)
+    core.enter(*core.seats)
+    core.do(ResumeEvidence(0, "last.pt"))
+    core.wait()
+    assert core.order("n1").may_overwrite == may_overwrite
+
+
+def test_the_training_begins_when_the_last_rank_has_finished_its_setup():
+    core = started()
+    for began_at in (1.0, 5.0, 3.0):
+        core.do(TrainingSpan(0, began_at, 8.0, 9.0, 1, 9))
+    assert core.state.script.spans[0].began_at == 5.0
 
 
 def test_spans_are_merged_per_round_and_bounded():

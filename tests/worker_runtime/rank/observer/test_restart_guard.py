@@ -25,33 +25,39 @@ class Held(BaseException):
     pass
 
 def send(evidence):
-    if evidence.overwrites:
+    if getattr(evidence, "overwrites", ""):
         raise Held
-    results[name] = "resumed"
+    results[name] = "resumed" if hasattr(evidence, "overwrites") else "warned"
     return True
+
+def series(*numbers):
+    for number in numbers:
+        os.makedirs(f"out/step_{number}", exist_ok=True)
+        torch.save(state, f"out/step_{number}/model.pt")
 
 def train():
     for _ in range(5):
         steps.count()
 
 state, model = {"w": torch.ones(2)}, GPT2Model(GPT2Config(n_layer=1, n_head=1, n_embd=2, n_positions=2, vocab_size=2))
-results, root = {}, os.getcwd()
+results, root, os.environ["RANK"] = {}, os.getcwd(), "0"
 for name, (earlier, restarted, _) in json.loads(sys.argv[1]).items():
     os.chdir(tempfile.mkdtemp(dir=root))
+    span, times = TrainingSpan(0, 10.0, 20.0, 21.0, 1, 101), {"pretrained": 5}
     exec(earlier)
     files = [os.path.join(folder, each) for folder, _, names in os.walk(".") for each in names]
     for file in files:
-        os.utime(file, (5, 5) if "pretrained" in file else (15, 15))
+        os.utime(file, (next((at for part, at in times.items() if part in file), 15),) * 2)
     words = memoryview(bytearray(PAGE_BYTES)).cast("q")
     steps = StepCounter(words)
-    guard = RestartGuard(1, [TrainingSpan(0, 10.0, 20.0, 20.0, 1, 101)], words, steps, send)
+    guard = RestartGuard(1, [span], words, steps, send)
     with Patches() as patches:
         guard.install(patches)
         try:
             exec(restarted)
         except BaseException as error:  # DCP wraps all exceptions
             assert "Held" in repr(error), (name, error)
-            is_intact = all(os.path.getmtime(each) < 20 for each in files if "json" not in each)
+            is_intact = all(os.path.getmtime(each) < 22 for each in files if "json" not in each)
             results[name] = "held" if is_intact else "too late"
     guard.is_active = False
     results.setdefault(name, "allowed")
@@ -64,6 +70,10 @@ DCP, PRETRAINED = "dcp.save(state, checkpoint_id='out', no_dist=True)", "model.s
 PICKLE = "pickle.dump(1, open('ckpt.pkl', 'wb'))"
 BEST, LOG = "torch.save(state, 'best.pt')", "open('checkpoint.log', 'w').write('x'); open('a.json', 'w').write('1')"
 INTERRUPTED = f"{DCP}; os.remove('out/.metadata')"
+MODEL, CKPT, OTHER = "torch.save(state, 'model.pt')", "torch.save(state, 'ckpt.pt')", "torch.save(state, '{}')".format
+AFTER_LAST_STEP, NO_STEPS = "times[''] = 20.5", "span = TrainingSpan(0, 10.0, 21.0, 21.0)"
+ANY_NAME = "torch.save(model.state_dict(), 'tiny_gpt.pt')"
+RESULTS = "; ".join(map(OTHER, ("preds.pt", "model_outputs.pt", "rank0.pt", "memory_snapshot.pickle")))
 
 CASES = {
     "torch.save": (SAVE, SAVE, "held"),
@@ -84,9 +94,24 @@ CASES = {
     "no step counter": (SAVE, f"guard.on_optimizer_loaded(0); {SAVE}", "resumed"),
     "logs": (LOG, LOG, "allowed"),
     "a new name": (SAVE, TENSORS, "allowed"),
-    "an interrupted save": (INTERRUPTED, DCP, "allowed"),
+    "an interrupted save": (INTERRUPTED, DCP, "warned"),
     "a temporary file": ("torch.save(1, 'ckpt.pt.tmp')", "torch.save(1, 'ckpt.pt.tmp')", "allowed"),
-    "cleaning up": (SAVE, "os.remove('state')", "allowed"),
+    "a state dict with any name": (ANY_NAME, ANY_NAME, "held"),
+    "tensors that are no state": (RESULTS, f"train(); {RESULTS}", "allowed"),
+    "an interrupted directory": ("series(10); times['step_10'] = 20.5", "train(); series(10)", "warned"),
+    "an interrupted save_pretrained": (f"{PRETRAINED}; {AFTER_LAST_STEP}", PRETRAINED, "warned"),
+    "an interrupted file": (f"{CKPT}; os.truncate('ckpt.pt', 300)", CKPT, "warned"),
+    "a fault right after a save": (f"{CKPT}; {AFTER_LAST_STEP}", CKPT, "held"),
+    "a fault in the setup": (f"{MODEL}; {CKPT}; {NO_STEPS}", f"{MODEL}; {CKPT}", "warned"),
+    "a setup just before the first step": (f"{MODEL}; times[''] = 10", MODEL, "warned"),
+    "a script without steps": (f"{PICKLE}; {NO_STEPS}", PICKLE, "held"),
+    "removing the only file": (SAVE, "os.remove('state')", "held"),
+    "clearing the output directory": ("series(10, 20)", "shutil.rmtree('out', ignore_errors=True)", "held"),
+    "rotation before a resume": ("series(10, 20); times['step_20'] = 20.5", "shutil.rmtree('out/step_10')", "allowed"),
+    "rotation file by file": ("series(10, 20)", "os.remove('out/step_10/model.pt')", "allowed"),
+    "cleaning up the only save": (f"series(10); {AFTER_LAST_STEP}", "shutil.rmtree('out/step_10')", "warned"),
+    "cleaning up the newest save": ("series(10, 20)", "shutil.rmtree('out/step_20')", "allowed"),
+    "removing a link": (f"{SAVE}; os.symlink('state', 'last')", "os.remove('last')", "allowed"),
     "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "resumed"),
     "after a warm-up": (f"{SAVE}; {TENSORS}", f"train(); torch.load('state'); {TENSORS}", "resumed"),
     "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "resumed"),
