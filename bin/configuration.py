@@ -20,7 +20,14 @@ from ..checkpoint_io.storage.location import location_of, storage
 from ..protocol.config.bridge import FIELDS, TABLES, Field, UnknownField, map_bridge
 from ..protocol.config.documents import BadDocument, parse_toml, plain_key, read_text, toml_value
 from ..protocol.config.knobs import KnobKind, Value, unquoted
-from ..protocol.config.rules import ConfigurationError, UnreadableConfiguration, Violation, need_violations, violations
+from ..protocol.config.rules import (
+    ConfigurationError,
+    UnreadableConfiguration,
+    Violation,
+    derived_timeouts,
+    need_violations,
+    violations,
+)
 from ..protocol.config.values import PathContext
 from ..protocol.host.directory_trial import TRIAL_S, check_writable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
@@ -84,11 +91,16 @@ class Configuration(msgspec.Struct, frozen=True):
     """The source of each value that was set explicitly."""
     warnings: tuple[str, ...] = ()
     """One line for each kind of input that was ignored."""
+    derived: tuple[str, ...] = ()
+    """The timeouts that were not set, and were raised to stay above one that was."""
+
+    def source_of(self, name: str) -> str:
+        return self.sources.get(name, "derived" if name in self.derived else "default")
 
     @property
     def lines(self) -> list[str]:
         """One log line per setting, with its value and source."""
-        return [f"{name} = {self._shown(name)} ({self.sources.get(name, 'default')})" for name in KNOBS]
+        return [f"{name} = {self._shown(name)} ({self.source_of(name)})" for name in KNOBS]
 
     @property
     def chosen(self) -> dict[str, str]:
@@ -97,8 +109,9 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def changed(self) -> dict[str, str]:
-        """The explicitly given settings that differ from their defaults. Launchers set many to the default."""
-        return {name: text for name, text in self.chosen.items() if getattr(self.settings, name) != KNOBS[name].default}
+        """The given and derived settings that differ from their defaults. Launchers set many to the default."""
+        names = (*self.chosen, *self.derived)
+        return {name: self._shown(name) for name in names if getattr(self.settings, name) != KNOBS[name].default}
 
     @property
     def given(self) -> tuple[ExplicitSetting, ...]:
@@ -206,6 +219,8 @@ class ConfigurationBuilder:
                 del self.values[name], self.sources[name]
                 self.ignored.setdefault(f"{' and '.join(needed)} {'are' if needed[1:] else 'is'} off", []).append(name)
         settings = Settings(**cast(dict[str, Any], self.values))
+        derived = derived_timeouts(settings, self.sources)
+        settings = msgspec.structs.replace(settings, **derived)
         if "save_timeout" in self.sources and settings.save_timeout_mode == "auto" and not settings.save_is_total:
             # Other processes cannot distinguish an explicit default from none.
             settings = msgspec.structs.replace(settings, save_timeout_mode="total")
@@ -215,7 +230,8 @@ class ConfigurationBuilder:
         if self.wrong or between:
             raise ConfigurationError([*self.wrong, *between])
         lines = (f"ignoring {', '.join(names)}: {why}" for why, names in self.ignored.items())
-        return Configuration(settings, self.sources, tuple(excerpt(line, USER_TEXT_LIMIT) for line in lines))
+        warnings = tuple(excerpt(line, USER_TEXT_LIMIT) for line in lines)
+        return Configuration(settings, self.sources, warnings, tuple(derived))
 
 
 def check_size(source: str, content: Mapping[str, object]) -> None:

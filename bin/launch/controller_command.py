@@ -428,7 +428,7 @@ def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None
     for line in chosen.warnings:
         logbook.line(SettingsEvent(line, level="warning"))
     if chosen.changed:
-        changed = ", ".join(f"{name}={value} ({chosen.sources[name]})" for name, value in chosen.changed.items())
+        changed = ", ".join(f"{name}={value} ({chosen.source_of(name)})" for name, value in chosen.changed.items())
         logbook.line(SettingsEvent(f"settings that differ from the defaults: {changed}"))
 
 

@@ -1,12 +1,13 @@
 """Checks the rules between settings, and reports all violations in one error.
 
-Most rules are declared with the settings, as `less_than` and `needs`; the rest are functions here. A conflict is never
-resolved silently, because the user would find out only days later which value won.
+Most rules are declared with the settings, as `less_than` and `needs`; the rest are functions here. A conflict between
+given values is never resolved silently, because the user would find out only days later which value won.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 from types import MappingProxyType
+from typing import Any
 
 import msgspec
 
@@ -85,6 +86,26 @@ def size_violations(settings: Settings, ranks: int) -> list[Violation]:
             fix = f"lower {name} to {ranks} or less, or start more ranks"
             found.append(Violation((name,), f"{name} must not exceed the number of ranks, which is {ranks}", fix))
     return [cite(violation, settings, NOWHERE) for violation in found]
+
+
+def derived_timeouts(settings: Settings, given: Collection[str]) -> dict[str, float]:
+    """Return longer values for the timeouts that are not `given`, and whose defaults are too short for those that are.
+
+    Each keeps the distance between the defaults, or half of the room below a given timeout. None is shortened, because
+    that could interrupt a healthy job.
+    """
+    values: dict[str, Any] = {name: getattr(settings, name) for name in KNOBS}
+    derived: dict[str, float] = {}
+    for smaller, knob in KNOBS.items():  # a timeout is declared before those that must exceed it
+        for larger in knob.less_than:
+            low, usual_low, usual = values[smaller], knob.default, KNOBS[larger].default
+            if larger in given or not (isinstance(usual_low, float) and isinstance(usual, float)):
+                continue
+            if values[larger] <= low < OFF:
+                limits = (values[name] for name in KNOBS[larger].less_than if name in given)
+                halfway = ((low + limit) / 2 for limit in limits if limit > low)
+                values[larger] = derived[larger] = min([low + usual - usual_low, *halfway])
+    return derived
 
 
 def order_violations(settings: Settings) -> Iterator[Violation]:

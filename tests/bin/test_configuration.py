@@ -132,7 +132,7 @@ def test_off_in_a_file_and_in_the_environment(tmp_path: Path) -> None:
 def test_all_errors_of_all_sources_come_at_once(tmp_path: Path) -> None:
     found = errors(
         tmp_path,
-        'soft_timeout = "2m"\nsoft_timout = 3\nbarrier_timeout = "off"\n',
+        'soft_timeout = "2m"\nsoft_timout = 3\nbarrier_timeout = "off"\nhard_timeout = 90\n',
         {"PERDURE_MAX_ITERATIONS": "0", "PERDURE_HARD_TIMEOT": "1"},
         "--min-world-size many",
     )
@@ -142,10 +142,29 @@ def test_all_errors_of_all_sources_come_at_once(tmp_path: Path) -> None:
         "PERDURE_MAX_ITERATIONS=0",
         "PERDURE_HARD_TIMEOT=1",
         "--min-world-size=many",
-        "soft_timeout = 120 s (perdure.toml), hard_timeout = 90 s",
+        "soft_timeout = 120 s (perdure.toml), hard_timeout = 90 s (perdure.toml)",
     ]
     assert "did you mean soft_timeout?" in found[0]
     assert "did you mean PERDURE_HARD_TIMEOUT?" in found[3]
+
+
+@pytest.mark.parametrize(
+    ("words", "derived"),
+    [
+        ("--soft-timeout=600", {"hard_timeout": 630, "barrier_timeout": 660}),
+        ("--soft-timeout=100 --barrier-timeout=120", {"hard_timeout": 110}),
+        ("--soft-timeout=600 --hard-timeout=off", {"barrier_timeout": 660}),
+        ("--hard-timeout=300", {"barrier_timeout": 330}),
+        ("--heartbeat-timeout=300", {"barrier_timeout": 360}),
+        ("--soft-timeout=80", {}),
+        ("--soft-timeout=off", {}),
+    ],
+)
+def test_a_timeout_that_is_not_set_rises_above_one_that_is(tmp_path: Path, words: str, derived: dict[str, int]) -> None:
+    found = read(tmp_path, words=words)
+    assert {name: getattr(found.settings, name) for name in found.derived} == derived
+    assert all(f"{name} = {value} s (derived)" in found.lines for name, value in derived.items())
+    assert derived.keys() <= found.changed.keys() - found.sources.keys()
 
 
 def test_a_wrong_value_is_an_error_even_where_it_is_overridden(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
         ("--nproc 8", "end the line with `-- python train.py ...`"),
         ("--reserves 1 --active-world-size 8 -- python t.py", "leave out one of the two"),
         ("--nodes 2 --active-world-size 8 -- python t.py", "lower active_world_size to 2 or less"),
-        ("--soft-timeout 99 -- python t.py", "soft_timeout < hard_timeout"),
+        ("--soft-timeout 99 --hard-timeout 90 -- python t.py", "soft_timeout < hard_timeout"),
         ("--sbatch array=1-2 --save c -- t", "/c/%a; if the elements continue one training"),
         ("--sbatch array=1,2%1 --save c/%A -- t", "would resume each other's checkpoints"),
         ("--sbatch array=1-2 --save c/$${SLURM_ARRAY_TASK_ID} -- t", "would resume each other's checkpoints"),
