@@ -18,6 +18,8 @@ import gc
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import repeat
+from operator import add, getitem, sub
 from threading import get_ident, main_thread
 from time import monotonic_ns
 from typing import Any
@@ -46,7 +48,7 @@ class Waits:
     def __init__(self, page: BeatPage) -> None:
         self._page = page
         self._main = main_thread().ident
-        self._collecting_since = 0
+        self._collects = _collection_timer(page, self._main)
         self._autograd_ends = False
         """Whether autograd's final callbacks are running. That time already counts as waiting, so the `Work.wait` calls
         that FSDP makes there must not count again."""
@@ -69,12 +71,6 @@ class Waits:
     def remove(self) -> None:
         if self._collects in gc.callbacks:
             gc.callbacks.remove(self._collects)
-
-    def _collects(self, phase: str, info: Mapping[str, int]) -> None:
-        if phase == "start":
-            self._collecting_since = monotonic_ns()
-        else:
-            self._add(W_COLLECTING, self._collecting_since)
 
     def _around_wait(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def wait(*args: Any, **kwargs: Any) -> Any:
@@ -175,6 +171,25 @@ class Waits:
     def _add(self, total: int, began: int) -> None:
         if get_ident() == self._main:
             self._page.words[total] += monotonic_ns() - began
+
+
+def _collection_timer(page: BeatPage, main: int | None) -> Callable[[str, Any], object]:
+    """Return a callback for the garbage collector that adds the collections of the thread `main` to W_COLLECTING.
+
+    A pending signal's handler would run within a Python function, and the collector discards what a callback raises,
+    such as the SystemExit of a SIGTERM handler. So the callback consists of built-in functions that run no handler,
+    which also rules out a multiplication. It is equal to:
+
+        now = monotonic_ns() if get_ident() == main else 0
+        page.words[W_COLLECTING] += -now if phase == "start" else now
+    """
+
+    def applying(operation: Callable[[int, int], int]) -> property:
+        clocks = map({main: iter(monotonic_ns, None)}.get, iter(get_ident, None), repeat(repeat(0)))
+        totals = map(operation, map(getitem, repeat(page.words), repeat(W_COLLECTING)), map(next, clocks))
+        return property(partial(next, map(page.words.__setitem__, repeat(W_COLLECTING), totals)))
+
+    return partial(getattr, type("Phases", (), {"start": applying(sub), "stop": applying(add)})())
 
 
 def _backward_may_wait() -> bool:

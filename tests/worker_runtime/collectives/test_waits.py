@@ -1,6 +1,8 @@
 """Tests the measurement of waits for late ranks, for the data loader and for the garbage collector."""
 
+import _thread
 import gc
+import signal
 import sys
 import threading
 import time
@@ -8,6 +10,8 @@ import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
+from typing import Any
 
 import pytest
 
@@ -193,6 +197,37 @@ def test_the_data_loader_is_waited_for(page: BeatPage) -> None:
 def test_garbage_collection_is_measured(page: BeatPage) -> None:
     gc.collect()
     assert 0 < seconds(page, W_COLLECTING) < 30
+
+
+def test_the_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection(page: BeatPage) -> None:
+    class Cycle:
+        __del__ = staticmethod(partial(_thread.interrupt_main, signal.SIGUSR1))  # leaves the signal pending
+
+    def collect() -> None:
+        cycle: Any = Cycle()
+        cycle.itself = cycle
+        del cycle
+        gc.collect()
+
+    others, gc.callbacks[:] = gc.callbacks[:-1], gc.callbacks[-1:]
+    former = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(75))
+    try:
+        with pytest.raises(SystemExit):
+            collect()
+    finally:
+        signal.signal(signal.SIGUSR1, former)
+        gc.callbacks[:0] = others
+
+
+def test_a_garbage_collection_in_another_thread_is_not_measured(page: BeatPage) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        gc.disable()
+        try:
+            before = page.words[W_COLLECTING]
+            pool.submit(gc.collect).result()
+            assert page.words[W_COLLECTING] == before
+        finally:
+            gc.enable()
 
 
 class SlowData(Dataset[int]):
