@@ -125,7 +125,7 @@ def test_a_rank_that_alone_stays_stopped_is_restarted(launch):
     job.kill(job.wait_round(0)[1], signal.SIGSTOP)
     job.wait_round(1)
     assert job.finish() == 0
-    assert job.wait_log("recovered")["rank"] == 1
+    assert job.wait_log("recovered", "until the command started again")["rank"] == 1
 
 
 def test_a_straggler_is_found(launch):

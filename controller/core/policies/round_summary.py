@@ -40,7 +40,11 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     verdict = old.faults.attribute()
     cause = verdict.cause
     phases = phase_times(old, new)
-    details = (timing(phases), world(old, new, reserves), _resumes(job, new), wording.moves(old, new))
+    took, resumes = timing(phases), _resumes(job, new)
+    if new.is_plain:
+        took = f"{took} until the command started again" if phases.get("total_ms") is not None else took
+        resumes = "the script must still set up, resume by itself and repeat its unsaved steps"
+    details = (took, world(old, new, reserves), resumes, wording.moves(old, new))
     parts = [*filter(None, (*details, _budget_use(job, new.index))), *blamed(old, verdict)]
     job.log(
         RecoveredEvent(

@@ -30,6 +30,16 @@ def answer(core, *positions):
         core.do(StallPositions(f"n{index}", 0, core.order("n0").inquiry, {f"n{index}/0": position}))
 
 
+def test_a_recovery_claims_only_that_the_command_has_started_again():
+    core = started()
+    stall(core, is_timed_out=True)
+    core.locate({0: WAITING, 1: WORKING})
+    core.settle()
+    (line,) = core.logged("recovered")
+    assert "until the command started again" in line
+    assert "must still set up, resume by itself" in line
+
+
 def test_a_stall_is_logged_once_and_the_round_continues():
     core = started()
     for level in (1, 2):
