@@ -17,11 +17,11 @@ from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, 
 REFERENCE_STEP_S = 0.2
 
 
-def measure(pairs: int, idle_s: float) -> dict[str, Any]:
+def measure(pairs: int, idle_s: float, collectives: int) -> dict[str, Any]:
     with Job() as job:
         out = job.folder / "figures.json"
         options = ["--nproc=1", f"--run-dir={job.folder / 'run'}", "--plain", "--max-restarts=0"]
-        worker = [str(PEERS / "observation_worker.py"), str(out), str(pairs), str(idle_s)]
+        worker = [str(PEERS / "observation_worker.py"), str(out), str(pairs), str(idle_s), str(collectives)]
         agent = job.start([*PERDURE, "run", *options, "--", sys.executable, *worker])
         job.wait_for("end of the measurement", lambda: agent.poll() is not None, 300.0 + pairs)
         if not out.exists():
@@ -39,8 +39,9 @@ def main() -> int:
     parser = argument_parser("Measure the CPU time that observation adds to a step of an unmodified script.")
     parser.add_argument("--pairs", type=int, default=500, help="pairs of blocks with and without the observer")
     parser.add_argument("--idle", type=float, default=10.0, help="seconds for which the observer's thread is measured")
+    parser.add_argument("--collectives", type=int, default=50, help="collectives that the script calls in each step")
     options = parse_options(parser, pairs=50, idle=2.0)
-    found = measure(options.pairs, options.idle)
+    found = measure(options.pairs, options.idle, options.collectives)
     differences = [observed - alone for observed, alone in zip(found["observed"], found["alone"], strict=True)]
     added = {
         "hooks": round(median(differences)),

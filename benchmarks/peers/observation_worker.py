@@ -1,7 +1,7 @@
-"""Measures the cost of observation within one observed process. Arguments: the result's file, pairs, idle seconds.
+"""Measures the cost of observation within one observed process. All times are CPU times in microseconds.
 
-A step has a batch of a DataLoader, a backward pass under DDP, an optimizer step and 50 collectives.
-All times are CPU times in microseconds.
+Arguments: the result's file, the pairs of blocks, the idle seconds, and the collectives of a step. A step also has a
+batch of a DataLoader, a backward pass under DDP and an optimizer step.
 """
 
 import json
@@ -23,7 +23,7 @@ from perdure.worker_runtime.shared.beat_page import W_PING, BeatPage
 
 STEPS_PER_BLOCK = 3
 
-out, pairs, idle_s = Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
+out, pairs, idle_s, collectives = Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), int(sys.argv[4])
 spans, words = os.environ[OBSERVED], BeatPage.attach(int(os.environ["PERDURE_BEAT_FD"])).words
 
 
@@ -49,7 +49,7 @@ def step() -> None:
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
-    for _ in range(50):
+    for _ in range(collectives):
         dist.all_reduce(loss.detach())
 
 
