@@ -19,7 +19,7 @@ from tqdm import tqdm
 
 from ...checkpoint_io.directory.claim import live_owner
 from ...checkpoint_io.directory.layout import files_of
-from ...checkpoint_io.format.names import DCP_METADATA, committed_name
+from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed_name
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.location import Location, location_of
 from ...protocol.checkpoints import Resume
@@ -33,7 +33,7 @@ from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
 from .listing import Row, encode, read_rows, size, span, table
 from .pruning import chosen_for_step, delete, outdated
-from .verifying import verify
+from .verifying import committed_problems, verify
 
 ACTIONS = {
     "list": "list all checkpoints (the default action)",
@@ -211,7 +211,19 @@ def do_list(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     return ExitCode.COMPLETED
 
 
+def verify_single(folder: Location) -> ExitCode:
+    with tqdm(unit="B", unit_scale=True, disable=None, leave=False) as bar:
+        problems = list(committed_problems(folder, bar.update))
+    for problem in problems:
+        print(f"perdure checkpoints: {problem}", file=sys.stderr)
+    print_lines(f"{folder} is {'corrupt' if problems else 'intact: every byte is verified'}")
+    return ExitCode.FAILED if problems else ExitCode.COMPLETED
+
+
 def do_verify(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
+    may_be_single = args.step is None and not getattr(args, "json", False)
+    if may_be_single and folders.save is not None and ((folder := files_of(folders.save)) / MANIFEST).exists():
+        return verify_single(folder)
     rows = select_rows(folders, args.step)
     with tqdm(total=sum(map(bytes_to_read, rows)), unit="B", unit_scale=True, disable=None, leave=False) as bar:
         for row in rows:

@@ -6,7 +6,7 @@ from time import time
 
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ..directory.commit_files import CommitFailed
-from ..directory.layout import data_folder, data_folder_save, read_commit
+from ..directory.layout import data_folder, data_folder_save, has_foreign_data, read_commit
 from ..directory.object_commit import commit
 from ..format.names import DCP_METADATA, MANIFEST, sidecar_name
 from ..format.sidecar import Manifest, digest_of
@@ -17,7 +17,7 @@ from .store_commit import NotPublished
 def replaced_names(final: ObjectPath) -> list[str]:
     """Return the entries of `final` except data folders. Raises FileExistsError if no commit could replace them."""
     inside = [name for name in final.names() if data_folder_save(name, -1) is None]
-    if sidecar_name(0) in inside or (DCP_METADATA in inside and MANIFEST not in inside):
+    if sidecar_name(0) in inside or has_foreign_data(inside) or (DCP_METADATA in inside and MANIFEST not in inside):
         raise FileExistsError(
             f"{final} has a checkpoint that perdure has not committed there, and cannot replace atomically: delete it, "
             "or choose another checkpoint_id"

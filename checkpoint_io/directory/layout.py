@@ -12,7 +12,9 @@ A data folder that was committed gets a marker before another checkpoint takes i
 `iter_N.kept-*`, and `REPLACED` to `iter_N.bad-*`. A marker has no meaning while the commit record names its folder.
 """
 
+import errno
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from ...protocol.checkpoints import SaveId
@@ -84,9 +86,20 @@ def files_of(name: Location) -> Location:
 
     That is `name` itself on a file system, if it holds the shards itself, and if perdure has committed nothing there.
     """
-    if isinstance(name, ObjectPath) and (manifest := read_commit(name).manifest) is not None:
-        return name if (name / sidecar_name(0)).exists() else data_folder(name, manifest.save)
-    return name
+    if not isinstance(name, ObjectPath) or (manifest := read_commit(name).manifest) is None:
+        return name
+    inside = name.names()
+    if sidecar_name(0) in inside:
+        return name
+    if has_foreign_data(inside):
+        why = f"torch.distributed.checkpoint has saved over perdure's checkpoint; to read torch's, delete {MANIFEST}"
+        raise OSError(errno.EEXIST, why, str(name))
+    return data_folder(name, manifest.save)
+
+
+def has_foreign_data(names: Iterable[str]) -> bool:
+    """Whether the entries of a checkpoint in an object store include data files, which perdure never writes there."""
+    return any(name.endswith(".distcp") for name in names)
 
 
 def files_by_step(root: ObjectPath) -> dict[int, dict[str, FileInfo]]:

@@ -45,6 +45,8 @@ _OPTIONS = (
     *("proxy_excludes", "randomize_addresses", "user_agent"),
 )
 _AWS_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_SKIP_SIGNATURE")
+_AWS_ENDPOINTS = ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3")
+_AWS_SIGNING = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
 _AWS_CONTAINER = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
 _NO_CREDENTIALS = "no credentials were found; set the provider's variables, such as AWS_ACCESS_KEY_ID, on every node"
 _REFUSED = "check the credentials, and that they may list, read, write and delete there"
@@ -141,6 +143,7 @@ def _client(root: str, purpose: Purpose) -> Any:
 def _new_client(root: str, purpose: Purpose, prefix: str, variables: dict[str, str]) -> Any:
     if find_spec("obstore") is None:
         raise StoreError(errno.ENOPKG, "object stores need the package obstore: pip install 'perdure[obstore]'")
+    _check_variables(variables)
     retry_s, timeout_s = purpose.value
     defaults = {"timeout": f"{timeout_s}s"} | ({"read_timeout": _SILENCE} if purpose is Purpose.REQUEST else {})
     if any(value.startswith("http://") for name, value in variables.items() if "ENDPOINT" in name):
@@ -153,6 +156,15 @@ def _new_client(root: str, purpose: Purpose, prefix: str, variables: dict[str, s
     if prefix == "AWS" and not any(map(variables.get, _AWS_CREDENTIALS)):
         _add_aws_profile(options, variables)
     return import_module("obstore.store").from_url(root, **options)
+
+
+def _check_variables(variables: dict[str, str]) -> None:
+    """Refuse the typing errors at which obstore panics. The messages leave out the values, which may be secret."""
+    for name, value in variables.items():
+        if name in _AWS_ENDPOINTS and value and not value.lower().startswith(("http://", "https://")):
+            raise StoreError(errno.EINVAL, f"{name} must begin with https:// or http://")
+        if name in (*_AWS_ENDPOINTS, *_AWS_SIGNING) and value != value.strip():
+            raise StoreError(errno.EINVAL, f"{name} begins or ends with a line break or a space; remove it")
 
 
 def _add_aws_profile(options: dict[str, Any], variables: dict[str, str]) -> None:

@@ -3,6 +3,7 @@
 import json
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -102,7 +103,8 @@ train_step()
 def test_a_shell_derives_the_same_pythonpath_as_without_perdure(launch, value, expected):
     source = 'emit("paths", value=os.environ["PYTHONPATH"], count=sys.path.count(os.getcwd()))'
     command = ("bash", "-c", f"PYTHONPATH={value} {sys.executable} train.py; exit $?")
-    job = launch(source, head=SCRIPT, nproc=1, command=command, cold=True, env={"PYTHONPATH": ""})
+    head = f"import sys\nsys.path.append({str(Path(__file__).parent)!r}){SCRIPT}"
+    job = launch(source, head=head, nproc=1, command=command, cold=True, env={"PYTHONPATH": ""})
     assert job.wait_end() == 0
     assert job.wait_event("paths").more == {"value": expected, "count": 1 + expected.endswith(":")}
 

@@ -158,6 +158,7 @@ import sys, torch, torch.distributed.checkpoint as dcp
 state = {"model": {"w": torch.zeros(5, 6)}, "step": 0}
 dcp.load(state, checkpoint_id=sys.argv[1] + "/ours")
 dcp.save(state, checkpoint_id=sys.argv[1] + "/theirs")
+dcp.save(state, checkpoint_id=sys.argv[1] + "/ours")
 """
 
 
@@ -174,3 +175,17 @@ def test_plain_dcp_and_perdure_read_each_others_checkpoints(s3):
     assert (state["model"]["w"].flatten().tolist(), state["step"]) == (list(range(30)), 7)
     with pytest.raises(FileExistsError, match="cannot replace atomically"):
         drop_in_save(state, checkpoint_id=f"{s3.url}/theirs")
+    with pytest.raises(OSError, match="has saved over perdure's checkpoint"):
+        load(state, checkpoint_id=f"{s3.url}/ours", trust=True)
+    with pytest.raises(FileExistsError, match="cannot replace atomically"):
+        drop_in_save(state, checkpoint_id=f"{s3.url}/ours")
+
+
+def test_a_single_checkpoint_is_verified(s3, tmp_path, capsys):
+    for name in (f"{s3.url}/latest", tmp_path / "latest"):
+        drop_in_save({"w": torch.ones(1000)}, checkpoint_id=name)
+        assert call(capsys, "verify", "--save", name)[0] == 0
+    data = tmp_path / "latest" / "__0_0.distcp"
+    data.write_bytes(data.read_bytes()[:-1] + b"x")
+    code, _, errors = call(capsys, "verify", "--save", tmp_path / "latest")
+    assert (code, "__0_0.distcp" in errors) == (1, True)

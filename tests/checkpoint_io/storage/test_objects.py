@@ -120,6 +120,8 @@ def test_the_start_detects_a_store_that_ignores_conditions(s3, root):
     [
         ({"AWS_SECRET_ACCESS_KEY": "wrong-secret"}, "403 SignatureDoesNotMatch; check the credentials"),
         ({"AWS_ACCESS_KEY_ID": "wrong-id"}, "403 InvalidAccessKeyId"),
+        ({"AWS_ACCESS_KEY_ID": "wrong-id\n"}, "AWS_ACCESS_KEY_ID begins or ends with a line break"),
+        ({"AWS_ENDPOINT_URL": "127.0.0.1:1"}, "AWS_ENDPOINT_URL must begin with https://"),
         ({"AWS_SESSION_TOKEN": "wrong-token"}, "check the credentials"),
         ({"AWS_ACCESS_KEY_ID": None, "AWS_SECRET_ACCESS_KEY": None}, "no credentials were found"),
         ({"AWS_SECRET_ACCESS_KEY": None}, "AWS_SECRET_ACCESS_KEY is not"),
