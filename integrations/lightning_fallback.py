@@ -65,6 +65,8 @@ class LightningSaves:
         self._committed_step = -1
         training.patches.wrap(trainer, "save_checkpoint", self._save)
         training.patches.wrap(package.callbacks.ModelCheckpoint, "load_state_dict", self._keep_best)
+        for hook in ("on_train_epoch_end", "on_validation_end"):
+            training.patches.wrap(package.callbacks.EarlyStopping, hook, self._check_metric)
 
     def state(self) -> Any:
         raise AssertionError("the fallback level has no checkpoints of perdure")
@@ -104,6 +106,13 @@ class LightningSaves:
                 plugin.teardown()  # pyright: ignore[reportOptionalMemberAccess]
             training.native.commit(path, trainer.global_step)
         self._committed_step = trainer.global_step
+
+    def _check_metric(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        """Only a stop because of a metric is final. Other callbacks stop at a time limit or a signal, for example."""
+        was_stopping = self._trainer.should_stop
+        original(*args, **kwargs)
+        if self._trainer.should_stop and not was_stopping:
+            self._training.native.paused_in = None
 
     def _keep_best(self, original: Any, callback: Any, state: dict[str, Any]) -> None:
         """Keep this training's best score, which Lightning forgets if the script has chosen another directory."""

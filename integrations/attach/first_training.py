@@ -60,11 +60,14 @@ class FirstTraining:
         self._path, self._writes = "", False
         self._calls: list[Call] = []
         """The first training if it has ended, and the second if it has begun."""
+        self._has_resumed = False
+        """Whether the first training's call has asked for a resume."""
 
     def is_same(self, round: Round, call: Call, *, resumes: bool = False) -> bool:
         """Return whether a round's first `call` is certainly the training that perdure saves.
 
-        resumes: the script asks the trainer to resume, which scripts often do in another line.
+        resumes: the script asks the trainer to resume, which scripts often do in another line. Two lines that both ask
+            for a resume are probably two stages.
 
         Raises:
             ValueError: If nothing shows whether `call` is another training.
@@ -75,8 +78,10 @@ class FirstTraining:
             if stored.get("format", FORMAT) != FORMAT:
                 raise ValueError(f"{path} has format {stored['format']}, not {FORMAT}: upgrade perdure")
             self._calls = [Call(*each) for each in stored.get("calls", ())]
+            self._has_resumed = stored.get("resumed", False)
         self._path, self._writes = path, round.rank == 0
         if not self._calls:
+            self._has_resumed = resumes
             return True
         first = self._calls[0]
         if len(self._calls) > 1:
@@ -88,7 +93,7 @@ class FirstTraining:
         if call.lines == first.lines and call.loops != first.loops:
             self.note(1, call)
             return False
-        if doubt := _doubt(first, call, resumes=resumes):
+        if doubt := _doubt(first, call, resumes=resumes and not self._has_resumed):
             raise ValueError(
                 f"the job's checkpoints belong to the finished training in {first.directory}, but the script now "
                 f"trains {doubt}: use another save directory, or delete {path} if both are one training"
@@ -102,7 +107,8 @@ class FirstTraining:
         self._calls.append(call)
         if self._writes:
             with suppress(OSError):  # the job's own saves report that the storage fails
-                write_file(self._path, json.dumps({"format": FORMAT, "calls": self._calls}).encode())
+                stored = {"format": FORMAT, "calls": self._calls, "resumed": self._has_resumed}
+                write_file(self._path, json.dumps(stored).encode())
 
     def end_script(self) -> None:
         if len(self._calls) == 1 and not self._calls[0].loops and self._writes:

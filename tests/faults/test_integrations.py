@@ -344,7 +344,6 @@ def test_lightnings_should_stop_ends_only_its_own_job_and_the_next_continues_the
         {"own_strategy": True, "limit": 8},
         pytest.param({"old": True, "limit": 8}, marks=pytest.mark.release),
         pytest.param({"limit": 7}, id="pending-gradients"),
-        pytest.param({"patience": 1}, marks=pytest.mark.release, id="early-stopping"),
     ],
 )
 def test_a_fault_after_lightnings_should_stop_trains_no_further_but_the_next_job_does(script, options):
@@ -354,6 +353,15 @@ def test_a_fault_after_lightnings_should_stop_trains_no_further_but_the_next_job
     assert run.first_steps() == [1]
     run.run_job({})
     assert run.first_steps() == [stopped + 1]
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param({"own_strategy": True}, marks=pytest.mark.release)])
+def test_lightnings_early_stopping_is_final(script, options):
+    run = script("lightning", 2 if options else 1, resumes=False, patience=1, **options)
+    run.run_job({})
+    assert run.first_steps() == [1]
+    run.run_job({})
+    assert not (run.work / "steps").exists()
 
 
 def test_lightning_saves_its_last_epoch_durably_if_only_the_local_tier_is_due(script):

@@ -96,7 +96,7 @@ class RunRecord:
         latest = max(_entries(home / DIRECTORY, f"{training}-*"), key=str, default=None)
         has_checkpoint = enter.resume is not None or bool(save and lists_framework_checkpoints(home))
         is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
-        may_resume = enter.settings.trainer_save_dir or not (save or enter.settings.non_persistent_local_ckpt_dir)
+        may_resume = enter.settings.trainer_save_dir or not save  # the trainer may have checkpoints of its own
         if latest is not None and (has_checkpoint or ((is_requeued or may_resume) and latest.name.endswith(job))):
             return latest
         return home / DIRECTORY / f"{training}-{enter.epoch:016x}-{job}"

@@ -65,6 +65,22 @@ def test_a_call_that_may_be_another_training_in_the_same_directory_is_refused(tm
     assert is_first(tmp_path, LATER_A, resumes=True)
 
 
+def test_a_second_stage_is_refused_if_both_stages_ask_for_a_resume(tmp_path):
+    first = FirstTraining()
+    assert is_first(tmp_path, A, first, resumes=True)
+    first.note(0, A)
+    assert is_first(tmp_path, A, resumes=True)
+    with pytest.raises(ValueError, match="from another line"):
+        is_first(tmp_path, LATER_A, resumes=True)
+
+
+def test_a_comprehension_around_the_call_is_a_loop(tmp_path):
+    calls, script = [], tmp_path / "script.py"
+    script.write_text("[calls.append(call_with('out')) for fold in [7]]")
+    exec(compile(script.read_text(), script, "exec"), {"__name__": "__main__", "calls": calls, "call_with": call_with})
+    assert None in calls[0].loops
+
+
 def test_a_later_job_recognizes_the_next_fold_of_a_loop_that_was_left_early(tmp_path):
     after(tmp_path, FOLD).end_script()
     assert is_first(tmp_path, FOLD)
@@ -80,6 +96,9 @@ def test_a_later_job_recognizes_the_next_fold_of_a_loop_that_was_left_early(tmp_
         ("for fold, data in enumerate([object()]): train()", [None]),
         ("for index in range(len([7])): train()", [None]),
         ("while not calls: train()", [None]),
+        ("for name, fold in zip(['a'], numpy.arange(5)): train()", ["['a', 0]"]),
+        ("train(**{name: 1 for name in ''})", []),
+        ("[train() for fold in [7]][0] if 0 else train()", []),
     ],
 )
 def test_a_call_has_the_iterations_of_its_loops(tmp_path, source, loops):

@@ -23,6 +23,8 @@ BYTES_SEARCHED = 1 << 16
 """The length of a file's beginning, in which torch.save, pickle and safetensors store the names of the tensors."""
 TICK_S = 0.01
 """The longest time by which a file's modification time lags behind the clock."""
+QUIET_S = 5.0
+"""A round that has run for this long after writing a file, as in an evaluation, has probably finished that save."""
 
 _CODE = (".py", ".pyc", ".so")
 _LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents")
@@ -93,7 +95,8 @@ class EarlierCheckpoints:
         if span.has_steps and modified_at + TICK_S < span.stepped_at:
             return True
         # No step has followed, so other files of this save may be missing.
-        return bool(_WHOLE.search(_name(path))) and not _NUMBERED.search(_name(folder))
+        has_outlived_save = span.has_steps and modified_at + QUIET_S < span.ended_at
+        return bool(has_outlived_save or _WHOLE.search(_name(path))) and not _NUMBERED.search(_name(folder))
 
     def was_read(self, path: str) -> bool:
         """Whether any process has read the checkpoint after its round, if the file system records that.
@@ -111,7 +114,8 @@ class EarlierCheckpoints:
         lost, around = list(self._search(path)), os.path.dirname(path)
         if _NUMBERED.search(_name(around)):
             around = os.path.dirname(around)
-        return [] if not lost or any(self._search(around, without=path)) else lost
+        is_search_cut = bool(lost) and any(islice(_files(around, path), FILES_SEARCHED, None))
+        return [] if not lost or is_search_cut or any(self._search(around, without=path)) else lost
 
     def _search(self, top: str, without: str = "") -> Iterator[str]:
         for path in islice(_files(top, without), FILES_SEARCHED):

@@ -75,7 +75,6 @@ class RestartGuard:
             self._warn(f"{text} over; the command must resume by itself")
 
     def _warn(self, text: str) -> None:
-        self._has_warned = True
         self._send(LogLine.of(StartedOverEvent(text, level="warning")))
 
     def _wrap_torch(self, patches: Patches, serialization: ModuleType) -> None:
@@ -155,6 +154,7 @@ class RestartGuard:
         elif path := next(filter(self._files.is_finished, checkpoints), None):
             self._hold(path)
         elif not self._has_warned and os.environ.get("RANK") == "0":
+            self._has_warned = True
             text = f"rank 0 overwrites or deletes {_shown(checkpoints[0])} without having opened a checkpoint of an"
             self._warn(f"{text} earlier round; continuing, because it may be from the setup or an unfinished save")
 

@@ -102,6 +102,12 @@ CASES = {
     "an interrupted save_pretrained": (f"{PRETRAINED}; {AFTER_LAST_STEP}", PRETRAINED, "warned"),
     "an interrupted file": (f"{CKPT}; os.truncate('ckpt.pt', 300)", CKPT, "warned"),
     "a fault right after a save": (f"{CKPT}; {AFTER_LAST_STEP}", CKPT, "held"),
+    "a fault in the evaluation after a save": (f"{MODEL}; span = TrainingSpan(0, 10, 14, 21, 1, 101)", MODEL, "held"),
+    "rotation beside too many files": (
+        f"{CKPT}; [open(f'{{number}}.png', 'w').close() for number in range(1001)]",
+        "os.remove('ckpt.pt')",
+        "allowed",
+    ),
     "a fault in the setup": (f"{MODEL}; {CKPT}; {NO_STEPS}", f"{MODEL}; {CKPT}", "warned"),
     "a setup just before the first step": (f"{MODEL}; times[''] = 10", MODEL, "warned"),
     "a script without steps": (f"{PICKLE}; {NO_STEPS}", PICKLE, "held"),
