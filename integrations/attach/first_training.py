@@ -120,5 +120,5 @@ def _doubt(first: Call, call: Call, *, resumes: bool) -> str:
     if call.directory != first.directory:
         return f"in {call.directory}"
     if None in call.loops or call.loops != first.loops:
-        return "in a loop whose iterations perdure cannot tell apart"
+        return "in a loop whose iterations perdure cannot distinguish"
     return "" if resumes or call.lines == first.lines else "from another line of its code"

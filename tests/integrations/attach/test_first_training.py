@@ -57,7 +57,7 @@ def test_another_directory_is_refused_unless_the_script_has_finished_without_a_s
 
 def test_a_call_that_may_be_another_training_in_the_same_directory_is_refused(tmp_path):
     after(tmp_path / "loop", UNKNOWN_FOLD)
-    with pytest.raises(ValueError, match="in a loop whose iterations perdure cannot tell apart"):
+    with pytest.raises(ValueError, match="in a loop whose iterations perdure cannot distinguish"):
         is_first(tmp_path / "loop", UNKNOWN_FOLD, resumes=True)
     after(tmp_path, A)
     with pytest.raises(ValueError, match="from another line"):
