@@ -19,7 +19,7 @@ _VALUED = ("-X", "-W", "--check-hash-based-pycs")
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
-    text = f"Protect a script that trains with NAME, without editing it: {', '.join(FRAMEWORKS)}."
+    text = f"Protect an unedited script: {', '.join(FRAMEWORKS)}."
     parser.add_argument("--framework", choices=list(FRAMEWORKS), metavar="NAME", help=text)
 
 
