@@ -198,7 +198,9 @@ def test_consecutive_resilient_functions_leak_nothing() -> None:
         signal.signal(signal.SIGUSR1, print)
         def handlers(): return [signal.getsignal(number) for number in signal.valid_signals()]
         def threads(): return [thread.name for thread in threading.enumerate() if thread.name != "perdure-exit"]
-        def state(): return handlers(), threads(), os.listdir("/proc/self/fd"), list(sys.meta_path)
+        from perdure.protocol.patching.patches import PERMANENT  # its one finder lasts as long as the process
+        def finders(): return [each for each in sys.meta_path if each is not PERMANENT._watcher]
+        def state(): return handlers(), threads(), os.listdir("/proc/self/fd"), finders()
         @perdure.resilient
         def first(round): return 1
         @perdure.resilient
