@@ -1,9 +1,11 @@
-"""Ten thousand ranks: a round is planned quickly, and no event scans all slots."""
+"""Large jobs: no event scans all slots.
+
+Costs are counted in executed lines, which are the same on every machine. `benchmarks/core.py` measures the time.
+"""
 
 import importlib
 import itertools
 import sys
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import ModuleType
@@ -32,8 +34,8 @@ from perdure.protocol.settings import Settings
 
 pytestmark = pytest.mark.slow
 
-GENEROUS_S = 1.0
-"""What must never be needed, on any machine; `benchmarks/core.py` says what is."""
+AGENTS = 150
+"""Enough agents, with 8 ranks each, to be past the thresholds at which the core begins to batch its work."""
 
 
 def benchmark(name: str) -> ModuleType:
@@ -43,7 +45,7 @@ def benchmark(name: str) -> ModuleType:
 
 
 def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:
-    """Count the lines of Python that the core executes. Unlike time, that is the same on every machine."""
+    """Count the lines of Python that the core executes for the batches of events in `storm`."""
     lines, former = itertools.count(), sys.gettrace()
 
     def count(*_: object) -> Any:
@@ -59,32 +61,35 @@ def lines_run(storm: Iterable[tuple[Any, list[Any]]]) -> int:
     return next(lines)
 
 
-@pytest.mark.parametrize("storm", benchmark("report_bursts").STORMS)
-def test_twice_as_many_ranks_cost_twice_as_much(storm: Callable[[int], Any]) -> None:
-    assert lines_run(storm(300)) < 2.1 * lines_run(storm(150))
-
-
-def test_one_round_of_10240_ranks() -> None:
-    crowd = benchmark("agent_events").Crowd(1_280, 8)
+def one_round(agents: int) -> Any:
+    crowd = benchmark("agent_events").Crowd(agents, 8)
     crowd.form()
-    began = time.process_time()
-    crowd.take(crowd.fault(3))
-    crowd.take(crowd.settle())
-    spent_s = time.process_time() - began
-    assert crowd.decided(1)
-    assert spent_s < GENEROUS_S
-
-
-def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
-    crowd = benchmark("agent_events").Crowd(1_280, 8)
-    crowd.form()
-    crowd.take(crowd.lose_node())
-    crowd.take(crowd.settle())
+    yield crowd, crowd.fault(3)
+    yield crowd, crowd.settle()
     assert crowd.decided(1)
 
 
-def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
-    crowd = benchmark("agent_events").Crowd(1_280, 8)
+def one_by_one(crowd: Any, **changes: object) -> Any:
+    for name in crowd.agents:
+        changed = [msgspec.structs.replace(s, change=s.change + 1, **changes) for s in crowd.states[name]]
+        crowd.states[name] = tuple(changed)
+        yield crowd, [Reported(name, (state,)) for state in changed]
+
+
+def saving_crowd(agents: int, **knobs: Any) -> Any:
+    """A running job with both tiers."""
+    settings = Settings(save="/save", non_persistent_local_ckpt_dir="/local", **knobs)
+    crowd = benchmark("agent_events").Crowd(agents, 8, settings)
+    crowd.join()
+    crowd.take([InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents])
+    crowd.take(crowd.change(stage=Stage.GATE, port=9000))
+    crowd.take(crowd.enter())
+    assert crowd.job.state.phase is JobPhase.RUNNING
+    return crowd
+
+
+def all_ranks_raise(agents: int) -> Any:
+    crowd = benchmark("agent_events").Crowd(agents, 8)
     crowd.form()
     for name, states in crowd.states.items():
         crowd.states[name] = [
@@ -93,66 +98,41 @@ def test_10240_ranks_that_all_raise_are_not_compared_with_each_other() -> None:
             )
             for state in states
         ]
-    began = time.process_time()
-    crowd.take(crowd.settle())
+    yield crowd, crowd.settle()
     assert crowd.decided(1)
-    assert time.process_time() - began < 2 * GENEROUS_S
 
 
-def test_forming_and_leaving_one_by_one_do_not_scan_all_slots() -> None:
-    """10,240 single reports, in the order in which a walk over all slots is longest."""
-    crowd = benchmark("agent_events").Crowd(1_280, 8)
-    began = time.process_time()
+def forming_and_leaving_one_by_one(agents: int) -> Any:
+    """Single reports, in the order in which a walk over all slots is longest."""
+    crowd = benchmark("agent_events").Crowd(agents, 8)
     crowd.join()
-    change_one_by_one(crowd, stage=Stage.GATE, port=9000)
-    crowd.take(crowd.enter())
+    yield from one_by_one(crowd, stage=Stage.GATE, port=9000)
+    yield crowd, crowd.enter()
     assert crowd.job.state.phase is JobPhase.RUNNING
-    change_one_by_one(crowd, stage=Stage.RETURNED)
+    yield from one_by_one(crowd, stage=Stage.RETURNED)
     assert crowd.job.state.phase is JobPhase.RELEASED
-    change_one_by_one(crowd, stage=Stage.OUTSIDE, functions=1)
-    change_one_by_one(crowd, stage=Stage.GONE, exit=ExitRecord(0))
+    yield from one_by_one(crowd, stage=Stage.OUTSIDE, functions=1)
+    yield from one_by_one(crowd, stage=Stage.GONE, exit=ExitRecord(0))
     assert crowd.job.state.phase is JobPhase.ENDED
-    assert time.process_time() - began < 5 * GENEROUS_S
 
 
-def test_a_planned_restart_of_10240_ranks_with_stragglers_does_not_scan_all_slots() -> None:
-    crowd = saving_crowd(active_world_size=10_176, on_straggler="swap")
+def planned_restart_with_stragglers(agents: int) -> Any:
+    crowd = saving_crowd(agents, active_world_size=agents * 8 - 64, on_straggler="swap")
     job = crowd.job.state
-    began = time.process_time()
     slow = tuple(Straggler(rank, 2.0, by_past=False, lost_s=1.0, slow_s=60.0) for rank in range(64))
-    crowd.take([StragglersSearched(0, slow, start_s=20.0)])
-    crowd.take([OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "5"))])
-    change_one_by_one(crowd, passed=7)
-    change_one_by_one(crowd, stage=Stage.RETURNED, left=True)
+    yield crowd, [StragglersSearched(0, slow, start_s=20.0)]
+    yield crowd, [OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "5"))]
+    yield from one_by_one(crowd, passed=7)
+    yield from one_by_one(crowd, stage=Stage.RETURNED, left=True)
     assert job.phase is JobPhase.PLANNING
-    change_one_by_one(crowd, stage=Stage.GATE, port=9000)
+    yield from one_by_one(crowd, stage=Stage.GATE, port=9000)
     assert (job.phase, job.round.index) == (JobPhase.RUNNING, 1)
-    assert time.process_time() - began < 8 * GENEROUS_S
 
 
-def change_one_by_one(crowd: Any, **changes: object) -> None:
-    for name in crowd.agents:
-        changed = [msgspec.structs.replace(s, change=s.change + 1, **changes) for s in crowd.states[name]]
-        crowd.states[name] = tuple(changed)
-        crowd.take([Reported(name, (state,)) for state in changed])
-
-
-def saving_crowd(**knobs: Any) -> Any:
-    """10,240 ranks that run, in a job with both tiers."""
-    settings = Settings(save="/save", non_persistent_local_ckpt_dir="/local", **knobs)
-    crowd = benchmark("agent_events").Crowd(1_280, 8, settings)
-    crowd.join()
-    crowd.take([InventoryReceived(name, f"tcp://{name}", ()) for name in crowd.agents])
-    change_one_by_one(crowd, stage=Stage.GATE, port=9000)
-    crowd.take(crowd.enter())
-    assert crowd.job.state.phase is JobPhase.RUNNING
-    return crowd
-
-
-def test_a_checkpoint_of_10240_ranks_costs_a_few_microseconds_per_rank() -> None:
+def replicated_checkpoint_and_a_fault(agents: int) -> Any:
     """Each rank reports its shard separately on both tiers, and every shard is replicated to another node."""
-    crowd = saving_crowd(replication=1)
-    save, size, events = SaveId(100, 0, 0), 10_240, list[SavesReported]()
+    crowd = saving_crowd(agents, replication=1)
+    save, size, events = SaveId(100, 0, 0), agents * 8, list[SavesReported]()
     for rank in range(size):
         agent = crowd.job.state.round.seats[rank].agent
         for tier, node in ((Tier.LOCAL, agent.node), (Tier.DURABLE, "")):
@@ -160,24 +140,19 @@ def test_a_checkpoint_of_10240_ranks_costs_a_few_microseconds_per_rank() -> None
                 SavesReported(agent.name, (SaveReport(save, SaveEvent.WRITTEN, tier, rank, node, size, 1, b"x" * 16),))
             )
     crowd.directed.clear()
-    began = time.process_time()
-    crowd.take(events)
-    spent_s = time.process_time() - began
+    yield crowd, events
     assert len(crowd.job.state.saves.publications) == 1
     confirmations = len(crowd.agents)  # only for a job's first local checkpoint
     assert len(crowd.directed) <= size + confirmations, "one for each copy; the order to commit shares a directive"
-    assert spent_s < 2 * GENEROUS_S
-    began = time.process_time()
-    crowd.take(crowd.fault(3))
-    crowd.take(crowd.settle())
+    yield crowd, crowd.fault(3)
+    yield crowd, crowd.settle()
     assert crowd.decided(1)
-    assert time.process_time() - began < 2 * GENEROUS_S
 
 
-def test_a_checkpoint_that_one_of_10240_ranks_skips_is_cancelled_once_per_agent() -> None:
-    """Half of the other ranks have written it by then, and the rest abandon it."""
-    crowd = saving_crowd()
-    save, size, events = SaveId(100, 0, 0), 10_240, list[SavesReported]()
+def checkpoint_that_one_rank_skips(agents: int) -> Any:
+    """Half of the other ranks have written the checkpoint by then, and the rest abandon it."""
+    crowd = saving_crowd(agents)
+    save, size, events = SaveId(100, 0, 0), agents * 8, list[SavesReported]()
     for rank in [77, *range(77), *range(78, size)]:
         agent = crowd.job.state.round.seats[rank].agent
         what, why = (
@@ -188,14 +163,33 @@ def test_a_checkpoint_that_one_of_10240_ranks_skips_is_cancelled_once_per_agent(
                 SavesReported(agent.name, (SaveReport(save, what, tier, rank, node, size, 1, b"x" * 16, why=why),))
             )
     crowd.directed.clear()
-    began = time.process_time()
-    crowd.take(events)
-    spent_s = time.process_time() - began
+    yield crowd, events
     assert all(each.directive.cancelled == (save,) for each in crowd.directed)
-    assert len(crowd.directed) == 1_280 + 1_280 + 1, (
-        "one to give it up, then one to delete it, and who deletes the rest"
-    )
-    assert spent_s < 2 * GENEROUS_S
+    assert len(crowd.directed) == 2 * agents + 1, "two per agent to cancel and delete, and one to delete the rest"
+
+
+STORMS = (
+    *benchmark("report_bursts").STORMS,
+    one_round,
+    all_ranks_raise,
+    forming_and_leaving_one_by_one,
+    planned_restart_with_stragglers,
+    replicated_checkpoint_and_a_fault,
+    checkpoint_that_one_rank_skips,
+)
+
+
+@pytest.mark.parametrize("storm", STORMS)
+def test_twice_as_many_ranks_cost_twice_as_much(storm: Callable[[int], Any]) -> None:
+    assert lines_run(storm(2 * AGENTS)) < 2.1 * lines_run(storm(AGENTS))
+
+
+def test_a_lost_node_of_10240_ranks_shrinks_the_world() -> None:
+    crowd = benchmark("agent_events").Crowd(1_280, 8)
+    crowd.form()
+    crowd.take(crowd.lose_node())
+    crowd.take(crowd.settle())
+    assert crowd.decided(1)
 
 
 def test_the_end_waits_for_delayed_replacement_of_a_lost_spares_replicas() -> None:

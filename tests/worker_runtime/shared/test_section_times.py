@@ -8,8 +8,8 @@ import pytest
 
 from perdure.protocol.config.section_limits import BETWEEN_HEARTBEATS, ENOUGH, OUTSIDE, SeenTime
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank import round
-from perdure.worker_runtime.rank.round import Section
+from perdure.worker_runtime.rank import sections
+from perdure.worker_runtime.rank.sections import Section
 from perdure.worker_runtime.shared.beat_page import W_LEFT, W_RESUMED, W_SECTIONS, W_WATCHED, WARM_UP, BeatPage
 from perdure.worker_runtime.shared.section_times import note_heartbeat, seen_times
 
@@ -42,7 +42,7 @@ class Rank:
 @pytest.fixture
 def rank(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rank]:
     now = monotonic_ns()  # a fake clock, so that machine load does not affect durations
-    monkeypatch.setattr(round, "monotonic_ns", lambda: now)
+    monkeypatch.setattr(sections, "monotonic_ns", lambda: now)
     page = BeatPage.create()
     yield Rank(page)
     page.close()
