@@ -14,12 +14,13 @@ from perdure.protocol.exit_codes import ExitCode
 from .. import warm
 from ..integrations.extra_packages import python_path
 from ..warm import WITH_TORCH, WarmPopen, end_templates, run_warm
+from .test_deepspeed import SHIM
 from .test_integrations import DEADLINE_S, OFFLINE, PRELOADED, SCRIPTS, Script
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("huggingface_levels")]
 
 TRL = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.grpo_trainer", *PRELOADED[:3])
-IMPORTS = {"trl": TRL, "deepspeed": ("deepspeed", "transformers.trainer")}
+IMPORTS = {"trl": TRL, "deepspeed": (SHIM, "transformers.trainer")}
 FAULTS = {"step 6": "raise 1", "step 10": "kill 1", "step 11": "preempt 0"}
 
 
