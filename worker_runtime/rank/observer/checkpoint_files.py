@@ -23,8 +23,6 @@ BYTES_SEARCHED = 1 << 16
 """The length of a file's beginning, in which torch.save, pickle and safetensors store the names of the tensors."""
 TICK_S = 0.01
 """The longest time by which a file's modification time lags behind the clock."""
-QUIET_S = 5.0
-"""A round that has run for this long after writing a file, as in an evaluation, has probably finished that save."""
 
 _CODE = (".py", ".pyc", ".so")
 _LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents")
@@ -40,7 +38,7 @@ _DATA = re.compile(r"\.(pkl|pickle|npy|npz|bin|tar|h5|msgpack)$|state\.json$")
 _STATE = f"{_NAMED.pattern}|model|state|last|latest|weights"
 _USUAL_NAME = re.compile(rf"(?=.*({_STATE}))({_STATE}|epoch|step|iter|rank|[\d_=-])+(\.\w+){{0,2}}")
 """A name without a word that suggests another content, as in `model_outputs.pt` or `memory_snapshot.pickle`."""
-_WHOLE = re.compile(rf"{_NAMED.pattern}|last|latest")
+_WHOLE = re.compile(rf"(?!.*(rank|shard|model|weights|optim)).*({_NAMED.pattern}|last|latest)")
 """The name of a file that is a checkpoint by itself, and not one of its parts."""
 _NUMBERED = re.compile(r"^\d+$|(ckpt|checkpoint|snapshot|epoch|step|iter)[._=-]?\d+")
 """The name of a directory that holds one checkpoint of a series."""
@@ -94,9 +92,8 @@ class EarlierCheckpoints:
             return os.path.exists(os.path.join(folder, ".metadata"))
         if span.has_steps and modified_at + TICK_S < span.stepped_at:
             return True
-        # No step has followed, so other files of this save may be missing.
-        has_outlived_save = span.has_steps and modified_at + QUIET_S < span.ended_at
-        return bool(has_outlived_save or _WHOLE.search(_name(path))) and not _NUMBERED.search(_name(folder))
+        # No step has followed, so other files of this save may be missing, however long the round continued.
+        return bool(_WHOLE.match(_name(path))) and not _NUMBERED.search(_name(folder))
 
     def was_read(self, path: str) -> bool:
         """Whether any process has read the checkpoint after its round, if the file system records that.
@@ -107,15 +104,12 @@ class EarlierCheckpoints:
         return found is not None and os.stat(path).st_atime > found[0].ended_at
 
     def lost_with(self, path: str) -> list[str]:
-        """Return the checkpoints in the file or directory `path`; nothing if another one remains beside it.
+        """Return the checkpoints in the file or directory `path`; nothing if another one is found beside it.
 
         A script that rotates its checkpoints, or removes a damaged one, keeps one from which it can resume.
         """
-        lost, around = list(self._search(path)), os.path.dirname(path)
-        if _NUMBERED.search(_name(around)):
-            around = os.path.dirname(around)
-        is_search_cut = bool(lost) and any(islice(_files(around, path), FILES_SEARCHED, None))
-        return [] if not lost or is_search_cut or any(self._search(around, without=path)) else lost
+        lost = list(self._search(path))
+        return [] if not lost or any(self._search(_series_of(path), without=path)) else lost
 
     def _search(self, top: str, without: str = "") -> Iterator[str]:
         for path in islice(_files(top, without), FILES_SEARCHED):
@@ -129,6 +123,17 @@ class EarlierCheckpoints:
             return None
         at = about.st_mtime_ns / 1e9
         return next(((span, at) for span in self._spans if span.began_at <= at <= span.ended_at), None)
+
+
+def is_search_cut(path: str) -> bool:
+    """Whether so many files are beside `path` that `lost_with` may have missed another checkpoint."""
+    return any(islice(_files(_series_of(path), path), FILES_SEARCHED, None))
+
+
+def _series_of(path: str) -> str:
+    """Return the directory that holds the checkpoint `path` and the others of its series."""
+    folder = os.path.dirname(path)
+    return os.path.dirname(folder) if _NUMBERED.search(_name(folder)) else folder
 
 
 def _files(top: str, without: str) -> Iterator[str]:

@@ -24,7 +24,7 @@ from ....protocol.messages.log_line import LogLine
 from ....protocol.patching.patches import Patches
 from ....protocol.reports.observation import ResumeEvidence, TrainingSpan
 from ...shared.beat_page import W_MAY_OVERWRITE
-from .checkpoint_files import EarlierCheckpoints
+from .checkpoint_files import EarlierCheckpoints, is_search_cut
 from .step_counter import StepCounter
 
 POLL_S = 0.02
@@ -142,21 +142,23 @@ class RestartGuard:
 
     def _on_delete(self, path: str) -> None:
         if lost := self._files.lost_with(path):
-            self._on_loss(lost)
+            self._on_loss(lost, may_have_others=is_search_cut(path))
 
     def _on_overwrite(self, path: str) -> None:
         if self._files.is_checkpoint(path):
             self._on_loss([path])
 
-    def _on_loss(self, checkpoints: Sequence[str]) -> None:
+    def _on_loss(self, checkpoints: Sequence[str], *, may_have_others: bool = False) -> None:
         if any(map(self._files.was_read, checkpoints)):
             self._resumed()
-        elif path := next(filter(self._files.is_finished, checkpoints), None):
+        elif not may_have_others and (path := next(filter(self._files.is_finished, checkpoints), None)):
             self._hold(path)
         elif not self._has_warned and os.environ.get("RANK") == "0":
             self._has_warned = True
             text = f"rank 0 overwrites or deletes {_shown(checkpoints[0])} without having opened a checkpoint of an"
-            self._warn(f"{text} earlier round; continuing, because it may be from the setup or an unfinished save")
+            why = "it may be from the setup or an unfinished save"
+            why = "there are too many files beside it to search for another checkpoint" if may_have_others else why
+            self._warn(f"{text} earlier round; continuing, because {why}")
 
     def _hold(self, path: str) -> None:
         if self._send(ResumeEvidence(self._round, overwrites=_shown(path))):
