@@ -3,7 +3,8 @@
 Rules for settings:
 1. The launcher wins. A setting from perdure.toml, the environment or the command line keeps its value, and one line
    reports a different value in the script. A script's value that conflicts with the launcher's is dropped likewise.
-2. Every other value takes effect, or ends the job with an error that names the launcher's option.
+2. Every other value takes effect, or ends the job with an error that names the launcher's option. Timeouts that nobody
+   has set rise with it, as they do at the launch.
 3. A rank sends its settings before it first reports that it is ready, so they precede the first round. The latest
    settings replace earlier ones, because a reloaded script or a second training function may have others.
 4. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
@@ -16,7 +17,7 @@ import msgspec
 
 from ....protocol.checkpoints import Tier
 from ....protocol.config.knobs import Value, show
-from ....protocol.config.rules import Violation, cite, order_violations, world_violations
+from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -72,6 +73,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
     asked = optional_save.resolve(job, resolve_step_timeout(job, event.values, sources), sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
+    taken |= derived_timeouts(_with(launchers, taken), {*sources, *taken})
     settings, sources = _with(launchers, taken), sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:

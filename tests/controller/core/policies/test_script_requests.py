@@ -60,7 +60,7 @@ def test_a_value_that_conflicts_with_another_of_the_launcher_is_dropped():
 @pytest.mark.parametrize(
     ("values", "is_running", "fix"),
     [
-        ({"soft_timeout": 100.0}, False, "raise hard_timeout above 100 s"),
+        ({"soft_timeout": 100.0, "hard_timeout": 90.0}, False, "raise hard_timeout above 100 s"),
         ({"heartbeat_timeout": 100.0}, False, "pass --heartbeat-timeout 100 to the launcher"),
         ({"gpu_health_check": False}, False, "pass --no-gpu-health-check to the launcher"),
         ({"save": "/ck"}, True, "pass --save /ck to the launcher"),
@@ -88,6 +88,21 @@ def test_later_settings_replace_earlier_ones():
     start(core)
     core.do(ScriptConfigured({"max_iterations": 3}))
     assert core.order("n0").from_script == {"soft_timeout": 60, "max_iterations": 3}
+
+
+@pytest.mark.parametrize(
+    ("launchers", "expected"),
+    [({}, (600, 630, 660)), ({"barrier_timeout": 620.0}, (600, 610, 620)), ({"hard_timeout": 90.0}, (60, 90, 120))],
+)
+def test_timeouts_that_nobody_has_set_rise_with_the_scripts(launchers, expected):
+    core = forming(**launchers)
+    core.do(ScriptConfigured({"soft_timeout": 600.0}))
+    start(core)
+    settings = core.state.settings
+    assert (settings.soft_timeout, settings.hard_timeout, settings.barrier_timeout) == expected
+    assert core.order("n0").from_script.get("hard_timeout", 90) == expected[1]
+    core.do(ScriptConfigured({}))
+    assert core.state.settings == Settings(**launchers)
 
 
 def test_a_new_controller_keeps_the_scripts_settings_unless_it_has_its_own():
