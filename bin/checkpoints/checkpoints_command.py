@@ -31,7 +31,7 @@ from ...protocol.host.urls import local_path
 from .. import configuration
 from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
-from .listing import Row, encode, read_rows, size, span, table
+from .listing import Row, encode, read_rows, single_row, size, span, table
 from .pruning import chosen_for_step, delete, outdated
 from .verifying import committed_problems, verify
 
@@ -211,19 +211,21 @@ def do_list(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
     return ExitCode.COMPLETED
 
 
-def verify_single(folder: Location) -> ExitCode:
+def verify_single(folder: Location, *, as_json: bool) -> ExitCode:
     with tqdm(unit="B", unit_scale=True, disable=None, leave=False) as bar:
         problems = list(committed_problems(folder, bar.update))
     for problem in problems:
         print(f"perdure checkpoints: {problem}", file=sys.stderr)
-    print_lines(f"{folder} is {'corrupt' if problems else 'intact: every byte is verified'}")
+    if as_json:
+        print_lines(*encode([single_row(folder, problems)]))
+    else:
+        print_lines(f"{folder} is {'corrupt' if problems else 'intact: every byte is verified'}")
     return ExitCode.FAILED if problems else ExitCode.COMPLETED
 
 
 def do_verify(args: argparse.Namespace, folders: TierDirectories) -> ExitCode:
-    may_be_single = args.step is None and not getattr(args, "json", False)
-    if may_be_single and folders.save is not None and ((folder := files_of(folders.save)) / MANIFEST).exists():
-        return verify_single(folder)
+    if args.step is None and folders.save is not None and ((folder := files_of(folders.save)) / MANIFEST).exists():
+        return verify_single(folder, as_json=getattr(args, "json", False))
     rows = select_rows(folders, args.step)
     with tqdm(total=sum(map(bytes_to_read, rows)), unit="B", unit_scale=True, disable=None, leave=False) as bar:
         for row in rows:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...checkpoint_io.directory.catalog import FoundKind, FoundSave, scan_durable, scan_local
+from ...checkpoint_io.directory.catalog import CERTIFIED, FoundKind, FoundSave, read_manifest, scan_durable, scan_local
 from ...checkpoint_io.directory.training_file import IN_HOME, read_training
 from ...checkpoint_io.format.names import committed_name
 from ...checkpoint_io.format.sidecar import BadFormat
@@ -137,6 +137,17 @@ def durable_row(found: FoundSave) -> Row:
         age=age,
         certified=found.certified,
     )
+
+
+def single_row(folder: Location, problems: Sequence[str]) -> Row:
+    """Describe a committed checkpoint of any name, given the problems that its verification has found."""
+    found = FoundSave(kind=FoundKind.PUBLISHED, path=folder, complete=not problems, why=next(iter(problems), ""))
+    with suppress(OSError, BadFormat):  # that is one of the problems
+        manifest = read_manifest(folder)
+        found = msgspec.structs.replace(found, save=manifest.save, step=manifest.step, world_size=manifest.world_size)
+    row = durable_row(found)
+    row.verified, row.problems, row.certified = not problems, tuple(problems), (folder / CERTIFIED).exists()
+    return row
 
 
 def local_rows(local: Path) -> list[Row]:

@@ -18,7 +18,7 @@ from perdure.bin.main import main
 from perdure.checkpoint_io.daemon.orders import carry_out, durable_inventory
 from perdure.checkpoint_io.directory.catalog import mark_bad
 from perdure.checkpoint_io.directory.publish import publish
-from perdure.checkpoint_io.format.names import TRACKER, data_name, local_name, saving_name, sidecar_name
+from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, data_name, local_name, saving_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import BadFormat
 from perdure.protocol.checkpoints import Certify, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.agent_daemon import Begin
@@ -368,3 +368,16 @@ def test_prune_keeps_checkpoints_saved_after_a_rollback(tmp_path: Path, capsys: 
     publish(tmp_path, written_save(tmp_path, SaveId(15, save_of(0).epoch + 1, 0)), created=0.0)
     assert call(capsys, "prune", "--keep", 1, "--yes", "--save", tmp_path)[0] == 0
     assert steps(tmp_path) == ["iter_0000015"]
+
+
+def test_a_single_checkpoint_of_any_name_is_verified_with_json(tmp_path, capsys):
+    folder = published(tmp_path, 10).rename(tmp_path / "latest")
+    (listed,) = objects(capsys, "verify", "--save", published(tmp_path, 20).parent)
+    (row,) = objects(capsys, "verify", "--save", folder)
+    assert row.keys() == listed.keys()
+    assert (row["step"], row["world_size"], row["verified"], row["folders"]) == (10, 2, True, [str(folder)])
+    for name in (data_name(0, 0), MANIFEST):
+        (folder / name).write_bytes(b"damaged")
+        (row,) = objects(capsys, "verify", "--save", folder)
+        assert (row["verified"], row["damaged"], name in row["problems"][0]) == (False, True, True)
+        assert call(capsys, "verify", "--save", folder, "--json")[0] == 1

@@ -185,6 +185,7 @@ def test_a_single_checkpoint_is_verified(s3, tmp_path, capsys):
     for name in (f"{s3.url}/latest", tmp_path / "latest"):
         drop_in_save({"w": torch.ones(1000)}, checkpoint_id=name)
         assert call(capsys, "verify", "--save", name)[0] == 0
+        assert [row["verified"] for row in objects(capsys, "verify", "--save", name)] == [True]
     data = tmp_path / "latest" / "__0_0.distcp"
     data.write_bytes(data.read_bytes()[:-1] + b"x")
     code, _, errors = call(capsys, "verify", "--save", tmp_path / "latest")
