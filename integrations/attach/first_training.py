@@ -24,7 +24,7 @@ from .iterations import iterations_of
 FORMAT = 1
 NAME = "first-training.json"
 _STAMP = re.compile(r"\d[\d_:.T-]{7,}|[0-9a-f]{8,}")
-"""A time or a random name, which a script may put into its output directory anew in each round."""
+"""A time or a random name, which may give a script another output directory in each round."""
 
 
 class Call(NamedTuple):

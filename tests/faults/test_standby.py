@@ -38,15 +38,15 @@ def backward(round, model, step):
 def digest(model):
     return hashlib.sha1(b"".join(each.detach().cpu().numpy().tobytes() for each in model.parameters())).hexdigest()
 
-def strike(round, model, step):
+def inject_fault(round, model, step):
     how, rank = FAULTS.get(step, ("", -1))
-    if not how or has_flag(f"struck-{step}") or (how == "wait" and round.index):
+    if not how or has_flag(f"injected-{step}") or (how == "wait" and round.index):
         return
     round.checkpointer._overlap.finish()
     set_flag(f"there-{step}-{round.rank}")
     if rank == round.rank:
         wait_flag(f"there-{step}-{1 - rank}", round)
-        set_flag(f"struck-{step}")
+        set_flag(f"injected-{step}")
         if how == "flip":
             model.bias.data[0] += 1
         elif how == "raise":
@@ -70,7 +70,7 @@ def train(round):
         optimizer.zero_grad()
         for _ in round.replayable(step, iter(()), model):
             round.validate("loss", backward(round, model, step))
-        strike(round, model, step)
+        inject_fault(round, model, step)
         optimizer.step()
     reference, optimizer = build(round)
     for step in range(1, STEPS + 1):
