@@ -22,6 +22,7 @@ from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import StateParts
 from .huggingface_data import TrainerData
 from .huggingface_export import export_entry
+from .huggingface_generations import generations_of, restore_generations
 from .huggingface_level import further_state, obstacle_to_restore
 from .huggingface_native import TrainerCheckpoints
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
@@ -212,6 +213,7 @@ class _TrainerAdapter:
         own = {
             "sums": self._unlogged if is_reset else sums,
             "loader": self._data.position(),
+            "generations": generations_of(trainer),
         }
         progress = {
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks()],
@@ -240,6 +242,7 @@ class _TrainerAdapter:
         state.__dict__.update(shared["state"], log_history=state.log_history[: shared["log_history"][0]])
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
+        progress |= {"generations": own["generations"]} if own["generations"] else {}
         progress["state"] = json.dumps(dataclasses.asdict(state))
         return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
 
@@ -321,6 +324,8 @@ class _TrainerAdapter:
         trainer.current_flos = progress["flos"]
         stopped_early = progress["stopped_early"] and self._training.native.is_over(progress.get("paused_in"))
         self._is_finished = stopped_early or trainer.state.global_step >= max_steps
+        if not self._is_finished:
+            restore_generations(trainer, progress.get("generations"))
         self._restored, self._random = progress, for_this_rank(progress["random"])
         self._data.stretch_schedule()
         return self._data.epoch, self._data.batches

@@ -20,6 +20,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 
 from ..protocol.patching.declared import HUGGINGFACE
 from ..protocol.patching.patches import Patches
+from .huggingface_generations import has_known_buffer, is_buffering
 
 OPTIONAL_INTERNALS = ("_inner_training_loop", "_load_", "_save_", "_load_optimizer_and_scheduler", "_BaseTrainer")
 
@@ -63,18 +64,13 @@ def obstacle_to_restore(trainer: Any) -> str:
 
 def further_state(trainer: Any, base: type) -> str:
     """Return the sign of state that perdure's checkpoints would lack, or an empty string. base: the class `Trainer`."""
-    return next(chain(_options(trainer.args), _subclass(trainer, base), _callbacks(trainer)), "")
+    return next(chain(_options(trainer), _subclass(trainer, base), _callbacks(trainer)), "")
 
 
-def is_buffering(args: Any, step: int) -> bool:
-    """Return whether one of TRL's online trainers has generations after `step` that later steps will use."""
-    batches = (getattr(args, "steps_per_generation", None) or 1) * (getattr(args, "num_iterations", None) or 1)
-    return bool(step * args.gradient_accumulation_steps % batches)
-
-
-def _options(args: Any) -> Iterator[str]:
+def _options(trainer: Any) -> Iterator[str]:
+    args = trainer.args
     yield from (f"{name} keeps state outside the model" for name in STATEFUL_OPTIONS if getattr(args, name, False))
-    if is_buffering(args, 1):
+    if is_buffering(args, 1) and not has_known_buffer(trainer):
         yield "the trainer keeps generations for later steps (steps_per_generation, num_iterations)"
 
 

@@ -24,7 +24,7 @@ from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.fallback import newest
 from .common.training import FrameworkRound
-from .huggingface_level import is_buffering
+from .huggingface_generations import is_buffering, warn_of_own_resume
 
 OPTIONAL_INTERNALS = ("_maybe_log_save_evaluate", "_rotate_checkpoints", "_sorted_checkpoints")
 
@@ -50,7 +50,7 @@ class TrainerCheckpoints:
         self._full_save = training.patches.enter_context(Patches())
         self._deletions: list[Callable[[], object]] = []
         if (trainer.args.save_total_limit or 0) > 0:
-            training.native.kept = training.native.kept or 1
+            training.native.kept = 1
 
     def follow(self) -> None:
         training, trainer = self._training, self._trainer
@@ -95,6 +95,8 @@ class TrainerCheckpoints:
             stopped_early = chosen.has_ended and step < _planned_steps(chosen.path) and native.is_over(chosen.paused_in)
             self._is_finished, self._saved_step = step >= last or stopped_early, step
             self._restore_callbacks()
+        if not (self._training.resumes or self._is_finished):
+            warn_of_own_resume(trainer, is_whole=chosen is None or chosen.is_whole)
         if self.is_alone:
             self._training.begin_steps(lambda: trainer.state.global_step, trainer.model)
 
@@ -149,9 +151,9 @@ class TrainerCheckpoints:
             self.end_step(step, self)
 
     def end_step(self, step: int, source: Any) -> None:
-        """Pass a step boundary. No checkpoint or stop falls between the steps that share a generation."""
+        """Pass a step boundary. The trainer's own checkpoints, and so its stops, wait until a generation is used."""
         self._commit_direct_save()
-        if step != self._training.step and self._is_buffering():
+        if step != self._training.step and not self._training.saves and self._is_buffering():
             self._training.postpone_boundary(step)
         else:
             self._training.end_step(step, source)

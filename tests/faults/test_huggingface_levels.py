@@ -114,7 +114,7 @@ def test_trls_dpo_loses_no_step(script):
     assert run.digests() == run.run_alone()
 
 
-def test_grpo_saves_and_stops_only_between_generations(script):
+def test_grpo_at_the_fallback_level_saves_and_stops_only_between_generations(script):
     """Three steps share a generation, so save_interval and save_steps both fall within one."""
     run = script("trl")
     args = {"num_iterations": 3, "save_steps": 5, "max_steps": 17, "use_adaptive_entropy": True}
@@ -125,11 +125,13 @@ def test_grpo_saves_and_stops_only_between_generations(script):
     assert [line["step"] for line in job.log("checkpoint")] == [5, 6, 9, 12, 15]
 
 
-def test_grpo_without_a_buffer_loses_no_step(script):
-    run = script("trl", 1)
-    run.configure(model=str(run.folder / "model"), args={"max_steps": 8})
-    assert_level(run.run_job({"step 6": "raise 0"}), "exact", "known to be safe")
-    assert run.first_steps() == [1, 6]
+def test_grpo_loses_no_step_within_a_generation(script):
+    """Three steps share a generation. The dead rank's generations come from its replica."""
+    run = script("trl")
+    run.configure(model=str(run.folder / "model"), args={"num_iterations": 3, "max_steps": 8})
+    job = run.run_job({"step 3": "raise 0", "step 6": "kill 1"})
+    assert_level(job, "exact", "known to be safe")
+    assert run.first_steps() == [1, 3, 6]
     assert run.digests() == run.run_alone()
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from perdure.integrations.huggingface_level import further_state, is_buffering
+from perdure.integrations.huggingface_level import further_state
 from perdure.protocol.patching.patches import Patches
 
 HEAD = """
@@ -110,5 +110,4 @@ def test_trls_options_with_state():
     assert "sync_ref_model" in sign(sync_ref_model=True)
     assert "generations" in sign(steps_per_generation=4, num_iterations=1, gradient_accumulation_steps=2)
     assert sign(steps_per_generation=2, num_iterations=2, gradient_accumulation_steps=4, sync_ref_model=False) == ""
-    args = SimpleNamespace(steps_per_generation=3, num_iterations=2, gradient_accumulation_steps=4)
-    assert [step for step in range(10) if not is_buffering(args, step)] == [0, 3, 6, 9]
+    assert sign("    _step, _buffered_inputs = 0, None", steps_per_generation=4, num_iterations=2) == ""
