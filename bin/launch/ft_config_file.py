@@ -13,6 +13,10 @@ SECTION = "fault_tolerance"
 MAX_BYTES = 256 << 10
 MAX_VALUES = 200_000
 MAX_DEPTH = 64
+MAX_CHARACTERS = 4 << 20
+"""The length of all keys and values together, with the aliases expanded."""
+MAX_DIGITS = 1000
+"""Python refuses to print an integer of over 4,300 decimal digits, which fewer hexadecimal ones can give."""
 
 
 def read_section(path: Path) -> dict[str, object] | None:
@@ -25,6 +29,7 @@ def read_section(path: Path) -> dict[str, object] | None:
 
     fix = "correct the file, or give the timeouts as --ft-* options"
     too_large = f"the file must have at most {MAX_BYTES >> 10} KiB, {MAX_VALUES:,} values and {MAX_DEPTH} levels"
+    too_large += f", {MAX_CHARACTERS >> 20} MiB with its aliases expanded, and {MAX_DIGITS:,} digits in a number"
     try:
         with path.open("rb") as file:
             data = file.read(MAX_BYTES + 1)
@@ -49,16 +54,20 @@ def read_section(path: Path) -> dict[str, object] | None:
 
 
 def _is_small(root: Any) -> bool:
-    """Whether the graph of YAML nodes stays within MAX_VALUES and MAX_DEPTH when its aliases are expanded."""
+    """Whether the graph of YAML nodes stays within the limits when its aliases are expanded."""
     waiting: list[tuple[Any, int]] = [] if root is None else [(root, 1)]
-    count = 0
+    count = characters = 0
     while waiting:
         node, depth = waiting.pop()
-        if node.id != "scalar":
+        if node.id == "scalar":
+            characters += len(node.value)
+            if node.tag.endswith(":int") and len(node.value) > MAX_DIGITS:
+                return False
+        else:
             children = [each for pair in node.value for each in pair] if node.id == "mapping" else node.value
             waiting += [(child, depth + 1) for child in children]
             count += len(children)
-        if count > MAX_VALUES or depth > MAX_DEPTH:
+        if count > MAX_VALUES or depth > MAX_DEPTH or characters > MAX_CHARACTERS:
             return False
     return True
 

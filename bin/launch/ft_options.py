@@ -145,7 +145,8 @@ def _apply_timeouts(args: argparse.Namespace, environ: Mapping[str, str], fields
 
 
 def _is_none(value: object) -> bool:
-    return value is None or (isinstance(value, str) and value.strip().lower() in ("", "null", "none"))
+    """Whether `value` turns a field off. YAML reads an unquoted `off` as False."""
+    return value is None or value is False or (isinstance(value, str) and value.strip().lower() in ("", "null", "none"))
 
 
 def _timeout(name: str, value: object) -> str:

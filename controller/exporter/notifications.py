@@ -44,6 +44,9 @@ class NotificationFinder:
         self._problem: HealthState | None = None
         """The problem that was reported last, until the job is healthy again."""
         self._degraded_since = inf
+        self._seen_since: dict[str, float] = {}
+        """When each current kind of problem began. A job that has shrunk stays degraded, and may get further ones."""
+        self._reported: set[str] = set()
         self._has_ended = self._reported_saves = False
 
     def news(self, model: JobModel) -> list[JobEvent]:
@@ -82,13 +85,15 @@ class NotificationFinder:
         self._degraded_since = min(self._degraded_since, model.now) if state is HealthState.DEGRADED else inf
         is_brief = state is HealthState.DEGRADED and model.now - self._degraded_since < DEGRADED_S
         saves_fail = any(each.is_failing for each in model.failed_saves.values())
-        is_news = state is not self._problem or (saves_fail and not self._reported_saves)
+        self._seen_since = {kind: self._seen_since.get(kind, model.now) for kind in model.health.problems}
+        lasting = {kind for kind, since in self._seen_since.items() if model.now - since >= DEGRADED_S}
+        is_news = state is not self._problem or (saves_fail and not self._reported_saves) or lasting - self._reported
         if model.end is not None:
             if not self._has_ended:
                 self._has_ended = True
                 yield JobEvent(state.value, model.until, f"{why}; goodput {describe_goodput(model.goodput)}")
         elif state in _PROBLEMS and is_news and not is_brief:
-            self._problem, self._reported_saves = state, saves_fail
+            self._problem, self._reported_saves, self._reported = state, saves_fail, set(model.health.problems)
             yield JobEvent(state.value, model.now, why)
         elif state in _FINE and self._problem is not None:
             was, self._problem = self._problem, None
@@ -137,18 +142,18 @@ class UnsentEvents:
 
 
 def message(model: JobModel, events: list[JobEvent], omitted: int) -> dict[str, Any]:
-    """Return the JSON object of a notification. Its keys are a released interface. `text` is plain text."""
+    """Return the JSON object of a notification. Its keys are a released interface. Each `text` is plain text."""
     step = "" if model.step is None else f" at step {model.step}"
     lines = [f"perdure job {model.job}: {model.health.state.value}{step}"]
     lines += [f"- {counted(omitted, 'earlier event')}; see perdure inspect"] if omitted else []
     lines += (f"- {each.event}: {each.text}" for each in events)
     return {
         "text": "\n".join(map(one_line, lines)),
-        "job": model.job,
+        "job": one_line(model.job),
         "attempt": model.attempt,
         "health": model.health.state.value,
         "step": model.step,
         "exit_code": model.end and model.end.code,
-        "events": msgspec.to_builtins(events),
+        "events": msgspec.to_builtins([msgspec.structs.replace(each, text=one_line(each.text)) for each in events]),
         "omitted": omitted,
     }

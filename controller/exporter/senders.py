@@ -17,7 +17,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import Any
+from typing import Any, cast
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -43,8 +43,7 @@ def post_to_webhook(source: str, content: dict[str, Any]) -> None:
     headers = {"Content-Type": "application/json", "User-Agent": "perdure"}
     if account:
         headers["Authorization"] = f"Basic {base64.b64encode(unquote(account).encode()).decode()}"
-    # Slack reads `<!channel>` and `<url|label>` as commands unless these three characters are escaped.
-    body = msgspec.json.encode({**content, "text": html.escape(content["text"], quote=False), "mrkdwn": False})
+    body = msgspec.json.encode(_escaped({**content, "mrkdwn": False}))
     try:
         request = urllib.request.Request(parts._replace(netloc=host).geturl(), body, headers)
         urllib.request.build_opener(_NoRedirects).open(request, timeout=WEBHOOK_TIMEOUT_S).close()
@@ -53,6 +52,15 @@ def post_to_webhook(source: str, content: dict[str, Any]) -> None:
         raise NotDelivered(f"the server answered with HTTP status {error.code}") from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise NotDelivered(_reason(error.reason if isinstance(error, urllib.error.URLError) else error)) from None
+
+
+def _escaped(value: object) -> object:
+    """Escape `&`, `<` and `>` in every string, because Slack reads `<!channel>` as a command, and others read HTML."""
+    if isinstance(value, dict):
+        return {key: _escaped(each) for key, each in cast("dict[str, object]", value).items()}
+    if isinstance(value, list):
+        return [_escaped(each) for each in cast("list[object]", value)]
+    return html.escape(value, quote=False) if isinstance(value, str) else value
 
 
 def _reason(error: object) -> str:

@@ -38,8 +38,8 @@ class ProgressTracker:
         """The time of each reporting agent's first ping. Later pings are timed from it, on that agent's clock."""
         self._recent: deque[float] = deque(maxlen=31)
         """The time per step between recent reports."""
-        self._was_declared = False
-        """Whether the ranks have been in a pause or section since the latest ping."""
+        self._stalled_s: dict[AgentName, float] = {}
+        """Each reporting agent's total of stalls."""
 
     @property
     def step_s(self) -> float | None:
@@ -55,22 +55,28 @@ class ProgressTracker:
             samples = self.flush()
             self.latest = self._recorded = None
             self._first_at.clear()
+            self._stalled_s.clear()
         # A report can only be late, so the earliest estimate is the best.
         estimate = at - report.age_s - report.since_first_s
         first_at = self._first_at[agent] = min(self._first_at.get(agent, estimate), estimate)
+        # A node that waits for another's evaluation sees a stall, so the smallest total counts.
+        self._stalled_s[agent] = report.stalled_s
+        stalled_s = round(min(self._stalled_s.values()), 3)
         sample = ProgressSample(
             first_at + report.since_first_s, report.round, report.step, first_at, report.first_step, report.stride,
             round(report.checkpoint_s, 4), round(report.late_checkpoint_s, 4), round(straggler_s, 3),
+            stalled_s=stalled_s,
         )  # fmt: skip
         before = self.latest
         if before is not None:
             if sample.at < before.at and sample.step <= before.step:
-                return samples  # another agent has reported a later ping
+                # Another agent has reported a later ping.
+                self.latest = msgspec.structs.replace(before, stalled_s=stalled_s)
+                return samples + (self.flush() if report.is_last else [])
             sample = self._following(before, sample)
-            if sample.idle_s > before.idle_s or sample.step < before.step:
+            if sample.stalled_s > before.stalled_s + STALL_S or sample.step < before.step:
                 samples += self.flush()
         self.latest = sample
-        self._was_declared = self._was_declared or bool(report.activity)
         interval_s = min((sample.at - sample.first_at) * AGE_SHARE, ALIVE_INTERVAL_S)
         if self._recorded is None or report.is_last or samples or sample.at - self._recorded.at > interval_s:
             samples += self.flush()
@@ -78,15 +84,11 @@ class ProgressTracker:
 
     def _following(self, before: ProgressSample, sample: ProgressSample) -> ProgressSample:
         """Return `sample` with the totals that continue those of `before`."""
-        steps, idle_s = sample.step - before.step, before.idle_s
+        steps = sample.step - before.step
         checkpoint_s = max(sample.checkpoint_s, before.checkpoint_s)
         if steps > 0:
-            took_s, usual_s = sample.at - before.at - (checkpoint_s - before.checkpoint_s), self.step_s
-            if usual_s is not None and not self._was_declared:
-                excess_s = took_s - steps * usual_s
-                idle_s += excess_s if excess_s > stall_limit_s(usual_s * max(sample.stride, 1)) else 0.0
+            took_s = sample.at - before.at - (checkpoint_s - before.checkpoint_s)
             self._recent.append(max(took_s, 0.0) / steps)
-            self._was_declared = False
         return msgspec.structs.replace(
             sample,
             at=max(sample.at, before.at) if steps else before.at,
@@ -94,7 +96,6 @@ class ProgressTracker:
             first_step=before.first_step,
             checkpoint_s=checkpoint_s,
             straggler_s=max(sample.straggler_s, before.straggler_s),
-            idle_s=round(idle_s, 3),
         )
 
     def flush(self) -> list[ProgressSample]:

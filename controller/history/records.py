@@ -202,8 +202,9 @@ class ProgressSample(_Record, tag="progress", frozen=True):
     stride: the steps between the round's first two pings; 0 until there are two.
     checkpoint_s: the seconds that ranks were blocked by checkpoints in this round, until the ping.
     late_checkpoint_s: the same after the ping.
-    straggler_s, idle_s: the seconds lost to stragglers, and in long waits without a known reason, since this controller
-        first saw the round.
+    straggler_s: the seconds lost to stragglers since this controller first saw the round.
+    idle_s: the same for stalls of over 30 s. Only releases without `stalled_s` wrote it.
+    stalled_s: the seconds lost in stalls in this round. A later, smaller value corrects this one.
     """
 
     round: int
@@ -215,6 +216,7 @@ class ProgressSample(_Record, tag="progress", frozen=True):
     late_checkpoint_s: float = 0.0
     straggler_s: float = 0.0
     idle_s: float = 0.0
+    stalled_s: float = 0.0
 
 
 class RankTimes(_Record, tag="rank_times", frozen=True):

@@ -30,11 +30,18 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
         case JobPhase.COMPLETING if not round.is_plain:
             return f"{_ranks(round.to_return)} to return from the training function"
         case JobPhase.ABORTING:
-            return f"{_ranks(round.to_settle)} to leave the training function"
+            return _after_a_fault(job)
         case JobPhase.STOPPING:
             return _commits(job) or "the agents to stop their ranks"
         case _:
             return ""
+
+
+def _after_a_fault(job: JobState) -> str:
+    round = job.round
+    if round.to_settle:
+        return f"{_ranks(round.to_settle)} to leave the training function"
+    return "a checkpoint that is being written" if Timer.WRITE in job.timers else "the exit status of a failed rank"
 
 
 def _before_a_round(job: JobState) -> str:

@@ -1,8 +1,10 @@
 """Builds the model of a job from its history and live status. Pure: the time is an argument."""
 
+import re
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
+from ...protocol.host.text import shell_word
 from ..history.attempt import AttemptHistory
 from .failed_saves import failed_saves
 from .health import health_of
@@ -20,7 +22,9 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     round = current.rounds[-1] if current.rounds else None
     live = current.live if current.end is None else None
     timeline = Timeline(attempts)
-    incidents, repeated_nodes = describe_incidents(timeline.setbacks)
+    folder = current.path.absolute()
+    run_dir = shell_word(str(folder.parent if re.fullmatch(r"attempt-\d+", folder.name) else folder))
+    incidents, repeated_nodes = describe_incidents(timeline.setbacks, run_dir if current.end is None else "")
     checkpoints, newest = _checkpoints(attempts)
     ping = timeline.points[-1][-1] if timeline.points else None
     steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
@@ -35,7 +39,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         until=current.alive_at,
         now=now,
         end=current.end,
-        health=health_of(current, now, failed.values()),
+        health=health_of(current, now, failed.values(), incidents),
         failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
         step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
@@ -58,8 +62,16 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         newest_checkpoints=newest,
         goodput=timeline.goodput,
         heat_map=tuple(_heat_map(attempts)),
+        requests=tuple(_requests(attempts)),
+        quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
+
+
+def _requests(attempts: Sequence[AttemptHistory]) -> Iterator[tuple[float, str]]:
+    for attempt in attempts:
+        for round in (attempt.forming, *attempt.rounds):
+            yield from ((line.at, line.text) for line in round.lines if line.event in ("operator", "stacks"))
 
 
 def attempts_of_job(attempts: Sequence[AttemptHistory]) -> Sequence[AttemptHistory]:

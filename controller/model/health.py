@@ -1,8 +1,9 @@
 """Decides whether a job is healthy, and gives the reasons."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from ...protocol.exit_codes import ExitCode
+from ...protocol.faults import WORLD_SIZE_MISMATCH
 from ...protocol.host.text import counted, lasting, shortened
 from ..core.state import wording
 from ..history.attempt import AttemptHistory
@@ -10,7 +11,7 @@ from ..history.progress import stall_limit_s
 from ..history.records import AttemptEnded, LiveStatus
 from ..history.waits import NAMED
 from .failed_saves import is_skip
-from .types import FailedSaves, Health, HealthState
+from .types import FailedSaves, Health, HealthState, Incident
 
 SILENCE_LIMIT_S = 20.0
 """A live status of this age means that the controller no longer runs. It allows for caches of shared file systems."""
@@ -21,20 +22,25 @@ LONG_WAIT_S = 900.0
 STOPPED_QUIET_S = 4.0
 """Stopped ranks stall a job only after this long without progress, because they may be stopped intermittently."""
 
+FREQUENT_FAULTS, FREQUENT_WITHIN_S, SHORTEST_QUIET_S = 3, 1800.0, 60.0
+"""This many incidents within this time degrade a job, until it has run as long as they took, and at least a minute."""
+
 _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED, ExitCode.TERMINATED})
 _FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY})
 _SAVE_FAILED = "the latest checkpoint failed: "
 _SAVE_SKIPPED = "the latest checkpoint was skipped, because earlier ones are still being written: "
 
 
-def health_of(attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves] = ()) -> Health:
+def health_of(
+    attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves] = (), incidents: Sequence[Incident] = ()
+) -> Health:
     """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`."""
-    health = _apart_from_saves(attempt, now)
+    health = _apart_from_saves(attempt, now, incidents)
     reasons = (each.reason for each in failed if each.is_failing)
     failing = tuple((_SAVE_SKIPPED if is_skip(reason) else _SAVE_FAILED) + reason for reason in reasons)
     if failing and health.state in _FINE:
-        return Health(HealthState.DEGRADED, (*failing, *health.reasons))
-    return Health(health.state, (*health.reasons[:1], *failing, *health.reasons[1:]))
+        return Health(HealthState.DEGRADED, (*failing, *health.reasons), health.problems)
+    return Health(health.state, (*health.reasons[:1], *failing, *health.reasons[1:]), health.problems)
 
 
 def shown_reason(reason: str, width: int) -> str:
@@ -42,7 +48,7 @@ def shown_reason(reason: str, width: int) -> str:
     return reason if reason.startswith((_SAVE_FAILED, _SAVE_SKIPPED, "rank ", "ranks ")) else shortened(reason, width)
 
 
-def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:
+def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[Incident]) -> Health:
     if attempt.end is not None:
         return _after_the_end(attempt.end)
     live = attempt.live
@@ -67,7 +73,7 @@ def _apart_from_saves(attempt: AttemptHistory, now: float) -> Health:
         return Health(HealthState.STALLED, (f"stopped by a signal such as SIGSTOP: {slots}",))
     if not live.waiting_for and any((round.fault or 0.0) > live.at for round in attempt.rounds[-2:]):
         return Health(HealthState.RECOVERING, ("a fault has just ended the round",))  # newer than the live status
-    health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live)
+    health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live, incidents)
     if live.stall:  # before the first step, ranks often wait for one that prepares the data
         return Health(HealthState.STALLED if live.progress else health.state, (live.stall, *health.reasons))
     return health
@@ -91,8 +97,8 @@ def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
     return Health(HealthState.STARTING if live.progress is None else HealthState.HEALTHY, (reason,))
 
 
-def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
-    problems, notes = list(_problems(live)), list[str]()
+def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident]) -> Health:
+    problems, notes = dict(_problems(attempt, live, incidents)), list[str]()
     state = HealthState.HEALTHY
     if live.phase == "released":
         notes.append("the training function has returned; the script or its last checkpoint is still finishing")
@@ -102,9 +108,9 @@ def _while_training(attempt: AttemptHistory, live: LiveStatus) -> Health:
     elif (quiet_s := live.at - progress_at) > (limit_s := stall_limit_s(_ping_interval_s(attempt, live))):
         quiet = f"no progress for {lasting(quiet_s)}" + (f" after step {live.progress.step}" if live.progress else "")
         if live.at - live.activity_at > limit_s:  # the step after a long evaluation gets the usual time too
-            return Health(HealthState.STALLED, (quiet, *problems))
+            return Health(HealthState.STALLED, (quiet, *problems.values()))
         notes.append(f"{quiet}, in a declared `{live.activity}`" if live.activity else f"{quiet} and declared work")
-    return Health(HealthState.DEGRADED if problems else state, (*problems, *notes))
+    return Health(HealthState.DEGRADED if problems else state, (*problems.values(), *notes), tuple(problems))
 
 
 def _progress_at(live: LiveStatus) -> float | None:
@@ -121,8 +127,26 @@ def _ping_interval_s(attempt: AttemptHistory, live: LiveStatus) -> float:
     return 0.0 if entered is None else live.progress.first_at - entered
 
 
-def _problems(live: LiveStatus) -> Iterator[str]:
+def _problems(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident]) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the description of each problem of a job that trains."""
     if live.disconnected_agents:
-        yield f"{counted(live.disconnected_agents, 'agent')} disconnected"
+        yield "agents", f"{counted(live.disconnected_agents, 'agent')} disconnected"
     if live.stragglers:
-        yield f"slow {wording.ranks(live.stragglers)}"
+        yield "stragglers", f"slow {wording.ranks(live.stragglers)}"
+    if live.phase == "released":
+        return
+    if _fails_frequently(incidents, live.at):
+        recent = [each.detected for each in incidents if each.detected >= incidents[-1].detected - FREQUENT_WITHIN_S]
+        yield "faults", f"{len(recent)} faults in the last {lasting(live.at - recent[0])}; see perdure inspect"
+    # A size that the trainer has refused is not one that the job has lost.
+    accepted = (each for each in attempt.rounds if not each.failure or each.failure.cause.error != WORLD_SIZE_MISMATCH)
+    largest = max((each.world_size for each in accepted), default=0)
+    if attempt.rounds and 0 < (size := attempt.rounds[-1].world_size) < largest:
+        yield "shrunk", f"the job has shrunk from {largest} ranks to {size}"
+
+
+def _fails_frequently(incidents: Sequence[Incident], at: float) -> bool:
+    if len(incidents) < FREQUENT_FAULTS:
+        return False
+    took_s = incidents[-1].detected - incidents[-FREQUENT_FAULTS].detected
+    return took_s <= FREQUENT_WITHIN_S and at - incidents[-1].detected <= max(took_s, SHORTEST_QUIET_S)

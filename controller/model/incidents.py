@@ -1,6 +1,5 @@
 """Describes a job's incidents, each with the action that its root cause calls for."""
 
-import shlex
 from collections import Counter
 from collections.abc import Sequence
 
@@ -9,7 +8,7 @@ import msgspec
 from ...protocol.config.timeout_advice import advice_for
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DYING, Fault, FaultKind
-from ...protocol.host.text import signal_name
+from ...protocol.host.text import shell_word, signal_name
 from ...protocol.reports.position import STOPPED
 from ..core.state import wording
 from ..history.records import RankFailure
@@ -42,11 +41,11 @@ def as_fault(failure: RankFailure) -> Fault:
     return msgspec.convert(fields, Fault)
 
 
-def describe_incidents(setbacks: Sequence[IncidentCost]) -> tuple[tuple[Incident, ...], dict[str, int]]:
+def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[tuple[Incident, ...], dict[str, int]]:
     """Return the incidents, and the number of incidents of each node that caused several.
 
     Faults that were injected on purpose do not count against a node. Neither does anything in a single-node job, where
-    one node has all faults.
+    one node has all faults. `run_dir` is a shell word, and is empty if the job has ended and so cannot drain a node.
     """
     causes = [_cause(each) for each in setbacks]
     real = [cause for cause, each in zip(causes, setbacks, strict=True) if cause and not _is_injected(each)]
@@ -72,7 +71,9 @@ def describe_incidents(setbacks: Sequence[IncidentCost]) -> tuple[tuple[Incident
         if is_bug:
             return f"fix the program, which failed {times} times at this place"
         if cause.node in repeated and not cause.of_job:
-            return f"drain the node, which failed {repeated[cause.node]} times: perdure drain {shlex.quote(cause.node)}"
+            node = shell_word(cause.node)
+            how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
+            return f"drain the node, which failed {repeated[cause.node]} times: {how}"
         return f"{_ACTIONS[kind]}, or raise the timeout" if advice_for(cause.message) else _ACTIONS[kind]
 
     incidents = tuple(

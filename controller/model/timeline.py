@@ -155,8 +155,8 @@ class Timeline:
         first_at, first_step, stride = min(s.first_at for s in samples), samples[0].first_step, samples[-1].stride
         samples = [ProgressSample(first_at, round.index, first_step, first_at, first_step), *samples]
         rates = [
-            (new.at - old.at - (new.checkpoint_s - old.checkpoint_s)) / (new.step - old.step)
-            for old, new in pairwise(samples)
+            (new.at - old.at - losses[Part.CHECKPOINT] - losses[Part.UNKNOWN]) / (new.step - old.step)
+            for (old, new), losses in zip(pairwise(samples), _losses(samples), strict=True)
             if new.step > old.step
         ]
         self.step_s = max(median(rates), 0.0) if rates else self.step_s
@@ -168,23 +168,18 @@ class Timeline:
         if base >= highest:
             self._end_setback(start)
         origin = msgspec.structs.replace(samples[0], at=start, step=base)
-        for old, new in pairwise([origin, *samples]):
+        pings = [origin, *samples]
+        for (old, new), losses in zip(pairwise(pings), _losses(pings), strict=True):
             if new.step < old.step and old is not origin:  # the trainer counts each epoch's steps from the start
                 highest = self._highest[round.function] = new.step
-            self._walk_steps(old, new, highest if new.step >= old.step else old.step - 1)
+            self._walk_steps(old, new, highest if new.step >= old.step else old.step - 1, losses)
         number = attempt.header.attempt
         self.points.append([StepPoint(each.at, each.step, number, round.index) for each in samples])
 
-    def _walk_steps(self, old: ProgressSample, new: ProgressSample, highest: int) -> None:
+    def _walk_steps(self, old: ProgressSample, new: ProgressSample, highest: int, losses: dict[Part, float]) -> None:
         """Book the time between two samples. Steps up to `highest` have run before."""
         took_s = new.at - old.at
-        spent = (
-            (Part.CHECKPOINT, new.checkpoint_s - old.checkpoint_s),
-            (Part.UNKNOWN, new.idle_s - old.idle_s),
-            (Part.STRAGGLER, new.straggler_s - old.straggler_s),
-        )
-        # A total falls when a new controller starts counting.
-        shares = [(part, seconds / took_s) for part, seconds in spent if seconds > 0 and took_s > 0]
+        shares = [(part, seconds / took_s) for part, seconds in losses.items() if seconds > 0 and took_s > 0]
         if old.step < highest:
             repeated = (highest - old.step) / (new.step - old.step) if new.step > highest else 1.0
             self._book(old.at + repeated * took_s, Part.RECOMPUTED, shares)
@@ -237,6 +232,28 @@ class Timeline:
             self._unresumed.lost_steps = lost
         if lost and (is_certain or round.step >= 0):
             self.rollbacks.append(Rollback(at, attempt.header.attempt, round.index, reached, step))
+
+
+def _losses(samples: Sequence[ProgressSample]) -> list[dict[Part, float]]:
+    """Return the seconds between each two consecutive samples that did not go into steps.
+
+    Stragglers and stalls are recognized some time after they began. A loss that does not fit between its two samples
+    therefore moves to the earlier ones, and so does the correction of a stall.
+    """
+    found: list[dict[Part, float]] = []
+    owed = dict.fromkeys((Part.CHECKPOINT, Part.UNKNOWN, Part.STRAGGLER), 0.0)
+    for new, old in pairwise(reversed(samples)):
+        # Except for `stalled_s`, a total falls only when a new controller starts counting.
+        owed[Part.CHECKPOINT] += max(new.checkpoint_s - old.checkpoint_s, 0.0)
+        owed[Part.UNKNOWN] += max(new.idle_s - old.idle_s, 0.0) + new.stalled_s - old.stalled_s
+        owed[Part.STRAGGLER] += max(new.straggler_s - old.straggler_s, 0.0)
+        left_s, losses = max(new.at - old.at, 0.0), dict[Part, float]()
+        for part, seconds in owed.items():
+            losses[part] = min(max(seconds, 0.0), left_s)
+            owed[part] -= losses[part]
+            left_s -= losses[part]
+        found.append(losses)
+    return found[::-1]
 
 
 def started_again_at(attempt: AttemptHistory, round: RoundHistory) -> float | None:

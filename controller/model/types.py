@@ -174,7 +174,7 @@ class HealthState(str, Enum):
     HEALTHY = "healthy"
     COMPLETED = "completed"
     DEGRADED = "degraded"
-    """Training continues, but stragglers, failed checkpoints or disconnected agents need attention."""
+    """The job trains with stragglers, failed checkpoints, disconnected agents, frequent faults or fewer ranks."""
     RECOVERING = "recovering"
     STOPPED = "stopped"
     """The job is ending or has ended on request, or to be requeued."""
@@ -195,6 +195,8 @@ SEVERITY = {
 class Health(msgspec.Struct, frozen=True):
     state: HealthState
     reasons: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+    """One word for each kind of problem that degrades the job, except for failed checkpoints."""
 
 
 class BudgetUse(msgspec.Struct, frozen=True):
@@ -242,5 +244,9 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     goodput: Goodput
     heat_map: tuple[HeatColumn, ...]
     gaps: tuple[RecordsLost, ...]
+    requests: tuple[tuple[float, str], ...] = ()
+    """The time and the outcome of the operators' requests, except for stops and planned restarts."""
+    quoted_run_dir: str = ""
+    """The absolute run directory as a shell word, for the commands that a view recommends."""
     failed_saves: dict[str, FailedSaves] = {}
     """By tier, for the tiers that have had a failure."""

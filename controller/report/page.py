@@ -34,11 +34,15 @@ STACK_BUDGET, STACK_LIMITS = 3_000_000, (1200, 20_000)
 
 @dataclass(frozen=True, slots=True)
 class IncidentGroup:
-    """The incidents that share a cause or a node. `cost_s` is the sum of the known costs; None if none is known."""
+    """The incidents that share a cause or a node. `cost_s` is the sum of the known costs; None if none is known.
+
+    unknown: the number of incidents whose cost is unknown.
+    """
 
     name: str
     count: int
     cost_s: float | None
+    unknown: int
 
 
 def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> str:
@@ -83,8 +87,8 @@ def _visible(value: object) -> object:
 
 
 def _group(name: str, incidents: Sequence[Incident]) -> IncidentGroup:
-    costs = [each.cost_s for each in incidents if each.cost_s is not None]
-    return IncidentGroup(name, len(incidents), sum(costs) if costs else None)
+    costs = [each.cost_s for each in incidents if each.cost_s is not None and not each.is_open]
+    return IncidentGroup(name, len(incidents), sum(costs) if costs else None, len(incidents) - len(costs))
 
 
 def _groups(incidents: Sequence[Incident], key: Callable[[Incident], str]) -> list[IncidentGroup]:

@@ -53,7 +53,7 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
     nodes = [f"{node} ({count} times)" for node, count in list(model.repeated_nodes.items())[:NODES]]
     yield "incidents", str(len(model.incidents)) + (f"; repeatedly on {', '.join(nodes)}" if nodes else "")
     if model.gaps:
-        yield "history", f"{counted(len(model.gaps), 'gap')}; see perdure inspect"
+        yield "history", f"{counted(len(model.gaps), 'gap')}; see perdure inspect {model.quoted_run_dir}"
 
 
 def _step(model: JobModel) -> str:

@@ -12,12 +12,13 @@ from ..model.types import PART_LABELS, JobModel
 from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table
 from .words import date_and_time, describe_gap, describe_goodput, duration, exit_code_name
 
-INCIDENTS, GAPS = 40, 5
-"""The summary shows at most the last this many incidents and gaps, unless it is complete."""
+INCIDENTS, REQUESTS, GAPS = 40, 10, 5
+"""The summary shows at most the last this many incidents, requests and gaps, unless it is complete."""
 
 
 def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
-    return Group(*_head(model), *_incidents(model, is_complete), *_goodput(model), *_gaps(model, is_complete))
+    events = *_incidents(model, is_complete), *_requests(model, is_complete)
+    return Group(*_head(model), *events, *_goodput(model), *_gaps(model, is_complete))
 
 
 def _head(model: JobModel) -> Iterator[RenderableType]:
@@ -60,6 +61,14 @@ def _incidents(model: JobModel, is_complete: bool) -> Iterator[RenderableType]:
         nodes = wording.listing(f"{node} ({count} times)" for node, count in model.repeated_nodes.items())
         yield ""
         yield Text.assemble(("nodes that failed repeatedly: ", "bold red"), plain(nodes))
+
+
+def _requests(model: JobModel, is_complete: bool) -> Iterator[RenderableType]:
+    if shown := model.requests if is_complete else model.requests[-REQUESTS:]:
+        cut = f", the last {len(shown)} shown" if len(shown) < len(model.requests) else ""
+        yield ""
+        yield plain(f"{counted(len(model.requests), 'operator request')}{cut}", "bold")
+        yield labelled((date_and_time(at), text) for at, text in shown)
 
 
 def _goodput(model: JobModel) -> Iterator[RenderableType]:

@@ -90,10 +90,10 @@ def incident_cause(incident: Incident) -> str:
 
 
 def incident_cost(incident: Incident) -> str:
-    """Return a phrase such as `14.2 s, 5 steps`."""
-    if incident.cost_s is None:
-        return "unknown" if incident.restart_s is None else f"over {duration(incident.restart_s)}"
-    if incident.is_open and incident.cost_s < 0.05:
-        return "unknown"
-    cost = f"{'over ' if incident.is_open else ''}{duration(incident.cost_s)}"
+    """Return a phrase such as `14.2 s, 5 steps`.
+
+    The time is unknown until training is back at its step. A lower bound would mislead, because the restart may take
+    a fraction of a second and the lost steps hours.
+    """
+    cost = "unknown" if incident.cost_s is None or incident.is_open else duration(incident.cost_s)
     return cost if incident.lost_steps is None else f"{cost}, {counted(incident.lost_steps, 'step')}"

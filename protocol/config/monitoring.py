@@ -7,6 +7,7 @@ no setting holds it: `notify_webhook` only names the file or the environment var
 import difflib
 import ipaddress
 import re
+import unicodedata
 from typing import cast
 
 from .values import PathContext, Unusable, directory_of
@@ -37,11 +38,14 @@ def webhook_source_of(name: str, given: object, context: PathContext) -> str | N
 
 
 def command_of(name: str, given: object) -> str | None:
-    """Return a shell command of one line, or None. Raises Unusable if it contains a web address."""
-    if not isinstance(given, str) or not given.strip() or not given.isprintable():
+    """Return a shell command of one line, or None. Raises Unusable if it has a URL or a control character."""
+    if not isinstance(given, str) or not given.strip():
         return None
     if re.search(r"https?://", given, re.IGNORECASE):
         raise Unusable(f"{name} {_NO_URL}", "move the command into a script, or use an environment variable in it")
+    if found := next((each for each in given if unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp")), None):
+        rule = f"{name} must be one line without control characters, but contains {found!a}"
+        raise Unusable(rule, "remove that character, or move the command into a script")
     return given.strip()
 
 

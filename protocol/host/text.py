@@ -1,6 +1,7 @@
 """Formats numbers and text for log and error messages."""
 
 import re
+import shlex
 import signal
 import unicodedata
 from collections.abc import Iterable
@@ -69,6 +70,14 @@ def clean(text: str) -> str:
 def printable(text: str) -> str:
     """Escape line breaks, terminal codes and all other unprintable characters."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
+
+
+def shell_word(text: str) -> str:
+    """Quote `text` as one printable word for a command that the user pastes into a shell."""
+    if text.isprintable():
+        return shlex.quote(text)
+    data = text.encode("utf-8", "surrogateescape")  # escaping for display would change the word, so bash unescapes it
+    return "$'" + "".join(chr(b) if 32 <= b < 127 and b not in b"\\'" else f"\\x{b:02x}" for b in data) + "'"
 
 
 def excerpt(text: str, limit: int = 200) -> str:

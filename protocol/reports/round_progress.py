@@ -13,6 +13,7 @@ class RoundProgress(msgspec.Struct, frozen=True, tag="progress", omit_defaults=T
     activity: The pause or section other than `step` that a rank is in; empty if none.
     is_last: A rank has left the round, so this may be the round's last report.
     is_count: The ranks do not ping, so `step` is only a count of their `step` sections and heartbeats.
+    stalled_s: The time lost in stalls until the latest ping. It falls if a stall turns out to be a lasting slowdown.
     """
 
     round: int
@@ -26,6 +27,7 @@ class RoundProgress(msgspec.Struct, frozen=True, tag="progress", omit_defaults=T
     activity: str = ""
     is_last: bool = False
     is_count: bool = False
+    stalled_s: float = 0.0
 
 
 class RanksStopped(msgspec.Struct, frozen=True, tag="ranks_stopped"):

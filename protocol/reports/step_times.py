@@ -14,6 +14,7 @@ class StepTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     collecting: Time spent in garbage collection.
     sections: Time per section, excluding `waited`, in the order of `rank_section_timeouts`. Trailing zeros are omitted.
     stage: The pipeline stage, from 1, or 0 without a pipeline. Only ranks of the same stage do comparable work.
+    irregular: Time beyond the usual, excluding `waited`, in exceptionally long steps. A later report may correct it.
     """
 
     index: int
@@ -25,3 +26,4 @@ class StepTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     collecting: int = 0
     sections: tuple[int, ...] = ()
     stage: int = 0
+    irregular: int = 0

@@ -9,13 +9,17 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from perdure.bin.main import main
 from perdure.controller.core.state.events import InventoryReceived, SavesReported
+from perdure.controller.core.state.phase import Timer
+from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.history.reader import HistoryReader
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.model.build import build_model
+from perdure.controller.model.types import Health
 from perdure.controller.monitor import JobMonitor
 from perdure.controller.views.status import status_record, status_screen
 from perdure.controller.views.summary import summary
@@ -248,6 +252,54 @@ def test_progress_clears_the_used_restart_budget(job):
     assert status_record(job.model())["budget"]["num_in_job_restarts"]["used"] == 0
 
 
+def test_a_job_that_advances_between_frequent_faults_is_degraded_until_they_stop(job):
+    for round in range(6):
+        job.trained(round, range(5 * round + 1, 5 * round + 6))
+        assert job.health()[0] == ("healthy" if round < 3 else "degraded")
+        job.recover(round, step=5 * round + 5)
+    job.trained(6, range(31, 81))
+    assert job.health() == ("degraded", "6 faults in the last 80 s; see perdure inspect")
+    job.trained(6, range(81, 101))
+    assert job.health()[0] == "healthy"
+
+
+def test_rare_faults_do_not_degrade_a_job(job):
+    for round in range(4):
+        job.trained(round, range(50 * round + 1, 50 * round + 51), 20.0)
+        job.recover(round, step=50 * round + 50)
+    job.trained(4, range(201, 203), 20.0)
+    assert job.health()[0] == "healthy"
+
+
+def test_a_job_that_has_lost_ranks_is_degraded_and_still_notifies_of_other_problems(watch):
+    job = watch(respawn=False, min_world_size=1)
+    job.opened()
+    job.attached(slots=4)
+    job.entered(0, 0, 1, 2, 3)
+    job.trained(0, range(1, 11))
+    job.died(0, 2)
+    job.died(0, 3, after=0.0)
+    job.gathered(0, 0, 1)
+    job.tick(1.0)
+    job.entered(1, 0, 1)
+    job.trained(1, range(11, 21))
+    assert job.health() == ("degraded", "the job has shrunk from 4 ranks to 2")
+    model, finder = job.model(), NotificationFinder(job.wall, is_first=False)
+    slow = Health(model.health.state, ("slow rank 1",), (*model.health.problems, "stragglers"))
+    healths = [model.health] * 3 + [slow] * 3
+    models = [msgspec.structs.replace(model, now=model.now + 11 * n, health=each) for n, each in enumerate(healths)]
+    assert [len(finder.news(each)) for each in models] == [0, 1, 0, 0, 1, 0]
+
+
+@pytest.mark.parametrize(("is_writing", "wait"), [(False, "the exit status"), (True, "a checkpoint that is being")])
+def test_the_wait_after_all_ranks_have_left_is_named(job, is_writing, wait):
+    job.failed(0, 1)
+    job.job.state.round.to_settle.clear()
+    if is_writing:
+        job.job.state.arm(Timer.WRITE, 9.0)
+    assert job.health()[1].startswith(f"waiting for {wait}")
+
+
 def test_a_fault_that_is_newer_than_the_live_status_is_shown(job):
     job.trained(0, range(1, 11))
     job.model()
@@ -306,7 +358,7 @@ def test_many_incidents_with_markup_and_control_characters_stay_text_on_one_scre
     assert text.count(r"rank 1: [bold red]:smile: \x1b[2J") == 40
     assert "50 incidents, the last 40 shown" in text
     assert "nodes that failed repeatedly: n0 (50 times)" in text
-    assert "perdure drain n0" in text
+    assert f"perdure drain n0 --run-dir {tmp_path}" in text
 
 
 def test_the_commands_find_the_newest_job_and_status_exits_with_its_severity(tmp_path, monkeypatch, capsys):

@@ -24,6 +24,7 @@ from ..shared.beat_page import (
     W_LOADING,
     W_OBSERVED_ROUND,
     W_PING,
+    W_STALLED,
     W_STEP,
     W_STEP_SECTIONS,
     W_STRIDE,
@@ -144,6 +145,8 @@ def _progress(pages: list[BeatPage], *, is_last: bool) -> RoundProgress:
         max(max(total for _, total in spent) - before_s, 0.0),
         _activity(beat, now),
         is_last,
+        # Ranks that wait for another's evaluation see a stall, so only the time that all ranks have lost counts.
+        stalled_s=max(min(each.words[W_STALLED] for each in pages), 0) / 1e9,
     )
 
 

@@ -46,7 +46,7 @@ from ...protocol.messages.controller_agent import SAVES_REMEMBERED
 from ...protocol.settings import Settings
 
 PAGE_BYTES = 8192
-MAGIC = 0x3154_4145_4250_0008
+MAGIC = 0x3154_4145_4250_0009
 """Identifies a heartbeat page and the version of its layout."""
 
 SECTIONS_RECORDED = 16
@@ -68,6 +68,8 @@ W_FIRST_PING = 11
 W_FIRST_STEP = 12
 W_STRIDE = 13
 """The steps between the round's first two pings, at least 1; 0 until the second ping."""
+W_STALLED = 14
+"""The nanoseconds that the rank has lost in stalls in this round; see `stall_meter.py`."""
 W_AUTO = 16
 W_IN_COLLECTIVE = 17
 """When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
@@ -141,6 +143,10 @@ W_STAGE = W_SPENT + 3
 W_STEP_SECTIONS = W_SPENT + 4
 W_STEP_SECTION_END = W_SPENT + 5
 """How many sections named "step" ended before the round's first ping, and when the last of them did."""
+W_PAUSED = W_SPENT + 6
+"""Time spent in pauses that have ended."""
+W_IRREGULAR = W_SPENT + 7
+"""The rank's own time beyond the usual in exceptionally long steps: stalls, evaluations and checkpoints."""
 W_IN_SECTIONS = W_SPENT + 8
 """The start of one word per name: time spent in such sections, excluding waits for other ranks."""
 SPENT_WORDS = 8 + MAX_SECTIONS
@@ -346,7 +352,7 @@ class BeatPage:
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
             words[at] = 0
         words[W_STEP] = -1
-        words[W_PING] = words[W_FIRST_PING] = words[W_STRIDE] = 0
+        words[W_PING] = words[W_FIRST_PING] = words[W_STRIDE] = words[W_STALLED] = 0
         words[W_AUTO] = words[W_ENTERED] = now
         words[W_DYING] = ALIVE
         words[W_ROUND] = index

@@ -15,6 +15,7 @@ from .beat_page import (
     SPENT_WORDS,
     W_COLLECTING,
     W_IN_SECTIONS,
+    W_IRREGULAR,
     W_LOADING,
     W_PING,
     W_SPENT,
@@ -63,6 +64,7 @@ def step_times(words: "memoryview[int]", index: int = 0) -> StepTimes | None:
         collecting=then[W_COLLECTING - W_SPENT] // 1000,
         sections=tuple(sections),
         stage=then[W_STAGE - W_SPENT],
+        irregular=then[W_IRREGULAR - W_SPENT] // 1000,
     )
 
 
@@ -71,6 +73,12 @@ def section_seconds(words: "memoryview[int]", number: int, now: int) -> tuple[fl
     at, then = W_IN_SECTIONS + number, W_SPENT_THEN - W_SPENT
     before = _total(words[at + then], words[W_PING] - words[W_WAITED + then])
     return before / 1e9, _total(words[at], now - words[W_WAITED]) / 1e9
+
+
+def section_totals(words: "memoryview[int]", now: int) -> list[int]:
+    """Return a rank's nanoseconds until `now` in the sections of each name."""
+    work = now - words[W_WAITED]
+    return [each if each >= 0 else _total(each, work) for each in words[W_IN_SECTIONS:W_SPENT_THEN].tolist()]
 
 
 def _total(spent: int, work: int) -> int:

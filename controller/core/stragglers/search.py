@@ -6,6 +6,10 @@ not journaled; only its findings are, as events. It starts from scratch in each 
 A rank's *work time* is the time from ping to ping, minus the time spent waiting for other ranks. It is compared with
 the work time of the rank's peers and with the rank's own history. The second comparison ignores changes that all ranks
 share: if all ranks slow down, none is a straggler.
+
+An evaluation or a stall makes one sample much longer, and raises the noise enough to hide a straggler for many samples.
+Peers are therefore also compared by their *regular work*, which leaves those out. The comparison of the whole work time
+remains, because a rank that stalls again and again is a straggler too.
 """
 
 from collections import deque
@@ -14,6 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import exp, log
 from operator import attrgetter
+from statistics import median_high
 
 from ....protocol.config.knobs import limits_of
 from ....protocol.names import NO_ROUND, AgentName
@@ -27,11 +32,13 @@ from .causes import MAX_PEERS, find_cause, time_breakdown
 from .comparing import EVIDENCE_THRESHOLD, SIGMAS, sample_noise, slowdowns, spread, update_evidence
 
 MAX_STRAGGLERS = 64
-"""Maximum number of stragglers in one event. Those that cost the most time are kept."""
+"""Maximum number of stragglers in one event. Known ones are kept, and then those that cost the most time."""
 WARMUP_SAMPLES = 3
 """Number of samples that establish a rank's baseline before the rank is compared with it."""
 BASELINE_WINDOW = 50
 """Effective number of samples in the moving average that forms a rank's baseline."""
+RECENT_SAMPLES = 5
+"""A straggler's slowdown is the median of this many samples, so that an unusual one does not change its severity."""
 REST_PER_RANK_S = 0.0005
 """Minimum time between samples, in seconds per rank. This keeps detection at about 1 % of a core for any job size and
 heartbeat rate. Step times are cumulative, so skipped heartbeats lose no information.
@@ -52,6 +59,9 @@ class Track:
     baseline: float = 0.0
     delta: float = 0.0
     """Change in `work` since the previous sample."""
+    regular: float = 0.0
+    regular_delta: float = 0.0
+    """Like `work` and `delta`, but without stalls, evaluations and checkpoints."""
     change: float = 0.0
     """`work` minus `baseline`, its moving average."""
     by_peers: float | None = None
@@ -69,12 +79,26 @@ class Track:
     """Microseconds that this rank has cost the job during the current slowdown."""
     reported: float = 0.0
     """The part of `lost` that is already counted for the score report."""
+    unbooked: float = 0.0
+    """The loss in regular steps that is not yet counted for goodput, which books irregular steps separately."""
     slow: bool = False
     """Whether the rank is a straggler: set when the evidence reaches the threshold, cleared when it falls to 0."""
+
+    recent: tuple[float, ...] = ()
+    """A straggler's slowdowns in its last RECENT_SAMPLES samples."""
 
     @property
     def steps(self) -> int:
         return self.newest.step - self.last.step
+
+    @property
+    def regular_work(self) -> float:
+        """The microseconds of regular work per step. A correction of earlier samples can make this negative."""
+        return exp(self.work) - (self.newest.irregular - self.last.irregular) / self.steps
+
+    def allowed(self, variation: float) -> float:
+        """Return the slowdown that is normal for this rank. Noise does not clear a rank that is still as slow."""
+        return min(variation, median_high(self.recent) / 2) if self.recent else variation
 
     @property
     def suspect(self) -> bool:
@@ -109,9 +133,10 @@ class StragglerDetector:
         """Seconds from planning the round to its first steps. Overestimated after a controller restart."""
         self._noise: deque[float] = deque(maxlen=9)
         """Recent estimates of the standard deviation of work time between consecutive samples."""
+        self._regular_noise: deque[float] = deque(maxlen=9)
 
     def lost_s(self, round: int) -> float:
-        """Return the seconds that stragglers have cost `round` so far."""
+        """Return the seconds that stragglers have cost `round` so far, apart from stalls."""
         return self._lost_in_round / 1e6 if round == self._round else 0.0
 
     def work_s(self, round: int) -> dict[int, float]:
@@ -146,8 +171,10 @@ class StragglerDetector:
 
     def _record(self, rank: int, times: StepTimes) -> None:
         track = self._tracks.get(rank)
-        if track is None or times.step < track.last.step:  # the trainer reset its step counter
+        if track is None:
             self._tracks[rank] = Track(rank, times, times, since=self._sampled_at)
+        elif times.step < track.newest.step:  # the trainer reset its step counter
+            track.last = track.newest = times
         else:
             track.newest = times
         self._updated.add(rank)
@@ -159,33 +186,28 @@ class StragglerDetector:
         tracks = [track for track in self._tracks.values() if track.steps > 0]
         for track in tracks:
             _measure(track)
-        if deltas := [track.delta for track in tracks if track.samples > 1]:
-            self._noise.append(sample_noise(deltas))
-        noise = SIGMAS * self._noise_level()
+        if known := [track for track in tracks if track.samples > 1]:
+            self._noise.append(sample_noise([track.delta for track in known]))
+            self._regular_noise.append(sample_noise([track.regular_delta for track in known]))
+        noise, regular_noise = SIGMAS * _noise_level(self._noise), SIGMAS * _noise_level(self._regular_noise)
         stages: dict[int, list[Track]] = {}
         for track in tracks:
             stages.setdefault(track.newest.stage, []).append(track)
         for peers in stages.values():
             if settings.calc_relative_gpu_perf and len(peers) > 1:
-                _compare_with_peers(peers, noise)
+                _compare_with_peers(peers, noise, regular_noise)
             _compare_with_past(peers, noise, enabled=settings.calc_individual_gpu_perf)
         self._count_losses(tracks, now)
         slow = [track for track in self._tracks.values() if track.slow and track.lost > 0]
-        slow.sort(key=attrgetter("lost"), reverse=True)
-        found = tuple(_describe(track, stages, settings, now) for track in slow[:MAX_STRAGGLERS])
+        # A straggler that dropped out of the event would be logged as recovered.
+        slow.sort(key=lambda track: (track.rank in self._previous_stragglers, track.lost), reverse=True)
+        del slow[MAX_STRAGGLERS:]
+        found = tuple(_describe(track, stages, settings, now) for track in slow)
         scores = self._report(tracks, settings, now)
         before, self._previous_stragglers = self._previous_stragglers, {track.rank for track in slow}
         for track in tracks:
             track.last = track.newest
         return StragglersSearched(self._round, found, scores, self._start_s) if found or before or scores else None
-
-    def _noise_level(self) -> float:
-        """Return the second largest recent noise estimate, because a rank that slows down causes one spike.
-
-        Until there are more than `WARMUP_SAMPLES` estimates, return the largest.
-        """
-        known = sorted(self._noise)
-        return known[-2 if len(known) > WARMUP_SAMPLES else -1] if known else 0.0
 
     def _count_losses(self, tracks: list[Track], now: float) -> None:
         """Add up the time lost to slow ranks. Only work time beyond that of the slowest healthy rank counts."""
@@ -193,14 +215,32 @@ class StragglerDetector:
         lost = 0.0
         for track in tracks:
             if not track.suspect:
-                track.since, track.lost, track.reported, track.slow = now, 0.0, 0.0, False
+                track.since, track.lost, track.reported, track.unbooked, track.slow = now, 0.0, 0.0, 0.0, False
+                track.recent = ()
                 continue
             excess = exp(track.work) - exp(max(track.work - track.slower, slowest_healthy))
             track.lost += max(excess, 0.0) * track.steps
             track.slow = track.slow or EVIDENCE_THRESHOLD in (track.peer_evidence, track.past_evidence)
             if track.slow:  # simultaneous stragglers overlap, so only the largest loss counts
                 lost, track.reported = max(lost, track.lost - track.reported), track.lost
+                track.recent = (*track.recent, track.slower)[-RECENT_SAMPLES:]
         self._lost += lost
+        self._count_regular_losses(tracks)
+
+    def _count_regular_losses(self, tracks: list[Track]) -> None:
+        """Add up the loss for goodput, which must not count a straggler's stall or evaluation a second time."""
+        suspects = [track for track in tracks if track.suspect]
+        if not suspects:
+            return
+        healthy = [track.regular_work for track in tracks if not track.suspect]
+        by_peers = any(track.peer_evidence for track in suspects)
+        normal = max(healthy, default=min(track.regular_work for track in tracks) if by_peers else 0.0)
+        lost = 0.0
+        for track in suspects:
+            past = exp(track.baseline) if track.past_evidence and not track.peer_evidence else 0.0
+            track.unbooked += (track.regular_work - max(normal, past)) * track.steps
+            if track.slow and track.unbooked > 0:
+                lost, track.unbooked = max(lost, track.unbooked), 0.0
         self._lost_in_round += lost
 
     def _report(self, tracks: list[Track], settings: Settings, now: float) -> Scores | None:
@@ -221,25 +261,41 @@ class StragglerDetector:
         return Scores(tuple(scores[:most]), tuple(scores[most:][-most:]), len(scores), lost / 1e6, seconds)
 
 
+def _noise_level(estimates: Iterable[float]) -> float:
+    """Return the second largest recent noise estimate, because a rank that slows down causes one spike.
+
+    Until there are more than `WARMUP_SAMPLES` estimates, return the largest.
+    """
+    known = sorted(estimates)
+    return known[-2 if len(known) > WARMUP_SAMPLES else -1] if known else 0.0
+
+
 def _measure(track: Track) -> None:
     """Update `track` with the rank's work time since the previous sample."""
     newest, last = track.newest, track.last
     took = (newest.at - last.at) - (newest.waited - last.waited)
     work = log(max(took, 1) / track.steps)
     track.delta, track.work = work - track.work, work
+    regular = work if newest.irregular == last.irregular else log(max(track.regular_work, 1))
+    track.regular_delta, track.regular = regular - track.regular, regular
     track.samples += 1
     if track.samples == 1:
         track.baseline = track.work
     track.change = track.work - track.baseline
 
 
-def _compare_with_peers(tracks: list[Track], noise: float) -> None:
-    tracks.sort(key=attrgetter("work"))
-    ordered = [track.work for track in tracks]
-    allowed = max(SIGMAS * spread(ordered), noise)
-    for track, slower in zip(tracks, slowdowns(ordered), strict=True):
-        track.by_peers = slower
-        track.peer_evidence = update_evidence(track.peer_evidence, slower, allowed)
+def _compare_with_peers(tracks: list[Track], noise: float, regular_noise: float) -> None:
+    """Compare the whole work and the regular work. For each rank, the one that gives more evidence counts."""
+    before = {track: track.peer_evidence for track in tracks}
+    is_regular = noise == regular_noise and all(track.regular == track.work for track in tracks)
+    for measure, variation in (("work", noise), ("regular", regular_noise))[: 1 if is_regular else 2]:
+        tracks.sort(key=attrgetter(measure))
+        ordered: list[float] = list(map(attrgetter(measure), tracks))
+        allowed = max(SIGMAS * spread(ordered), variation)
+        for track, slower in zip(tracks, slowdowns(ordered), strict=True):
+            evidence = update_evidence(before[track], slower, track.allowed(allowed))
+            if measure == "work" or evidence > track.peer_evidence:
+                track.by_peers, track.peer_evidence = slower, evidence
 
 
 def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> None:
@@ -248,7 +304,7 @@ def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> N
     for track, slower in zip(known, slowdowns([track.change for track in known]), strict=True) if enabled else ():
         # A rank whose speed is unchanged has not slowed down, even if all other ranks became faster.
         track.by_past = min(track.change, slower) if len(known) > 1 else track.change
-        track.past_evidence = update_evidence(track.past_evidence, track.by_past, noise)
+        track.past_evidence = update_evidence(track.past_evidence, track.by_past, track.allowed(noise))
     for track in tracks:
         if not track.past_evidence:
             track.baseline += track.change / min(track.samples, BASELINE_WINDOW)
@@ -264,7 +320,7 @@ def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Setting
         track.cause = find_cause(time_breakdown(track.last, track.newest), others, excess, names)
     return Straggler(
         track.rank,
-        exp(track.slower),
+        exp(median_high(track.recent)),
         by_past=track.by_peers is None or track.slower > track.by_peers,
         lost_s=track.lost / 1e6,
         slow_s=now - track.since,

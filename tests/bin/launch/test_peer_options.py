@@ -245,12 +245,23 @@ def test_the_file_that_ft_launcher_writes_is_accepted():
     assert Line("--ft-cfg-path ft.yaml t.py").settings.rank_heartbeat_timeout == 2700
 
 
+def test_an_unquoted_off_turns_a_timeout_off(folder):
+    (folder / "ft.yaml").write_text(
+        "fault_tolerance: {rank_heartbeat_timeout: off, rank_section_timeouts: {step: off}}"
+    )
+    found = Line("--ft-cfg-path ft.yaml t.py")
+    assert (found.settings.rank_heartbeat_timeout, found.sections["step"]) == (OFF, OFF)
+
+
 BOMB = "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}, *a{n}]}}\n" for n in range(19))
 BAD_FILES = {
     "python tag": ("x: !!python/object/apply:os.getcwd []", "without Python tags"),
     "syntax": ("a: [", "valid YAML"),
     "date": ("a: 2026-13-45", "valid YAML"),
     "aliases": (BOMB, "at most"),
+    "long aliases": (f"a: &a {'x' * 9000}\nfault_tolerance: {{segment: [{'*a,' * 900}]}}", "aliases expanded"),
+    "long number": (f"fault_tolerance: {{rank_heartbeat_timeout: 0x{'f' * 9000}}}", "digits in a number"),
+    "long key": (f"fault_tolerance:\n  ? 0x{'f' * 9000}\n  : 1", "digits in a number"),
     "cycle": ("a: &a [*a]", "at most"),
     "deep": ("- " * 5000, "at most"),
     "long": ("#" * 300_000, "at most"),

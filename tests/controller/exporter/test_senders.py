@@ -9,7 +9,7 @@ import time
 import pytest
 
 from perdure.controller.exporter import senders
-from perdure.controller.exporter.notifications import JobEvent
+from perdure.controller.exporter.notifications import JobEvent, message
 from perdure.controller.exporter.senders import Destination, NotifyCommand, post_to_webhook
 from perdure.controller.exporter.task import NotDelivered
 
@@ -30,6 +30,15 @@ def test_slack_gets_text_that_cannot_mention_a_channel(tmp_path):
     ((path, headers),) = server.requests
     assert (path, headers["Content-Type"]) == (f"/services/{SECRET}", "application/json")
     assert headers["Authorization"] == "Basic YW5uOnBAc3M="
+
+
+def test_an_exception_stays_text_in_every_field(tmp_path, monkeypatch):
+    content = message(running(tmp_path).model(), [JobEvent("incident", 1.0, "<!channel> \x1b[2J\u202e<b>")], 0)
+    with webhook() as server:
+        monkeypatch.setenv("HOOK", server.url)
+        post_to_webhook("env:HOOK", content)
+    (sent,), text = server.messages, r"&lt;!channel&gt; \x1b[2J\u202e&lt;b&gt;"
+    assert (sent["events"], sent["text"].endswith(text)) == ([{"event": "incident", "time": 1.0, "text": text}], True)
 
 
 @pytest.mark.parametrize(

@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import StopAsked
 from perdure.controller.history.attempt import AttemptHistory
-from perdure.controller.history.records import HistoryRecord
+from perdure.controller.history.records import HistoryRecord, ProgressSample
 from perdure.controller.model.build import build_model
 from perdure.controller.model.types import MAX_POINTS, Part
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Stage
+from perdure.protocol.reports.round_progress import RoundProgress
 
 from ..synthetic_history import START, running
 
@@ -101,11 +102,36 @@ def test_checkpoint_stalls_and_a_freeze_are_not_productive(past):
     past.wait(4.0)
     past.trained(0, range(11, 21), checkpoint_s=4.0)
     past.wait(105.0)
-    past.trained(0, range(21, 31), checkpoint_s=4.0)
-    past.trained(0, range(31, 32), checkpoint_s=4.0, activity="pause")
-    past.wait(100.0)  # a declared evaluation
-    past.trained(0, range(32, 41), checkpoint_s=4.0)
+    past.trained(0, range(21, 31), checkpoint_s=4.0, stalled_s=105.0)
+    past.wait(100.0)  # an evaluation
+    past.trained(0, range(31, 41), checkpoint_s=4.0, stalled_s=105.0)
     assert seconds(past.model()) == {"productive": 140.0, "checkpoint": 4.0, "unknown": 105.0, "waiting": 0.5}
+
+
+def test_a_stall_that_is_reported_late_or_corrected_counts_once(past):
+    past.trained(0, range(1, 11))
+    past.wait(12.0)
+    past.trained(0, range(11, 12))
+    past.trained(0, range(12, 15), stalled_s=12.0)
+    past.trained(0, range(15, 18), 2.0, stalled_s=15.0)
+    past.trained(0, range(18, 25), 2.0, stalled_s=12.0)  # the slower steps have become the usual ones
+    assert seconds(past.model()) == {"productive": 34.0, "unknown": 12.0, "waiting": 0.5}
+
+
+def test_waiting_for_the_evaluation_on_another_node_is_no_stall(past):
+    for step in range(1, 21):
+        past.wait(9.0 if step == 10 else 0.0)
+        past.trained(0, range(step, step + 1))
+        report = RoundProgress(0, step, 1, past.wall - past._first_pings[0][0], 0.0, 1, stalled_s=9.0 * (step >= 10))
+        past.store(past.progress.report("n1", report, 0.0, past.wall))
+    assert seconds(past.model()) == {"productive": 29.0, "waiting": 0.5}
+
+
+def test_long_stalls_in_the_histories_of_earlier_releases_stay_unknown(past):
+    began = past.wall
+    pings = ((1, 1.0, 0.0), (2, 2.0, 0.0), (3, 3.0, 0.0), (4, 54.0, 50.0), (5, 55.0, 50.0))
+    past.store([ProgressSample(began + s, 0, step, began + 1, 1, 1, idle_s=idle_s) for step, s, idle_s in pings])
+    assert seconds(past.model()) == {"productive": 5.0, "unknown": 50.0, "waiting": 0.5}
 
 
 def test_steps_that_restart_in_each_epoch_are_not_recomputed(past):

@@ -33,6 +33,7 @@ def test_values_are_normalized(tmp_path):
         (f'notify_command = "curl -d @- {URL}"', "must not contain a URL"),
         (f'notify_url = "{URL}"', "unknown setting"),
         ('notify_command = "true"\nnotify_on = "staled"', 'notify_on = "stalled"'),
+        ('notify_command = "echo \\u001b[2J"', r"without control characters, but contains '\\x1b'"),
         ('notify_on = "failed"', "needs notify_webhook or notify_command"),
         ('metrics_host = "0.0.0.0"', "needs metrics_port"),
         ("metrics_port = 70000", "at most 65535"),
@@ -42,6 +43,11 @@ def test_mistakes_are_refused_without_the_url(tmp_path, toml, expected):
     with pytest.raises(ConfigurationError, match=expected) as caught:
         read(tmp_path, toml)
     assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("command", ["echo \U0001f469\u200d\U0001f4bb", "echo 5\u00a0%"])
+def test_a_command_may_contain_any_text(tmp_path, command):
+    assert read(tmp_path, f'notify_command = "{command}"').notify_command == command
 
 
 def test_a_batch_script_names_only_the_variable(tmp_path, monkeypatch, capsys):

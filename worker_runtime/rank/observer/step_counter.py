@@ -7,7 +7,17 @@ from time import clock_gettime_ns, monotonic_ns
 from types import FrameType
 from typing import Any
 
-from ...shared.beat_page import W_FIRST_PING, W_PING, W_STEP, W_STRIDE, W_TRAINS_SINCE, note_early_ping
+from ...shared.beat_page import (
+    W_FIRST_PING,
+    W_IRREGULAR,
+    W_PING,
+    W_STALLED,
+    W_STEP,
+    W_STRIDE,
+    W_TRAINS_SINCE,
+    note_early_ping,
+)
+from ...shared.stall_meter import StallMeter
 from ...shared.step_times import SPENT, SPENT_THEN
 
 FILE_CLOCK = 5
@@ -23,6 +33,7 @@ class StepCounter:
     def __init__(self, words: "memoryview[int]") -> None:
         self._words = words
         self._step = 0
+        self._stalls = StallMeter()
         self.taken = 0
         """The number of steps that this process has run."""
 
@@ -33,7 +44,7 @@ class StepCounter:
     def resume_after(self, step: int) -> None:
         """Continue the count after `step`, unless the training is under way."""
         if not self.is_training:
-            self._step = step
+            self._step, self._stalls = step, StallMeter()
             self._words[W_PING] = self._words[W_FIRST_PING] = self._words[W_STRIDE] = 0
 
     def count(self) -> None:
@@ -46,6 +57,8 @@ class StepCounter:
         words[W_STEP] = self._step = self._step + 1
         if not words[W_STRIDE]:
             note_early_ping(words, now)
+        if now >= self._stalls.due:
+            words[W_STALLED], words[W_IRREGULAR] = self._stalls.measure(words, now)
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
 

@@ -40,6 +40,7 @@ class TrainingRanks:
         self._noise, self._random = noise, random.Random(seed)
         size = sum(layout)
         self._at, self._waited, self._loaded = [0.0] * size, [0.0] * size, [0.0] * size
+        self._irregular = [0.0] * size
         self._sections = [(0.0, 0.0)] * size
 
     def train(
@@ -56,6 +57,13 @@ class TrainingRanks:
             events += self._pass_interval(slower or {}, all_ranks, loading)
         self.found += events
         return events
+
+    def delay(self, rank: int, seconds: float) -> None:
+        """Let all other ranks wait once for `rank`, as for a stall or an evaluation."""
+        self._irregular[rank] += seconds
+        for each in range(len(self._at)):
+            self._at[each] += seconds
+            self._waited[each] += seconds * (each != rank)
 
     def stall(self, samples: int) -> None:
         """Send heartbeats while no rank advances."""
@@ -91,9 +99,8 @@ class TrainingRanks:
         spent = (self._at[rank], self._waited[rank], self._loaded[rank], 0.0)
         at, waited, loaded, collected = (int(1e6 * each) for each in spent)
         sections = tuple(int(1e6 * each) for each in self._sections[rank])
-        return StepTimes(
-            index, self.core.index, self.step, at, waited, loaded, collected, sections, self._stages.get(rank, 0)
-        )
+        stage, irregular = self._stages.get(rank, 0), int(1e6 * self._irregular[rank])
+        return StepTimes(index, self.core.index, self.step, at, waited, loaded, collected, sections, stage, irregular)
 
     def stragglers(self) -> list[int]:
         """Return the stragglers at the latest sample."""

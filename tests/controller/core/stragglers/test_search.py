@@ -85,6 +85,54 @@ def test_lost_time_is_the_extra_step_time() -> None:
     assert (scores.ranks, len(scores.slowest), len(scores.fastest)) == (8, 5, 3)
 
 
+@pytest.mark.parametrize("ranks", [2, 8])
+@pytest.mark.parametrize("delayed", [0, 1])
+def test_the_loss_for_goodput_leaves_out_stalls_and_evaluations(ranks: int, delayed: int) -> None:
+    job = TrainingRanks(ranks, noise=0.0)
+    job.train(6)
+    job.train(6, {1: 1.5})
+    job.delay(delayed, 40.0)
+    job.train(4, {1: 1.5})
+    assert job.search.lost_s(0) == pytest.approx(10 * STEPS * 0.5)
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 64])
+@pytest.mark.parametrize("every", [2, 5])
+def test_evaluations_of_a_peer_neither_hide_nor_clear_a_straggler(ranks: int, every: int) -> None:
+    job = TrainingRanks(*layout(ranks))
+    for slower in ({}, {}, *[{1: 1.5}] * 8):
+        job.delay(0, 60.0)
+        job.train(every, slower)
+    assert len(job.found) >= 7 * every - 3
+    assert all([(each.rank, each.slower > 1.4) for each in event.found] == [(1, True)] for event in job.found)
+    job.train(4)
+    assert job.stragglers() == []
+
+
+def test_new_noise_does_not_clear_a_straggler() -> None:
+    job = TrainingRanks(2)
+    job.train(6, {1: 2.0})
+    for _ in range(5):
+        job.train(1, {0: 2.5, 1: 2.0})
+        job.train(4, {1: 2.0})
+    assert all([(each.rank, each.slower > 1.9) for each in event.found] == [(1, True)] for event in job.found)
+
+
+def test_a_new_epoch_does_not_clear_a_straggler() -> None:
+    job = TrainingRanks(4)
+    job.train(5, {1: 1.5})
+    job.step = 0
+    assert [len(event.found) for event in job.train(5, {1: 1.5})] == [1] * 5
+
+
+def test_worse_stragglers_do_not_displace_a_known_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "MAX_STRAGGLERS", 2)
+    job = TrainingRanks(8, 8)
+    job.train(5, {1: 1.2})
+    job.train(9, {1: 1.2, 2: 3.0, 3: 2.0})
+    assert job.stragglers() == [1, 2]
+
+
 def test_second_equally_slow_rank_is_also_detected() -> None:
     """The last pipeline stage has more work than the others, and a rank of another stage becomes equally slow."""
     job = TrainingRanks(8, noise=0.0)
