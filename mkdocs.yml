@@ -28,6 +28,6 @@ nav:
   - Use a framework:
       [frameworks.md, runs.md, huggingface.md, lightning.md, deepspeed.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
   - Launch: [scripts.md, nvrx.md, nodes.md, slurm.md, kubernetes.md, security.md]
-  - Operate: [monitoring.md, runbook.md, faults.md, stopping.md, stragglers.md, long-jobs.md]
+  - Operate: [monitoring.md, runbook.md, operating.md, faults.md, stopping.md, stragglers.md, long-jobs.md]
   - Look up: [configuration.md, timeouts.md, commands.md, api.md, checkpoint-reference.md, log.md, exit-codes.md, glossary.md]
   - Understand: [design.md, performance.md, changelog.md, contributing.md]

@@ -2,26 +2,28 @@
 
 import argparse
 import gc
-import shlex
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from ..controller.history.attempt import AttemptHistory, RoundHistory
 from ..controller.history.reader import HistoryReader
 from ..controller.history.records import HistoryError
-from ..controller.log.lines import one_line
 from ..controller.model.build import attempts_of_job, build_model
 from ..controller.views.details import format_history, format_round
 from ..controller.views.json_lines import encode_round
 from ..controller.views.summary import summary
 from ..controller.views.terminal import console_for, render
 from ..protocol.exit_codes import ExitCode
-from .viewing import add_job_argument, find_viewed_job, print_lines
+from ..protocol.host.text import shell_word
+from .job_selection import add_job_arguments, find_viewed_job
+from .node_advice import node_advice
+from .printing import print_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_job_argument(parser)
+    add_job_arguments(parser, may_guess=True)
     parser.add_argument("--details", action="store_true", help="After the summary, show every round of every attempt.")
     parser.add_argument("--round", type=int, metavar="N", help="Show only round N of the job, in full detail.")
     parser.add_argument("--attempt", type=int, metavar="N", help="Show the job as of attempt N. (default: the last)")
@@ -49,22 +51,27 @@ def main(args: argparse.Namespace) -> int:
     elif args.round is not None:
         print_lines(format_round(history, rounds[0], all_frames=args.all_frames))
     else:
-        print_lines(_summary(list(attempts), args, str(reader.path)))
+        print_lines(_summary(list(attempts), args, reader.path))
     if damage := next((attempt.damage for attempt in attempts if attempt.damage), ""):
         print(f"perdure inspect: {damage}; the history above is incomplete", file=sys.stderr)
         return int(ExitCode.FAILED)
     return int(ExitCode.COMPLETED)
 
 
-def _summary(attempts: list[AttemptHistory], args: argparse.Namespace, path: str) -> Iterator[str]:
+def _summary(attempts: list[AttemptHistory], args: argparse.Namespace, path: Path) -> Iterator[str]:
     has_details = args.details or args.all_frames
-    yield from render(console_for(sys.stdout), summary(build_model(attempts, time.time()), is_complete=has_details))
+    model = build_model(attempts, time.time())
+    yield from render(console_for(sys.stdout), summary(model, is_complete=has_details))
+    if advice := node_advice(model, attempts[-1], path):
+        yield from ("", advice)
     for attempt in attempts if has_details else ():
         yield ""
         yield from format_history(attempt, all_frames=args.all_frames)
     if not has_details:
         yield ""
-        yield one_line(f"for stacks and events: perdure inspect {shlex.quote(path)} --details, or --round N")
+        attempt = "" if args.attempt is None else f" --attempt {args.attempt}"
+        command = f"perdure inspect {shell_word(str(path.absolute()))}{attempt} --details"
+        yield f"for the stacks and events of all rounds (--round N shows one): {command}"
 
 
 def _until_attempt(attempts: list[AttemptHistory], number: int | None) -> list[AttemptHistory]:

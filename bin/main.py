@@ -28,11 +28,16 @@ COMMANDS = {
     "doctor": "check this node, or all nodes under srun, for problems that would break a job",
     "selftest": "inject real faults into a small job on this node, or under srun on several, and check the recovery",
     "rehearse": "test whether a script resumes exactly, by comparing short runs with and without injected faults",
+    "jobs": "list jobs with their health and goodput, and the nodes that failed in several of them",
     "status": "show whether a job is healthy, with its step, checkpoints, incidents and goodput",
     "inspect": "show a job's incidents and goodput, and the history of its rounds",
     "report": "write one self-contained HTML file with a job's progress, goodput and incidents",
+    "stacks": "show where all ranks of a running job are now, grouped by equal stacks",
     "stop": "save a checkpoint and stop a running job",
-    "drain": "remove a node or rank from a running job without losing a step",
+    "checkpoint": "make a running job save a checkpoint now, and wait until it is committed",
+    "set": "change the timeouts, save intervals, retention or checkpoint directory of a running job",
+    "rollback": "continue a running job from an earlier checkpoint, in the same allocation",
+    "drain": "remove nodes or ranks from a running job without losing a step",
     "reload": "restart a running job in new processes, to pick up changes to the script",
     "grow": "add newly joined ranks to a running job",
     "chaos": "inject faults from a plan into a running job, and report the outcomes",
@@ -40,11 +45,14 @@ COMMANDS = {
 }
 MODULES = {
     "inspect": "inspect_command",
+    "jobs": "jobs_command",
     "status": "status_command",
     "report": "report_command",
     **{name: f"{name}.{name}_command" for name in ("checkpoints", "doctor", "selftest", "rehearse")},
     **{name: f"launch.{name}_command" for name in ("run", "controller", "slurm", "requeue", "keys")},
+    **{name: f"control.{name}_command" for name in ("checkpoint", "set", "rollback")},
     **{name: f"control.{name}_command" for name in ("stop", "drain", "reload", "grow", "chaos")},
+    "stacks": "control.stacks_command",
 }
 
 
@@ -122,6 +130,8 @@ def _run(argv: Sequence[str] | None) -> int:
     if argv is None:
         gc.freeze()  # exclude imported objects from later collections, in rounds and at exit
     args, unknown = parser.parse_known_args(words)
+    if unknown and not unknown[0].startswith("-") and getattr(args, "named_job", "") is None:
+        args.named_job = unknown.pop(0)  # argparse misses it after an option, as in `drain n1 --no-wait RUN_DIR`
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
     args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line

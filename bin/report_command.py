@@ -14,11 +14,12 @@ from ..controller.model.build import build_model
 from ..controller.report.page import render_page
 from ..controller.report.trace import encode_trace
 from ..protocol.exit_codes import ExitCode
-from .viewing import RUNS, add_job_argument, find_viewed_job, print_lines
+from .job_selection import add_job_arguments, find_viewed_job, given_name, is_job
+from .printing import print_lines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_job_argument(parser)
+    add_job_arguments(parser, may_guess=True)
     parser.add_argument(
         "-o", "--output", type=Path, metavar="FILE", help="Write the report to FILE. (default: perdure-JOB.html)"
     )
@@ -34,8 +35,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     """Write the report and print its path. Returns 0, or 1 if the history is missing or damaged or a write fails."""
-    if args.trace and not (args.run_dir or args.named) and (Path(args.trace).is_dir() or (RUNS / args.trace).is_dir()):
-        args.run_dir, args.trace = Path(args.trace), ""  # `--trace RUN_DIR`
+    if args.trace and not given_name(args) and is_job(args.trace):
+        args.named_job, args.trace = args.trace, ""  # `--trace RUN_DIR`
     try:
         attempts = HistoryReader(find_viewed_job(args)).read()
     except HistoryError as error:

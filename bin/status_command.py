@@ -15,7 +15,8 @@ from ..controller.model.types import SEVERITY, JobModel
 from ..controller.views.status import status_record, status_screen
 from ..controller.views.terminal import console_for, render
 from ..protocol.exit_codes import ExitCode
-from .viewing import add_job_argument, find_viewed_job, print_lines
+from .job_selection import add_job_arguments, find_viewed_job
+from .printing import print_lines
 
 REFRESH_S = 2.0
 UNREADABLE = 3
@@ -25,7 +26,7 @@ RETRY_S = 10.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_job_argument(parser)
+    add_job_arguments(parser, may_guess=True)
     parser.add_argument("--watch", action="store_true", help="Refresh every 2 s until the job has ended.")
     parser.add_argument("--json", action="store_true", help="Print one line of JSON; with --watch, one per refresh.")
     parser.epilog = (

@@ -4,6 +4,7 @@ from typing import Literal
 
 import msgspec
 
+from ..protocol.config.changeable import CHANGEABLE
 from ..protocol.settings import KNOBS, Settings
 
 DEFAULTS = Settings()
@@ -44,6 +45,11 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     def keeps(self) -> bool:
         """Whether a checkpoint directory is set."""
         return self.save is not None or self.local is not None
+
+    def can_change_to(self, other: "CheckpointSettings") -> bool:
+        """Whether a checkpointer can adopt `other`, and keep its buffers and its writer process."""
+        fixed = (name for name in self.__struct_fields__ if name not in (*CHANGEABLE, "patience"))
+        return all(getattr(self, name) == getattr(other, name) for name in fixed)
 
     @classmethod
     def of(cls, settings: Settings, node: str, keys: str) -> "CheckpointSettings | None":

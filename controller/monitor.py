@@ -15,6 +15,7 @@ import trio
 
 from ..protocol.host.process_id import this_process
 from ..protocol.host.text import lasting
+from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.job import StillWaitingEvent
 from ..protocol.log_events.processes import HistoryEvent
 from ..protocol.names import NO_ROUND, AgentName
@@ -85,6 +86,12 @@ class JobMonitor:
             return
         with self._contained():
             self._writer.append(self._recorder.decided(events, commands, at))
+
+    def log(self, event: LogEvent) -> None:
+        """Write a line that does not come from the core to the log and to the history."""
+        round = self._job.state.round
+        self._log.write(line := Log.of(event, round.index if round.seats else None))
+        self.decided((), [line], self.now())
 
     def progressed(self, agent: AgentName, report: RoundProgress | RanksStopped) -> None:
         at = self.now()

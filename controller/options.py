@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from ..protocol.checkpoints import JobIdentity
 from ..protocol.config.section_limits import LearnedLimits
+from ..protocol.run_files.changed_settings import ChangedSetting
 from ..protocol.settings import Settings
 from .core.state.retries import AttemptCarryover
 
@@ -34,6 +35,8 @@ class ControllerOptions:
     """The outcome of the job's earlier attempts."""
     limits: tuple[LearnedLimits, ...] = ()
     """The timeouts that earlier runs have learned."""
+    changed: Mapping[str, ChangedSetting] = field(default_factory=dict[str, ChangedSetting])
+    """The settings that operators have changed in earlier attempts."""
     node: str = ""
     """The node name of this machine, as its agent reports it."""
     renew_lease: Callable[[], bool] = lambda: False

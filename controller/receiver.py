@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from ..protocol.checkpoints import ControllerTerm, UnusableDirectory
 from ..protocol.control.chaos import ChaosPlan
-from ..protocol.control.operator_request import OperatorRequest
+from ..protocol.control.operator_request import Action, OperatorRequest
 from ..protocol.messages.codec import (
     BadMessage,
     Envelope,
@@ -15,6 +15,7 @@ from ..protocol.messages.codec import (
 )
 from ..protocol.messages.controller_agent import (
     Acknowledge,
+    Done,
     FromAgent,
     Heartbeat,
     Hello,
@@ -30,10 +31,11 @@ from ..protocol.messages.log_line import LogLine
 from ..protocol.names import AgentName, Slot
 from ..protocol.reports.model_hash import HashedParameters, ModelHash
 from ..protocol.reports.round_progress import RanksStopped, RoundProgress
+from ..protocol.reports.stacks import AgentStacks
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.replicas.comparison import ReplicaComparison
-from .core.state.commands import Log
+from .core.state.commands import Answer, Log
 from .core.state.events import (
     Attached,
     Event,
@@ -53,6 +55,7 @@ from .peers import Peer, Peers
 from .refusals import REASONS_LIMIT, Refusals
 from .relays import Relays
 from .sender import MessageSender
+from .stack_requests import StackRequests
 
 
 class MessageReceiver:
@@ -83,6 +86,7 @@ class MessageReceiver:
         self._authenticated = authenticated
         self._monitor, self._stragglers = monitor, monitor.stragglers
         self._replicas = ReplicaComparison()
+        self.stacks = StackRequests(memory, sender, clock, monitor.log, self.answer_request)
         self._logged_once: set[str] = set()
         self._requesters: dict[str, tuple[bytes, int]] = {}
         """The routing id and session that await the answer to each request, by the request's name."""
@@ -181,6 +185,9 @@ class MessageReceiver:
                 for asked, question in self._replicas.questions:
                     self._sender.send_once(asked, question)
                 self._replicas.questions.clear()
+            case AgentStacks():
+                self.stacks.receive(agent, message)
+                return []
             case Relayed():
                 return self._accept_relayed(peer, message, now)
             case RelayOpen():
@@ -232,14 +239,18 @@ class MessageReceiver:
             self._sender.answer(routing_id, session, Refused(text))
             return []
         self._requesters[message.name] = routing_id, session
+        if isinstance(message, OperatorRequest) and message.action is Action.STACKS:
+            self.stacks.expect(message)
         return [Planned(message) if isinstance(message, ChaosPlan) else OperatorAsked(message)]
 
-    def answer_request(self, name: str, refusal: str, *, is_final: bool = True) -> None:
-        """Reply to the operator request or fault injection plan `name`. An empty `refusal` accepts it."""
-        if not is_final and name in self._requesters:
-            self._sender.answer(*self._requesters[name], InProgress())
-        elif requester := self._requesters.pop(name, None):
-            self._sender.answer(*requester, Refused(refusal) if refusal else Acknowledge())
+    def answer_request(self, answer: Answer) -> None:
+        """Reply to an operator request or a fault injection plan."""
+        answer = self.stacks.instead_of(answer)
+        if not answer.is_final and answer.name in self._requesters:
+            self._sender.answer(*self._requesters[answer.name], InProgress())
+        elif requester := self._requesters.pop(answer.name, None):
+            accepted = Done(answer.text) if answer.text else Acknowledge()
+            self._sender.answer(*requester, Refused(answer.refusal) if answer.refusal else accepted)
 
     def _log_line(self, agent: AgentName, line: LogLine) -> None:
         """Log a line that an agent has sent, with the round, rank and host that it belongs to."""

@@ -16,6 +16,7 @@ from ..protocol.messages.controller_agent import (
     Acknowledge,
     BeRelay,
     Directive,
+    Done,
     FromController,
     InProgress,
     Refused,
@@ -144,7 +145,9 @@ class MessageSender:
         except UnknownPeer:
             self._on_lost(Disconnected(peer.routing_id))
 
-    def answer(self, routing_id: bytes, session: int, message: Unknown | Refused | InProgress | Acknowledge) -> None:
+    def answer(
+        self, routing_id: bytes, session: int, message: Unknown | Refused | InProgress | Done | Acknowledge
+    ) -> None:
         """Send a message on a connection that has no accepted session."""
         frame = pack(self._options.job, self._incarnation, session, 0, 0, encode_body(message))
         try:

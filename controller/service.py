@@ -11,6 +11,7 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
          ├─ ExporterKeeper.run        the process that serves metrics and sends notifications
+         ├─ StackRequests.run         collects the stacks for `perdure stacks`
          └─ _main_loop
 
 `receiver.py` turns frames into events, and `sender.py` delivers messages. All decisions about the job are in `core/`.
@@ -18,7 +19,6 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
 
 import functools
 import os
-import shlex
 import signal
 import time
 from contextlib import suppress
@@ -38,6 +38,7 @@ from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, Liste
 from ..protocol.messages.controller_agent import (
     InjectFault,
 )
+from ..protocol.run_files import changed_settings
 from ..protocol.run_files.endpoint import Endpoint
 from ..protocol.run_files.keys import JobKeys
 from ..protocol.run_files.verdict import JobEnd
@@ -56,6 +57,7 @@ from .core.state.commands import (
     Command,
     Finished,
     KeepLimits,
+    KeepSettings,
     Log,
     Refuse,
     SendDirective,
@@ -301,6 +303,8 @@ class Controller:
             options.past,
             options.limits,
             options.node,
+            self._directory.quoted,
+            dict(options.changed),
         )
         await self._decide([opened], self._clock.now())
         state = self._memory.job.state
@@ -309,6 +313,7 @@ class Controller:
         nursery.start_soon(collect_garbage, state)
         nursery.start_soon(self._monitor.run)
         nursery.start_soon(self._exporter.run)
+        nursery.start_soon(self._receiver.stacks.run)
         put = self._inbox.put
         timing = StopTiming(lambda: lead_time.needed_s(state), lambda: state.stop.request is not None, put)
         nursery.start_soon(enforce_time_limits, state.settings, began, put, self._warn_of_time_limit, timing)
@@ -370,6 +375,8 @@ class Controller:
             if not self._memory.is_safe:  # waiting for the disk counts toward no timeout, and is logged already
                 self._clock.exclude_suspension(self._woke_at)
         kinds = {*map(type, commands)}
+        if KeepSettings in kinds:
+            commands = await self._store_settings(commands)
         is_last = Finished in kinds or (
             SendFault in kinds and any(type(c) is SendFault and not c.agent for c in commands)
         )
@@ -384,6 +391,17 @@ class Controller:
         self._execute_all(commands)
         if not is_last:
             self._monitor.decided(events, commands, at)
+
+    async def _store_settings(self, commands: list[Command]) -> list[Command]:
+        """Store the operators' settings. If that fails, add it to the answers among `commands`, and return those."""
+        changed = [each.changed for each in commands if type(each) is KeepSettings][-1]
+        path = self._directory.path / changed_settings.NAME
+        await self._memory.publish(path, changed_settings.encode_changed(changed))
+        if self._memory.journal.is_written(path.name):
+            return commands
+        self._clock.exclude_suspension(self._woke_at)
+        risk = f"{path} cannot be written now; until a retry succeeds, a requeue would undo the change"
+        return [Answer(c.name, f"{c.text}; but {risk}") if type(c) is Answer and c.text else c for c in commands]
 
     def _with_learned_timeouts(self, event: ScriptConfigured) -> ScriptConfigured:
         """Add the timeouts of earlier runs to the script's settings, which may enable learning or move its file."""
@@ -413,13 +431,15 @@ class Controller:
                 self._log.write(command)
             case KeepLimits():
                 self._learned = command.limits
+            case KeepSettings():
+                pass  # done in `_store_settings`
             case Accept():
                 state = self._memory.job.state
                 self._sender.welcome(command.agent, state.settings, state.origin)
             case Refuse():
                 self._sender.refuse(command.agent, command.reason)
             case Answer():
-                self._receiver.answer_request(command.name, command.refusal, is_final=command.is_final)
+                self._receiver.answer_request(command)
             case SendFault():
                 self._inject_fault(command)
             case Finished():
@@ -427,9 +447,7 @@ class Controller:
 
     async def _log_end(self, end: Finished) -> None:
         if end.level == "error":
-            self._log.line(
-                InspectEvent(f"for the job history, run: perdure inspect {shlex.quote(self._directory.short)}")
-            )
+            self._log.line(InspectEvent(f"for the job history, run: perdure inspect {self._directory.quoted}"))
         goodput = await self._monitor.goodput()
         text = f"{wording.ended(end)}; goodput {describe_goodput(goodput)}"
         seconds = {part.value: round(each, 3) for part, each in goodput.seconds.items()} if goodput else {}

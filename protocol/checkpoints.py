@@ -186,6 +186,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     periodic: bool = False
     """The checkpoint was only due by its interval, so a newer one may replace it."""
     staged: StagedShard | None = None
+    is_kept: bool = False
+    """A scan found the committed checkpoint marked to be kept, which exempts it from retention."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):
@@ -315,6 +317,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     writing: The tier to which the checkpoint is still being written, if it is restored from memory.
     staged: With `writing`, each rank that saved on the reader's node, and the address of its staged shard, if any.
     carried: The checkpoints of earlier rounds whose writes continue.
+    directory: The job's `save` when the checkpoint was saved, if an operator has changed that since.
     """
 
     save: SaveId
@@ -328,6 +331,7 @@ class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
     writing: Tier | None = None
     staged: tuple[tuple[int, str], ...] = ()
     carried: tuple[SaveId, ...] = ()
+    directory: str = ""
 
     @property
     def step(self) -> int:
@@ -377,6 +381,8 @@ class CommitOrder(msgspec.Struct, frozen=True, array_like=True):
     over: The checkpoint that has this name now and must be replaced even if it looks valid, because it was found
         unusable or belongs to an earlier job.
     quarantined: `over` is quarantined or damaged, so it counts against the limit on such data.
+    keeps: Mark the checkpoint to be kept.
+    directory: See `Resume.directory`. The orders below have the same field.
     """
 
     save: SaveId
@@ -384,6 +390,8 @@ class CommitOrder(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     over: SaveId | None = None
     quarantined: bool = False
+    keeps: bool = False
+    directory: str = ""
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True):
@@ -391,12 +399,14 @@ class Prune(msgspec.Struct, frozen=True, array_like=True):
 
     save: SaveId
     tier: Tier
+    directory: str = ""
 
 
 class Certify(msgspec.Struct, frozen=True, array_like=True):
     """Mark a committed checkpoint as certified: parameter replicas agreed, and training continued well after it."""
 
     save: SaveId
+    directory: str = ""
 
 
 class Replicate(msgspec.Struct, frozen=True, array_like=True):
@@ -421,6 +431,9 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     confirmed: A local checkpoint has been complete; see `checkpoint_io/directory/unconfirmed.py`.
     table: The shard locations that the daemon serves as a `Locator`.
     training: The record that the daemon stores, from the first round on.
+    search: The number of a search and its step. A daemon that scans the durable tier scans it again, and includes
+        that step however old it is.
+    moved_from: The directories that the training has left, in which the daemon notes where it has gone.
     """
 
     publish: tuple[CommitOrder, ...] = ()
@@ -431,6 +444,8 @@ class DaemonOrders(msgspec.Struct, frozen=True, omit_defaults=True):
     confirmed: bool = False
     table: ShardTable | None = None
     training: TrainingRecord | None = None
+    search: tuple[int, int] | None = None
+    moved_from: tuple[str, ...] = ()
 
 
 NO_ORDERS = DaemonOrders()

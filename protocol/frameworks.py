@@ -13,6 +13,8 @@ FRAMEWORKS = {
 
 RECORD = ".perdure-framework-{}.json"
 """The file that lists the framework's own committed checkpoints, for the number of a decorated function's call."""
+FIRST_TRAINING = "first-training.json"
+"""The file in `save` that identifies a script's first training, once that has ended."""
 
 
 def script_arguments(module: str, arguments: tuple[str, ...]) -> tuple[str, ...]:

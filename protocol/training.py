@@ -2,7 +2,8 @@
 
 A *training* is a series of jobs that continue each other's work. Each attempt of a job has an *epoch*, which is part of
 the name and the metadata of every checkpoint that the attempt saves. The epoch consists of the attempt's start time and
-the training's ID, so shards, replicas and rescues carry the identity on every tier.
+the training's ID, so shards, replicas and rescues carry the identity on every tier. After `perdure rollback`, the
+attempt continues with a new epoch, as if it were the next one.
 
 The training's record is stored in its *home*, the directory of its durable checkpoints. Whatever is in the home belongs
 to the training, because the user has put it there. A local checkpoint belongs to it only if the record lists its epoch.
@@ -43,13 +44,17 @@ def home_of(settings: Settings) -> str | None:
     return settings.save or (settings.trainer_save_dir if settings.non_persistent_local_ckpt_dir else None)
 
 
-class Rollback(msgspec.Struct, frozen=True):
-    """The attempt `epoch` went back to the checkpoint of `step` that the attempt `base_epoch` had saved."""
+class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The attempt `epoch` went back to the checkpoint of `step` that the attempt `base_epoch` had saved.
+
+    launched_with: Only for `perdure rollback`: the job's `ckpt_step` and `rollback_id`, which count as carried out.
+    """
 
     step: int
     base_epoch: int
     epoch: int
     rollback_id: int | None = None
+    launched_with: tuple[int | None, int | None] | None = None
 
     def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
         """Whether a checkpoint is on the branch that this rollback has left. The base is one of function 0."""
@@ -127,6 +132,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
         element: This job's `JobIdentity.element`.
         saved_here, saved_elsewhere: Epochs of an earlier release whose run directories name this home, and another.
         has_framework_checkpoint: The home lists a framework's own checkpoint, which the ranks will load.
+        included_step: The step whose checkpoints the inventory lists however old they are.
     """
 
     new_id: int
@@ -142,6 +148,7 @@ class TrainingScan(msgspec.Struct, frozen=True, omit_defaults=True):
     saved_here: tuple[int, ...] = ()
     saved_elsewhere: tuple[int, ...] = ()
     has_framework_checkpoint: bool = False
+    included_step: int | None = None
 
 
 def may_evict(

@@ -218,6 +218,7 @@ def json_keys(sample):
             "inspect": ("inspect", f"{folder}/run"),
             "list": ("checkpoints", "list", f"--save={folder}/save"),
             "verify": ("checkpoints", "verify", f"--save={folder}/save"),
+            **({"jobs": ("jobs", f"{folder}/run")} if find("perdure.bin.jobs_command.main") else {}),
             **({"status": ("status", f"{folder}/run")} if find("perdure.bin.status_command.main") else {}),
         }.items():
             text, decoder = run(*words, "--json").strip(), json.JSONDecoder()

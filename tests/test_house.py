@@ -245,7 +245,7 @@ def test_every_member_of_an_enum_is_used() -> None:
 def test_every_message_has_a_reader(messages: UnionType, reader: str) -> None:
     """The receiver matches on the message type or has a function that takes it."""
     known = {"Acknowledge"}  # only its envelope matters
-    known.add("InProgress")  # goes to an operator's command, never to an agent
+    known |= {"InProgress", "Done"}  # these go to an operator's command, never to an agent
     for node in (node for path in files_of(reader) for node in nodes_of(path)):
         match node:
             case ast.MatchClass(cls=kind) | ast.Call(func=ast.Name("isinstance"), args=[_, kind]):

@@ -22,13 +22,17 @@ from ...checkpoint_io.directory.layout import files_of
 from ...checkpoint_io.format.names import DCP_METADATA, MANIFEST, committed_name
 from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.location import Location, location_of
+from ...controller.history.reader import HistoryReader
+from ...controller.history.records import HistoryError
 from ...protocol.checkpoints import Resume
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.signals import ENDING
 from ...protocol.host.text import printable
 from ...protocol.host.urls import local_path
-from .. import configuration
+from ...protocol.run_files.changed_settings import read_changed
+from ...protocol.settings import LOCAL, SAVE
+from .. import configuration, job_selection
 from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
 from .listing import Row, encode, read_rows, single_row, size, span, table
@@ -77,6 +81,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         description = summary[0].upper() + summary[1:] + "."
         parsers[name] = actions.add_parser(name, help=summary, description=description, allow_abbrev=False)
         add_folders(parsers[name])
+    for name in ("list", "verify", "prune"):
+        parsers[name].add_argument(
+            "named_job",
+            nargs="?",
+            metavar="DIR",
+            help="A checkpoint directory or URL, or the run directory or ID of the job whose checkpoints are meant.",
+        )
     for name in ("list", "verify"):
         add_json(parsers[name])
         parsers[name].add_argument("--step", type=int, metavar="N", help="Select only the checkpoints of step N.")
@@ -113,6 +124,10 @@ def add_folders(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--config", metavar="FILE", default=missing, help="Read settings from FILE instead of perdure.toml."
+    )
+    parser.add_argument("--job", metavar="ID", default=missing, help="Use the checkpoint directories of this job.")
+    parser.add_argument(
+        "--run-dir", metavar="DIR", default=missing, help="Use the checkpoint directories of the job that ran in DIR."
     )
 
 
@@ -151,10 +166,20 @@ def main(args: argparse.Namespace) -> int:
 
 
 def find_folders(args: argparse.Namespace) -> TierDirectories:
-    """Return the checkpoint directories given on the command line, or else the configured ones."""
-    save, local = getattr(args, "save", None), getattr(args, "local", None)
+    """Return the checkpoint directories given on the command line, those of a given job, or the configured ones."""
+    for name in ("named_job", "job", "run_dir", "save", "local"):
+        vars(args).setdefault(name, None)
+    if args.named_job and is_checkpoint_directory(args.named_job):
+        if args.save is not None:
+            raise Failure(f"both {args.named_job} and --save {args.save} are given; leave out one", ExitCode.USAGE)
+        args.save, args.named_job = args.named_job, None
+    save, local = args.save, args.local
     named = save is not None or local is not None
-    if not named:
+    if job := job_selection.given_name(args):
+        if named:
+            raise Failure(f"both the job {job} and a checkpoint directory are given; leave out one", ExitCode.USAGE)
+        save, local = directories_of_job(args)
+    elif not named:
         settings = configuration.load(args, os.environ, Path.cwd()).settings
         save, local = settings.save, settings.non_persistent_local_ckpt_dir
     if save is None and local is None:
@@ -167,6 +192,29 @@ def find_folders(args: argparse.Namespace) -> TierDirectories:
     if folders == TierDirectories(None, None):
         raise Failure("no checkpoint directory exists yet; the job's first checkpoint creates them")
     return folders
+
+
+def is_checkpoint_directory(name: str) -> bool:
+    """Whether the argument `name` is no job. A run directory that holds checkpoints itself stands for those."""
+    path = Path(os.path.expanduser(name))
+    if job_selection.is_run_dir(path):
+        return any(path.glob("iter_*"))
+    return os.path.exists(path) or not job_selection.is_job(name)
+
+
+def directories_of_job(args: argparse.Namespace) -> tuple[str | None, str | None]:
+    """Return the durable and the local checkpoint directory that the job's history records. Raises Failure."""
+    try:
+        run_dir = job_selection.find_controlled_job(args)  # never a guess, because `prune` deletes
+        settings = HistoryReader(run_dir or Path()).read()[-1].header.settings
+        if moved := read_changed(run_dir or Path()).get(SAVE):
+            settings = settings | {SAVE: str(moved.value)}
+    except (job_selection.WhichJob, HistoryError, ConfigurationError) as error:
+        raise Failure(str(error), ExitCode.USAGE) from None
+    save, local = (None if settings.get(name, "off") == "off" else settings[name] for name in (SAVE, LOCAL))
+    if save is None and local is None:
+        raise Failure(f"the job of {run_dir} records no checkpoint directory; pass --save or --local", ExitCode.USAGE)
+    return save, local
 
 
 def directory(given: str) -> Path:

@@ -63,6 +63,11 @@ class Row(msgspec.Struct, kw_only=True):
     """Whether a rollback has left the checkpoint's branch."""
 
     @property
+    def is_kept(self) -> bool:
+        """Whether the checkpoint is exempt from retention."""
+        return any(each.is_kept for each in self.found)
+
+    @property
     def good(self) -> bool:
         return not self.damaged and self.verified is not False
 
@@ -256,7 +261,7 @@ def completeness(row: Row) -> str:
     if row.complete and (row.is_foreign or row.is_abandoned):
         return f"yes, but {'of another training' if row.is_foreign else 'abandoned by a rollback'}"
     if row.complete:
-        return f"yes, but {row.why}" if row.why else "yes"
+        return f"yes, but {row.why}" if row.why else "yes, kept" if row.is_kept else "yes"
     return f"{'BAD' if row.damaged else 'no'}: {row.why}"
 
 
@@ -277,6 +282,7 @@ def described(row: Row) -> dict[str, object]:
         "why": row.why,
         "verified": row.verified,
         "certified": row.certified,
+        "kept": row.is_kept,
         "problems": list(row.problems),
         "world_size": row.world_size or None,
         "replicas": row.replicas,

@@ -6,7 +6,7 @@ Rules:
    Because the other shards may be lost, the newest checkpoint with all shards visible is kept too.
 3. Unfinished checkpoints are deleted after an hour without writes, unless only their final rename is missing, which the
    next job performs.
-4. A checkpoint that is marked as bad is deleted only if its step is given explicitly.
+4. A checkpoint that is marked as bad, or to be kept, is deleted only if its step is given explicitly.
 5. Files that perdure did not write are never deleted.
 6. On the local tier these rules apply to each training. If `save` is given, only its own training is pruned.
 """
@@ -31,8 +31,8 @@ def outdated(rows: Sequence[Row], keep: int) -> list[Row]:
     to_delete: list[Row] = []
     for tier in Tier:
         mine = [row for row in rows if row.tier is tier and not row.is_foreign]
-        kept = newest(mine, keep)
-        to_delete += [row for row in mine if resumable(row) and row.step not in kept]
+        kept = newest([row for row in mine if not row.is_kept], keep)
+        to_delete += [row for row in mine if resumable(row) and row.step not in kept and not row.is_kept]
         to_delete += [row for row in mine if unfinished(row) and row.age > UNDER_WAY_S and not awaits_commit(row)]
     return to_delete
 

@@ -23,6 +23,7 @@ from ...protocol.control.chaos import ChaosPlan, PlannedFault
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import printable
 from ..chaos_plan import BadPlan, read_plan
+from ..job_selection import given_name, is_job
 from . import live_job
 
 POLL_S = 0.2
@@ -45,6 +46,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(args: argparse.Namespace) -> int:
     """Send a chaos plan to a running job and print each fault's outcome. Returns 0 if all were injected."""
+    if args.plan is not None and not given_name(args) and not args.plan.is_file() and is_job(str(args.plan)):
+        args.named_job, args.plan = str(args.plan), None  # `perdure chaos RUN_DIR`
     run_dir = live_job.locate(args)
     if run_dir is None:
         return int(ExitCode.USAGE)

@@ -10,9 +10,10 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -20,15 +21,16 @@ from ...protocol.control.chaos import ChaosPlan
 from ...protocol.control.operator_request import Action, OperatorRequest
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.process_id import this_process
+from ...protocol.host.text import printable
 from ...protocol.messages.codec import decode_from_controller, encode_body, pack, unpack
-from ...protocol.messages.controller_agent import FromController, InProgress, Refused
+from ...protocol.messages.controller_agent import Done, FromController, InProgress, Refused
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import JobKeys, KeysError, given_source, keys_from_environment, load_keys
 from ...protocol.transport.dealer import AgentSocket
 from ...protocol.transport.wire import Connected, HandshakeFailed, Received, WireError
+from .. import job_selection
 from ..launch import joining
-from ..launch.launch_registry import resolve_element, sibling_directories
-from ..launch.launcher import find_job, find_run_dir, is_job_named
+from .killed_job import is_killed
 
 REACH_S = 60.0
 """Seconds to wait for a controller to appear and reply."""
@@ -59,10 +61,7 @@ class RemoteJob:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command-line options that identify a running job."""
-    parser.add_argument("--job", metavar="ID", help="ID of the running job. (default: PERDURE_JOB or SLURM_JOB_ID)")
-    parser.add_argument(
-        "--run-dir", metavar="DIR", help="The job's run directory. (default: PERDURE_RUN_DIR or perdure-runs/ID)"
-    )
+    job_selection.add_job_arguments(parser, may_guess=False)
     parser.add_argument(
         "--controller",
         metavar="HOST:PORT",
@@ -83,57 +82,51 @@ def add_restart_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def locate(args: argparse.Namespace) -> Path | RemoteJob | None:
-    """Return the job's run directory or its address. If no job was specified, print an error and return None."""
+    """Return the job's run directory or its address. If it is unclear which job is meant, print why and return None."""
+    try:
+        return _locate(args)
+    except job_selection.WhichJob as error:
+        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        return None
+
+
+def _locate(args: argparse.Namespace) -> Path | RemoteJob:
     joining.export_keys(args, os.environ)
     if args.controller:
-        return RemoteJob(
-            joining.parse_address(args.controller, joining.RENDEZVOUS_PORT, "--controller"), args.job or ""
-        )
-    is_named = is_job_named(os.environ, args.job, args.run_dir)
-    run_dir = find_run_dir(os.environ, args.run_dir, find_job(os.environ, args.job)) if is_named else None
-    if run_dir is not None and args.job:
-        run_dir = resolve_element(run_dir)
-    elif run_dir is not None and not (args.run_dir or any(map(os.environ.get, ("PERDURE_JOB", "PERDURE_RUN_DIR")))):
-        # SLURM_JOB_ID names an allocation, whose steps may be several jobs.
-        running = _unfinished(sibling_directories(run_dir)) or [run_dir]
-        if len(running) > 1:
-            fix = f"The allocation has several: pass --job {' or '.join(each.name for each in running)}"
-            print(f"perdure {args.command}: which job? {fix}", file=sys.stderr)
-            return None
-        run_dir = running[0]
-    if args.run_dir or (run_dir is not None and os.path.exists(run_dir / "endpoint.json")):
+        if args.named_job:  # the controller would not check it, and so another job could be changed
+            both = f"{args.named_job} and --controller {args.controller}"
+            raise job_selection.WhichJob(f"The command line names both {both}: leave out one of them")
+        address = joining.parse_address(args.controller, joining.RENDEZVOUS_PORT, "--controller")
+        return RemoteJob(address, args.job or "")
+    run_dir = job_selection.find_controlled_job(args)
+    if run_dir is not None and (args.run_dir or args.named_job or os.path.exists(run_dir / "endpoint.json")):
         return run_dir  # unlike the address, the directory also leads to a failover controller
     if given_source(os.environ) and (address := joining.address_in(os.environ)):
         return RemoteJob(address, args.job or "")
     if run_dir is None:
-        which = _unfinished_runs(Path("perdure-runs")) or "perdure-runs/JOB"
-        fix = f"Give its address with --controller, or name its run directory: --run-dir {which}"
-        print(f"perdure {args.command}: which job? {fix}", file=sys.stderr)
+        raise job_selection.no_job_named()
     return run_dir
 
 
-def request(args: argparse.Namespace, action: Action, done: str, *, target: str = "", code: int = 0) -> int:
-    """Request `action` from the job that `args` identify, and print `done` if accepted. Returns an exit code."""
+def new_request(action: Action, **fields: Any) -> OperatorRequest:
+    return OperatorRequest(secrets.token_hex(8), action, _user(), **fields)
+
+
+def request(
+    args: argparse.Namespace, action: Action, done: str, *, target: str = "", code: int = 0, **fields: Any
+) -> int:
+    """Request `action` from the job that `args` identify, and print the outcome or `done`. Returns an exit code."""
     where = locate(args)
     if where is None:
         return int(ExitCode.USAGE)
-    message = OperatorRequest(secrets.token_hex(8), action, _user(), target, code, getattr(args, "waits", False))
+    message = new_request(action, target=target, code=code, waits=getattr(args, "waits", False), **fields)
     try:
-        trio.run(ask, where, message)
+        done = printable(trio.run(ask, where, message)) or done
     except UNREACHABLE as error:
-        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        print(printable(f"perdure {args.command}: {error}"), file=sys.stderr)
         return int(ExitCode.FAILED)
     print(f"{done}; see {where / 'perdure.log' if isinstance(where, Path) else 'the log of the controller'}")
     return int(ExitCode.COMPLETED)
-
-
-def _unfinished_runs(folder: Path) -> str:
-    """List the run directories in `folder` that have no verdict.json, joined by "or"."""
-    return " or ".join(map(str, sorted(_unfinished(path.parent for path in folder.glob("*/endpoint.json")))))
-
-
-def _unfinished(run_dirs: Iterable[Path]) -> list[Path]:
-    return [each for each in run_dirs if not os.path.exists(each / "verdict.json")]
 
 
 def _user() -> str:
@@ -143,22 +136,26 @@ def _user() -> str:
         return f"uid {os.getuid()}"
 
 
-async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> None:
-    """Send `message` to the job's current controller until it is accepted. Raises one of UNREACHABLE."""
+async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> str:
+    """Send `message` to the job's current controller until it is accepted. Return the outcome, which may be empty.
+
+    Raises one of UNREACHABLE.
+    """
     announced = False
 
     def on_progress() -> None:
         nonlocal announced
-        reach.deadline = trio.current_time() + REACH_S  # the controller limits the restart by `save_timeout`
-        if not announced and sys.stderr.isatty():
-            print("waiting for the checkpoint; Ctrl-C ends only this wait", file=sys.stderr)
+        reach.deadline = trio.current_time() + REACH_S  # the controller limits the wait
+        is_brief = isinstance(message, OperatorRequest) and message.action is Action.STACKS
+        if not announced and not is_brief and sys.stderr.isatty():
+            print("waiting for the outcome; Ctrl-C ends only this wait", file=sys.stderr)
         announced = True
 
     with trio.move_on_after(REACH_S) as reach:
         while True:
             found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
-            if found is not None and await _offer(*found, message, on_progress):
-                return
+            if found is not None and (outcome := await _offer(*found, message, on_progress)) is not None:
+                return outcome
             if not announced:
                 print(f"waiting for the controller of {where}, at most {REACH_S:g} s", file=sys.stderr)
                 announced = True
@@ -185,7 +182,14 @@ def _read_endpoint(run_dir: Path) -> tuple[Endpoint, JobKeys] | None:
         raise NotAccepted(
             "the job runs in plain text (--plain-text), so it cannot authenticate requests and accepts none"
         )
-    return endpoint, keys_from_environment(os.environ) or load_keys(run_dir / "keys.json")
+    keys = keys_from_environment(os.environ) or load_keys(run_dir / "keys.json")
+    if is_killed(run_dir, endpoint):
+        _check_run_dir(run_dir)  # the job may just have ended in order
+        raise NotAccepted(
+            f"the job of {run_dir} was killed: its controller and agents are gone, and left no exit status; "
+            "start it again to resume it"
+        )
+    return endpoint, keys
 
 
 def _check_run_dir(run_dir: Path) -> None:
@@ -211,8 +215,8 @@ def _check_run_dir(run_dir: Path) -> None:
 
 async def _offer(
     endpoint: Endpoint, keys: JobKeys, message: ChaosPlan | OperatorRequest, on_progress: Callable[[], None]
-) -> bool:
-    """Return True if the controller accepts `message`, or False if it does not reply. Raises NotAccepted."""
+) -> str | None:
+    """Return the outcome if the controller accepts `message`, or None if it does not reply. Raises NotAccepted."""
     session = secrets.randbits(63)
     frame = pack(endpoint.job, endpoint.incarnation, session, 0, 0, encode_body(message))
     wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)
@@ -223,15 +227,15 @@ async def _offer(
             unanswered += 1
             wire.send(frame)
             with trio.move_on_after(RESEND_S):
-                while not await _is_done(wire, frame):
+                while (outcome := await _next_outcome(wire, frame)) is None:
                     unanswered = 0
                     on_progress()
-                return True
-    return False
+                return outcome
+    return None
 
 
-async def _is_done(wire: AgentSocket, frame: bytes) -> bool:
-    """Wait for a reply to `frame`, and return whether it is final. Raises NotAccepted if the controller refuses."""
+async def _next_outcome(wire: AgentSocket, frame: bytes) -> str | None:
+    """Wait for a reply to `frame`. Return the outcome, or None if the reply is not final. Raises NotAccepted."""
     replies: list[FromController] = []
     while not replies:
         for event in await wire.events():
@@ -246,4 +250,6 @@ async def _is_done(wire: AgentSocket, frame: bytes) -> bool:
                     pass
     if isinstance(reply := replies[-1], Refused):
         raise NotAccepted(reply.reason)
-    return not isinstance(reply, InProgress)
+    if isinstance(reply, InProgress):
+        return None
+    return reply.text if isinstance(reply, Done) else ""

@@ -37,6 +37,7 @@ from ...protocol.host.interfaces import NoSuchInterface, address_of_interface
 from ...protocol.log_events.job import LimitsEvent, SettingEvent, SettingsEvent
 from ...protocol.log_events.processes import FailoverControllerEvent, LeaseEvent, ReplacedEvent
 from ...protocol.names import are_random_ids
+from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
@@ -121,7 +122,8 @@ def main(args: argparse.Namespace) -> int:
             directory = RunDirectory.open(path, chosen.settings.controller_timeout if is_running else None)
         if not directory.is_unfinished:
             # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
-            configuration.try_folders(chosen, ("ft_state_dir", *((SAVE, LOCAL) if args.agents == 1 else ())))
+            own = (LOCAL,) if SAVE in read_changed(path) else (SAVE, LOCAL)  # the job may have left a full disk
+            configuration.try_folders(chosen, ("ft_state_dir", *(own if args.agents == 1 else ())))
             check_webhook(chosen.settings, os.environ)
         lease = _get_lease(args, directory, job, chosen.settings, replaced_in, is_running=is_running)
         if isinstance(lease, int):
@@ -349,6 +351,7 @@ def _run_controller(
         if chosen is not None:
             _log_settings(chosen, logbook)
             listen_address(args, chosen.settings, os.environ)  # so that a wrong interface leaves no unfinished attempt
+        changed = {} if chosen is None or is_running else read_changed(directory.path)
         if args.agents != 1 and (unsafe := local_locks(directory.path)):
             logbook.line(LeaseEvent(unsafe, level="warning"))
         keys = None if args.plain_text else keys_from_environment(os.environ) or create_keys(directory.keys)
@@ -385,6 +388,7 @@ def _run_controller(
             sources=chosen.sources,
             past=past,
             limits=file.read() if file is not None and is_first else (),
+            changed=changed,
             node=find_node(os.environ),
             renew_lease=lease.renew,
             identity=job_identity(directory, job, failover=args.deputy, series=series, element=element),

@@ -130,6 +130,11 @@ class LaunchRegistry:
             and self._is_running(index, each)
         ]
 
+    def abandoned_launch(self, index: int) -> Launch | None:
+        """Return the last launch of the sibling `index` if all its agents are certainly gone."""
+        launches = [each.launch for each in self.table().siblings[index : index + 1]]
+        return launches[0] if launches and not self._is_held(launches[0].key) else None
+
     def close(self) -> None:
         """Release this process's locks, as its exit does."""
         if self._lock_fd >= 0:
@@ -192,6 +197,16 @@ def sibling_directories(run_dir: Path) -> list[Path]:
     with suppress(*REGISTRY_ERRORS):
         return [run_dir, *map(registry.directory_of, range(1, len(registry.table().siblings)))]
     return [run_dir]
+
+
+def abandoned_launch_of(run_dir: Path) -> Launch | None:
+    """Return the Slurm launch that last used `run_dir` if all its agents are certainly gone."""
+    found = re.fullmatch(r"(.+)\.job([1-9]\d{0,8})", run_dir.name)
+    is_sibling = found is not None and not os.path.exists(run_dir / "launches")
+    first, index = (run_dir.with_name(found[1]), int(found[2]) - 1) if found and is_sibling else (run_dir, 0)
+    with suppress(*REGISTRY_ERRORS):
+        return LaunchRegistry(first).abandoned_launch(index)
+    return None
 
 
 def resolve_element(run_dir: Path) -> Path:

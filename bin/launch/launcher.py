@@ -98,11 +98,6 @@ def find_run_dir(environ: Mapping[str, str], given: str | None, job: str) -> Pat
     return Path(named).absolute()
 
 
-def is_job_named(environ: Mapping[str, str], job: str | None, run_dir: str | None) -> bool:
-    """Whether the command line or the environment identifies a job, by ID or by run directory."""
-    return bool(run_dir or environ.get("PERDURE_RUN_DIR") or named_job(environ, job))
-
-
 def in_slurm_step(environ: Mapping[str, str]) -> bool:
     """Whether this process is one of the tasks of a Slurm step, which all run the same command."""
     step = _number(environ.get("SLURM_STEP_ID"))

@@ -173,7 +173,7 @@ class Checkpointer(Saver):
         if resume.local:
             self._fetching = Fetching(settings, context, self._send_report)
         where = ShardLocations(
-            save=location_of(settings.save) if settings.save is not None else None,
+            save=location_of(resume.directory or settings.save) if settings.save is not None else None,
             local=Path(settings.local) if settings.local is not None else None,
             patience_s=settings.save_timeout,
             node=settings.node,

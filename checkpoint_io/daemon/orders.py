@@ -53,6 +53,7 @@ from ..directory.catalog import (
     FoundSave,
     is_unsure,
     mark_certified,
+    mark_to_keep,
     read_sidecar,
     read_uncommitted,
     reports_of,
@@ -365,7 +366,7 @@ def carry_out(
         case Prune():
             return _prune(order, begin, warn, guard)
         case Certify():
-            mark_certified(_folder(begin.save, "save"), order.save)
+            mark_certified(_folder(order.directory or begin.save, "save"), order.save)
             return (SaveReport(order.save, SaveEvent.CERTIFIED, Tier.DURABLE),)
         case Replicate():
             return _replicate(order, begin, over, on_progress)
@@ -378,10 +379,10 @@ def _publish(
     warn: Callable[[str], None],
     guard: Callable[[], None],
 ) -> tuple[SaveReport, ...]:
-    started = time.monotonic()
-    manifest = publish(
-        _folder(begin.save, "save"), order, created=time.time(), on_report=on_report, warn=warn, guard=guard
-    )
+    started, root = time.monotonic(), _folder(order.directory or begin.save, "save")
+    if order.keeps:
+        mark_to_keep(root, order.save)
+    manifest = publish(root, order, created=time.time(), on_report=on_report, warn=warn, guard=guard)
     save = manifest.save
     published = SaveReport(
         save,
@@ -400,8 +401,8 @@ def _publish(
 def _prune(
     order: Prune, begin: Begin, warn: Callable[[str], None], guard: Callable[[], None]
 ) -> tuple[SaveReport, ...]:
-    local = order.tier is Tier.LOCAL
-    root = _folder(begin.local, "non_persistent_local_ckpt_dir") if local else _folder(begin.save, "save")
+    local, save = order.tier is Tier.LOCAL, order.directory or begin.save
+    root = _folder(begin.local, "non_persistent_local_ckpt_dir") if local else _folder(save, "save")
     problems = prune(root, order.save, order.tier, begin.node, warn=warn, guard=guard)
     if problems:
         raise OrderFailed("; ".join(problems))
@@ -498,7 +499,7 @@ def durable_inventory(begin: Begin) -> Inventory:
 
     Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
     """
-    training = scan_home(begin)
+    training = msgspec.structs.replace(scan_home(begin), included_step=begin.ckpt_step)
     if begin.save is None:
         return Inventory(training=training)
     sweep(location_of(begin.save))

@@ -89,6 +89,7 @@ class CheckpointDaemon:
         self._server: DaemonServer | None = None
         self._address = ""
         self._session = 0
+        self._search: tuple[int, int] | None = None
         self._last_line = self._last_warning = ""
         self._scanning = trio.CancelScope()
         self._tried = trio.Event()
@@ -150,9 +151,11 @@ class CheckpointDaemon:
                 ownership.term = message.term
                 if self._server is not None:
                     self._server.set_table(message.orders.table)
-                if message.session != self._session:
-                    self._session = message.session
-                    nursery.start_soon(self._scan_tiers, begin, ownership)
+                search = message.orders.search if begin.durable else None
+                if message.session != self._session or search not in (None, self._search):
+                    self._session, self._search = message.session, search
+                    scanned = replace(begin, ckpt_step=search[1]) if search else begin
+                    nursery.start_soon(self._scan_tiers, scanned, ownership)
                 if message.orders.confirmed and not self._is_confirmed:
                     self._is_confirmed = True
                     nursery.start_soon(self._update_marker)

@@ -16,19 +16,20 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import DaemonOrders, Tier
-from ...protocol.host.text import clean, counted, size
+from ...protocol.host.text import clean, counted, shell_word, size
 from ...protocol.messages.agent_daemon import Begin
 from ...protocol.training import ID_BITS, LOCAL_ONLY, NEVER_STORED, TrainingRecord, TrainingScan
 from ..directory import training_file
 from ..directory.claim import DirectoryInUse
 from ..directory.earlier_releases import attribute_epochs
 from ..directory.eviction import evict
-from ..directory.training_file import IN_HOME, name_on_node, read_training, write_training
+from ..directory.training_file import IN_HOME, MOVED, name_on_node, read_training, write_training
 from ..format.names import TRACKER
 from ..format.sidecar import BadFormat
 from ..storage.location import Location, location_of, storage
 
 RETRY_S = 2.0
+MARK_RETRY_S = 30.0
 FINISH_S = 2.0
 
 
@@ -53,6 +54,9 @@ def scan_home(begin: Begin) -> TrainingScan:
             here, elsewhere = attribute_epochs(home, Path(begin.local, begin.node), Path(begin.job.run_dir))
             scan = replace(scan, saved_here=here, saved_elsewhere=elsewhere)
         return replace(scan, lacks_tracker=not (home / TRACKER).exists())
+    if moved := training_file.read_moved(home):
+        fix = f"pass --save {shell_word(moved)}, or delete {home / MOVED} to resume from the older checkpoints"
+        return replace(scan, problem=clean(f"`perdure set` has moved the training in {home} to {moved}: {fix}"))
     is_emptied = file.had_checkpoint and not training_file.has_checkpoints(home)
     is_copy = training_file.is_copy(home, file.training)
     return replace(scan, stored=file.training, is_copy=is_copy, is_emptied=is_emptied)
@@ -104,6 +108,7 @@ class TrainingKeeper:
         self._stored: dict[Tier, tuple[TrainingRecord, bool]] = {}
         self._storing: set[Tier] = set()
         self._evicted = trio.Event()
+        self._moved_from: set[str] = set()
 
     def order(self, orders: DaemonOrders) -> None:
         if orders.training is None:
@@ -111,6 +116,9 @@ class TrainingKeeper:
         if self._record is None:
             self._nursery.start_soon(self._evict, orders.training)
         self._record, self._is_confirmed = orders.training, self._is_confirmed or orders.confirmed
+        for former in set(orders.moved_from) - self._moved_from if self._begin.durable else ():
+            self._moved_from.add(former)
+            self._nursery.start_soon(self._mark_moved, former, orders.training.directory)
         if orders.publish and Tier.DURABLE in self._directories:
             self._tiers.add(Tier.DURABLE)
         for tier in self._tiers - self._storing:
@@ -136,6 +144,19 @@ class TrainingKeeper:
             if Tier.LOCAL in self._tiers:
                 await self._try_to_store(Tier.LOCAL)  # for `home_age`
             await self._evicted.wait()
+
+    async def _mark_moved(self, former: str, home: str) -> None:
+        """Keep a job that is started with the former `save` from resuming there. Retries until the job ends."""
+        mark, has_logged = partial(training_file.mark_moved, location_of(former), home), False
+        while True:
+            try:
+                return await trio.to_thread.run_sync(mark, abandon_on_cancel=True)
+            except OSError as error:
+                if not has_logged and not isinstance(error, FileExistsError):  # another daemon was first
+                    text = f"cannot note in {former} that the training has moved to {home}: {error}; retrying"
+                    self._log("warning", f"checkpoint daemon: {text}")
+                has_logged = True
+            await trio.sleep(MARK_RETRY_S)
 
     async def _keep(self, tier: Tier) -> None:
         stored, has_logged = None, False

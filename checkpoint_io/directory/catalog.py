@@ -15,6 +15,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -58,6 +59,8 @@ from .layout import KEPT, REPLACED, REQUESTS, CommitRecord, data_folder, data_fo
 BAD = "BAD"
 CERTIFIED = "CERTIFIED"
 """The marker file of a certified checkpoint."""
+KEEP = "KEEP"
+"""The marker file of a checkpoint that is exempt from retention."""
 UPLOADED = "it was uploaded as a directory; move it away, and bring it here with `perdure checkpoints copy`"
 THREADS = 8
 """Threads that hide the latency of reading many small files from a shared file system."""
@@ -96,6 +99,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     digest: the digest of the shard's sidecar, or of all the checkpoint's sidecars.
     complete: no file is missing.
     bad, certified: it has that marker; see `controller/core/saves/certified.py`.
+    is_kept: it has the marker KEEP.
     set_aside: it is committed, and another resilient function's checkpoint has taken its name.
     unsure: it counts as incomplete only because something could not be read.
     why: why it is incomplete or marked as bad.
@@ -115,6 +119,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = False
     bad: bool = False
     certified: bool = False
+    is_kept: bool = False
     set_aside: bool = False
     unsure: bool = False
     why: str = ""
@@ -269,6 +274,12 @@ def mark_certified(root: Location, save: SaveId) -> None:
     storage(folder).sync()
 
 
+def mark_to_keep(root: Location, save: SaveId) -> None:
+    """Exempt a checkpoint from retention before its commit, so that it never lacks the mark. Raises OSError."""
+    with suppress(FileNotFoundError):  # an earlier attempt has marked and committed it
+        storage(saving_folder(root, save) / KEEP).write(b"")
+
+
 def bad_mark(folder: Location, rank: int = -1) -> str | None:
     """Return why the checkpoint or the rank's shard is marked as bad, or None. One bad shard makes a checkpoint bad."""
     names = [BAD, f"{BAD}-{rank}"] if rank >= 0 else _bad_marks(folder)
@@ -324,7 +335,7 @@ def inspect_committed(folder: Location) -> FoundSave | None:
     try:
         names = _names(folder)
         mark = bad_mark(folder)
-        found = msgspec.structs.replace(found, age=_age(folder), certified=CERTIFIED in names)
+        found = msgspec.structs.replace(found, age=_age(folder), certified=CERTIFIED in names, is_kept=KEEP in names)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -509,8 +520,9 @@ def _data_folders(files: Iterable[str], step: int) -> list[tuple[str, SaveId]]:
 def _listed(folder: ObjectPath, step: int, files: Mapping[str, FileInfo]) -> FoundSave:
     times = [info.modified for key, info in files.items() if key.startswith(f"{folder.name}/")]
     age = max(0.0, time.time() - max(times, default=time.time()))
-    save, certified = data_folder_save(folder.name, step), f"{folder.name}/{CERTIFIED}" in files
-    return FoundSave(kind=FoundKind.PUBLISHED, path=folder, save=save, step=step, age=age, certified=certified)
+    certified, is_kept = (f"{folder.name}/{marker}" in files for marker in (CERTIFIED, KEEP))
+    found = FoundSave(kind=FoundKind.PUBLISHED, path=folder, save=data_folder_save(folder.name, step), step=step)
+    return msgspec.structs.replace(found, age=age, certified=certified, is_kept=is_kept)
 
 
 def _inspect_data_folder(folder: ObjectPath, step: int, files: Mapping[str, FileInfo]) -> FoundSave:
@@ -627,6 +639,7 @@ def reports_of(founds: Iterable[FoundSave]) -> tuple[SaveReport, ...]:
             why=each.why,
             function=each.function,
             set_aside=each.set_aside,
+            is_kept=each.is_kept,
         )
         if each.usable:
             good = SaveEvent.WRITTEN if each.kind is FoundKind.SHARD else SaveEvent.PUBLISHED

@@ -22,6 +22,9 @@ from ..storage.location import Location, location_of, storage
 from ..storage.objects import ObjectPath
 
 IN_HOME = ".perdure-training.json"
+MOVED = "MOVED"
+"""The file with the directory in which a training has continued after `perdure set save=...`."""
+_LINK_PREFIX = "save="
 _ON_NODE = re.compile(r"\.perdure-training-[0-9a-f]{8}\.json")
 
 
@@ -69,6 +72,30 @@ def write_training(path: Location, record: TrainingRecord, *, had_checkpoint: bo
     if content != stored and record.replaces(stored.training if stored else None):
         storage(path).write(encode_readable(content))
         storage(path.parent).sync()
+
+
+def mark_moved(former: Location, home: str) -> None:
+    """Note in the directory `former` that its training has continued in `home`. Raises OSError."""
+    if read_moved(former) == home:
+        return
+    try:
+        storage(former / MOVED).write(os.fsencode(home) + b"\n")
+    except OSError:
+        if not isinstance(former, Path):
+            raise
+        # A full disk often has room for a symbolic link. The prefix keeps other programs from following it.
+        os.symlink(f"{_LINK_PREFIX}{home}", former / MOVED)
+
+
+def read_moved(home: Location) -> str:
+    """Return the directory in which the training of `home` has continued, or an empty string. Raises OSError."""
+    marker = home / MOVED
+    if isinstance(marker, Path) and marker.is_symlink():
+        return os.readlink(marker).removeprefix(_LINK_PREFIX)
+    try:
+        return os.fsdecode(marker.read_bytes()).strip()
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        return ""
 
 
 def trainings_on_node(directory: Path) -> list[TrainingFile]:

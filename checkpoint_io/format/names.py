@@ -6,6 +6,7 @@
         iter_0000100.bad-<epoch>-<round>/             replaced, because it was bad or from an earlier job
         iter_0000100.kept-<epoch>-<round>/            committed, and set aside for that of another resilient function
         latest_checkpointed_iteration.txt
+        MOVED                                         see `directory/training_file.py`
         .perdure-key-<user>                           see `directory_key`
         .perdure-training.json                        see `directory/training_file.py`
     <non_persistent_local_ckpt_dir>/<node>/           local tier of one node

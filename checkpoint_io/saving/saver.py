@@ -152,7 +152,9 @@ class Saver:
         if self.context is not None:
             self.context.compare(number, None)
             self._buffers.pin(self.context, self._settings.save_timeout)
-            if self.context.must_save(number):
+            must_save = self.context.must_save(number)
+            self.context.reach(number)
+            if must_save:
                 return True
         self._schedule.reach(number)
         return bool(self._schedule.tiers(number))
@@ -160,6 +162,8 @@ class Saver:
     def postpone(self, step: SupportsIndex) -> None:
         """See `perdure.Checkpointer.postpone`."""
         self._schedule.postpone(_number(step))
+        if self.context is not None:
+            self.context.postpone(_number(step))
 
     def prepare(self, state: Mapping[str, Any]) -> None:
         """See `perdure.Checkpointer.prepare`."""
@@ -191,12 +195,13 @@ class Saver:
             raise RuntimeError(
                 f"save works only in process {self._pid}: a forked child, such as a DataLoader worker, is not a rank"
             )
-        context, settings = self._current_context(), self._settings
-        number = _number(step)
+        context, number = self._current_context(), _number(step)
         self._check_step(number, context)
+        context.reach(number)
+        settings = self._settings_of(number)
         due = self._schedule.tiers(number)
         only_local = settings.local is not None and into is None and due == [Tier.LOCAL]
-        is_last = last or context.is_last(number)
+        is_needed = last or context.is_last(number) or context.is_requested(number)
         if into is None and (stop_step := context.stands_for(number)) != number:
             known = self._savings.get(SaveId(stop_step, context.epoch, context.round))
             return known and known[0]
@@ -206,12 +211,12 @@ class Saver:
                 return deferred
         context.copy_deferred()
         is_spill = only_local and context.spills(number)
-        only_local = only_local and not (is_last or is_spill)  # the next job may not have this node
+        only_local = only_local and not (is_needed or is_spill)  # the next job may not have this node
         given = ((Tier.LOCAL, settings.local), (Tier.DURABLE, None if only_local else into or settings.save))
         folders = {tier: folder for tier, folder in given if folder is not None}
         home = home or settings.save or settings.local
         is_regular = settings.save_interval is None or bool(due)
-        periodic = is_regular and into is None and settings.on_busy == "skip" and not is_last
+        periodic = is_regular and into is None and settings.on_busy == "skip" and not is_needed
         save = SaveId(number, context.epoch, context.round)
         may_overlap = periodic and settings.async_save and self._schedule.is_dispensable(number)
         asked = _SaveRequest(save, context, began, folders, home, last, periodic, may_overlap, is_spill)
@@ -220,6 +225,12 @@ class Saver:
             saving = self._save(asked, state)
         self._schedule.held(monotonic() - began)
         return saving
+
+    def _settings_of(self, step: int) -> CheckpointSettings:
+        """Return the settings with the durable directory of `step`, which may be saved after `save` has changed."""
+        directory = self._current_context().directory_of(step)
+        is_current = directory in (None, self._settings.save)
+        return self._settings if is_current else msgspec.structs.replace(self._settings, save=directory)
 
     def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
         """Stage a standby checkpoint if that pays. For perdure's own loops, on all ranks after `due` and `save`."""
@@ -397,7 +408,7 @@ class Saver:
     def _make_way(self, asked: _SaveRequest) -> bool:
         """Let a checkpoint replace queued ones. Return whether this checkpoint waits for a staging buffer."""
         context, staging = asked.context, self._buffers.staging
-        if asked.last or context.is_last(asked.save.step):
+        if asked.last or context.is_last(asked.save.step) or context.is_requested(asked.save.step):
             with context.atomic():
                 self._writer.supersede()
             return True
@@ -577,6 +588,11 @@ class Saver:
             for tier in Tier if saving.save not in carried else ():
                 saving.settle(tier, "its round is over")
 
+    def configure(self, settings: CheckpointSettings, *, in_round: bool) -> None:
+        """Adopt other settings; see `CheckpointSettings.can_change_to`. Unless `in_round`, `begin` must follow."""
+        self._settings = settings
+        self._schedule.configure(settings, self.context if in_round else None)
+
     def with_staging(self, offer: RescueOffer) -> RescueOffer:
         """Add to `offer` whether its step can be staged. For perdure's own use."""
         staging = self._buffers.staging
@@ -604,7 +620,8 @@ class Saver:
         self._end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
         save = SaveId(order.step, failed.epoch, failed.round)
         transfer = Transfer(began, failed.world_size, order.limit_s, order.total_s)
-        writer = RescueWriter(save, failed, self._settings, writers, transfer, self._send_report, nodes or {})
+        settings = self._settings_of(order.step)
+        writer = RescueWriter(save, failed, settings, writers, transfer, self._send_report, nodes or {})
         begun = self._savings[save][0] if save in self._savings else None
 
         def track(tiers: Sequence[Tier]) -> None:

@@ -13,30 +13,50 @@ class Schedule:
     """The schedule of one process. `settled` is thread-safe; the other methods are for the training thread."""
 
     def __init__(self, settings: CheckpointSettings, note: Callable[[str, str], None]) -> None:
-        self._settings = settings
+        self._settings, self._note = settings, note
         self._cadences: dict[Tier, Cadence] = {}
         """For each tier with an automatic interval."""
-        if settings.non_persistent_save_interval == "auto":
-            self._cadences[Tier.LOCAL] = LocalCadence(note)
-        if isinstance(settings.save_interval, str):
-            self._cadences[Tier.DURABLE] = Cadence(note, continuous=settings.save_interval == "continuous")
+        for tier in Tier:
+            self._add_cadence(tier)
         self._due_steps: dict[Tier, DueSteps] = {}
         """Replaced in each round."""
+        self._former: list[DueSteps] = []
+        """Those of the intervals that were changed last. Slower ranks may still need their announcements."""
         self._postponed: dict[int, list[Tier]] = {}
         self._measured: set[tuple[SaveId, Tier]] = set()
 
-    def begin(self, context: RoundContext) -> None:
+    def _add_cadence(self, tier: Tier) -> None:
+        if isinstance(every := _interval(self._settings, tier), str):
+            is_local, continuous = tier is Tier.LOCAL, every == "continuous"
+            self._cadences[tier] = LocalCadence(self._note) if is_local else Cadence(self._note, continuous=continuous)
+
+    def _agree_on(self, tier: Tier, context: RoundContext) -> DueSteps:
         patience_s, save_s = 2 * self._settings.patience, self._settings.save_timeout
+        return DueSteps(context, self._cadences[tier], patience_s=patience_s, save_s=save_s)
+
+    def begin(self, context: RoundContext) -> None:
         self._postponed, self._measured = {}, set()
-        self._due_steps = {
-            tier: DueSteps(context, cadence, patience_s=patience_s, save_s=save_s)
-            for tier, cadence in self._cadences.items()
-        }
+        self._due_steps = {tier: self._agree_on(tier, context) for tier in self._cadences}
+
+    def configure(self, settings: CheckpointSettings, context: RoundContext | None) -> None:
+        """Adopt other settings. context: the running round, whose ranks change an interval at the same step."""
+        before, self._settings = self._settings, settings
+        if not (changed := [tier for tier in Tier if _interval(before, tier) != _interval(settings, tier)]):
+            return
+        for each in self._former:
+            each.end()
+        self._former = [self._due_steps.pop(tier) for tier in changed if tier in self._due_steps]
+        self._measured = {each for each in self._measured.copy() if each[1] not in changed}
+        for tier in changed:
+            self._cadences.pop(tier, None)
+            self._add_cadence(tier)
+            if tier in self._cadences and context is not None:
+                self._due_steps[tier] = self._agree_on(tier, context)
 
     def end(self) -> bool:
         """Stop the threads that use the round's store. Return False if one is stuck."""
-        due_steps, self._due_steps = self._due_steps, {}
-        return not [each for each in due_steps.values() if not each.end()]
+        due_steps, self._due_steps, self._former = [*self._due_steps.values(), *self._former], {}, []
+        return not [each for each in due_steps if not each.end()]
 
     def reach(self, step: int) -> None:
         """Advance the automatic intervals to `step`; see `DueSteps.due`."""
@@ -81,3 +101,7 @@ class Schedule:
         if (save, tier) in self._measured and (due_steps := self._due_steps.get(tier)) is not None:
             self._measured.discard((save, tier))
             due_steps.settled(save, written=written)
+
+
+def _interval(settings: CheckpointSettings, tier: Tier) -> int | str | None:
+    return settings.non_persistent_save_interval if tier is Tier.LOCAL else settings.save_interval

@@ -27,8 +27,8 @@ class RoundContext:
     pause: wraps a wait of at most the given seconds, which must not count as a hang.
     cancelled: checkpoints that cannot complete because another rank skipped them. Another thread adds to the set.
     called: receives the step of every call of `save`, even one that is skipped.
-    must_save: whether the job stops after a step, which must then be saved. May wait for the ranks to agree.
-    is_last: like `must_save`, but answers from current knowledge without waiting.
+    must_save: whether the job stops after a step or an operator has asked for it. May wait for the ranks to agree.
+    is_last: whether the job stops after a step, from current knowledge and without waiting.
     is_tentative: whether the ranks are stopping for a planned restart that a failed checkpoint calls off.
     must_repeat: whether all ranks write a checkpoint again, because their first attempt is not stored. Waits at most
         the given seconds for the controller.
@@ -69,3 +69,11 @@ class RoundContext:
     """Returns the stop step for a step that runs only to reach `should_stop`, and so must not be saved."""
     is_tentative: Callable[[], bool] = lambda: False
     must_repeat: Callable[[SaveId, float], bool] = lambda save, limit_s: False
+    reach: Callable[[int], None] = lambda step: None
+    """Applies the settings that an operator has changed from a step on. May wait for the ranks to agree on that."""
+    is_requested: Callable[[int], bool] = lambda step: False
+    """Whether an operator has asked for a checkpoint of a step, which then is neither skipped nor only local."""
+    postpone: Callable[[int], None] = lambda step: None
+    """Moves such a request from a step to the next."""
+    directory_of: Callable[[int], str | None] = lambda step: None
+    """Returns the `save` that applies to a step, because an operator may change it; None if it is not known."""

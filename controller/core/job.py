@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 
+from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.reports.observation import ResumeEvidence, StallPositions, StallReport, TrainingSpan
 from .agents import directives, intake, links
 from .phases import (
@@ -39,6 +40,7 @@ from .policies import (
     hangs,
     learned_limits,
     node_replacement,
+    operator_settings,
     output_timeout,
     preview,
     process_replacement,
@@ -50,7 +52,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import carried, framework, missed_saves, repeating, rescue, shard_replication, training
+from .saves import carried, framework, missed_saves, moving, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
     AllocationEnds,
@@ -109,6 +111,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StallPositions: stalls.on_positions,
     TrainingSpan: starting_over.on_span,
     ResumeEvidence: starting_over.on_evidence,
+    NcclTimeout: operator_settings.on_nccl_timeout,
     Tick: links.tick,
 }
 """The function that records each type of event in the state."""
@@ -202,6 +205,8 @@ class Job:
                 or (_OVERWRITE in job.timers and starting_over.decide(job))
                 or (job.settings.replication and shard_replication.order_missing_replicas(job))
                 or (job.round.checkpoints.repeating and repeating.decide(job))
+                or (job.saves.moves.home and moving.confirm(job))
+                or (job.operator.pending and operator_requests.advance(job))
                 or (job.stop.advancing and stop_deadline.adapt(job))
                 or (job.stop.planned and calling_off.decide(job))
                 or ((job.stop.request or job.stop.planned) and stopping.agree(job))

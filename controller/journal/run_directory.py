@@ -21,6 +21,7 @@ import msgspec
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.directory_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
+from ...protocol.host.text import shell_word
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import HISTORY_VERSION, NewerFormat, decode_versioned, encode_readable
 from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
@@ -107,10 +108,9 @@ class RunDirectory:
         return opened[0]
 
     @property
-    def short(self) -> str:
-        """The run directory's path: relative to the working directory if it is below that, and otherwise absolute."""
-        here = Path.cwd()
-        return str(self.path.relative_to(here) if self.path.is_relative_to(here) else self.path)
+    def quoted(self) -> str:
+        """The absolute path as a shell word, for a command that the user pastes in any working directory."""
+        return shell_word(str(self.path.absolute()))
 
     def write_file(self, path: Path, content: bytes) -> None:
         """Atomically write a file in this directory. Only for a controller that is starting."""

@@ -17,12 +17,12 @@ from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
-from ... import Round
+from ... import Round, current_round
+from ...protocol.frameworks import FIRST_TRAINING
 from ..pytorch.small_files import read_file, remove_file, write_file
 from .iterations import iterations_of
 
 FORMAT = 1
-NAME = "first-training.json"
 _STAMP = re.compile(r"\d[\d_:.T-]{7,}|[0-9a-f]{8,}")
 """A time or a random name, which may give a script another output directory in each round."""
 
@@ -72,7 +72,7 @@ class FirstTraining:
         Raises:
             ValueError: If nothing shows whether `call` is another training.
         """
-        path = f"{round.settings.save or os.environ.get('PERDURE_RUN_DIR', '.')}/{NAME}"
+        path = _path_of(round)
         with suppress(OSError) if self._path else nullcontext():  # a restart must work during an outage of the storage
             stored = json.loads(read_file(path) or "{}")
             if stored.get("format", FORMAT) != FORMAT:
@@ -105,6 +105,8 @@ class FirstTraining:
         if len(self._calls) != number:
             return
         self._calls.append(call)
+        if (round := current_round()) is not None:
+            self._path = _path_of(round)  # an operator may have changed `save`
         if self._writes:
             with suppress(OSError):  # the job's own saves report that the storage fails
                 stored = {"format": FORMAT, "calls": self._calls, "resumed": self._has_resumed}
@@ -113,6 +115,10 @@ class FirstTraining:
     def end_script(self) -> None:
         if len(self._calls) == 1 and not self._calls[0].loops and self._writes:
             remove_file(self._path)
+
+
+def _path_of(round: Round) -> str:
+    return f"{round.settings.save or os.environ.get('PERDURE_RUN_DIR', '.')}/{FIRST_TRAINING}"
 
 
 def _doubt(first: Call, call: Call, *, resumes: bool) -> str:

@@ -134,7 +134,8 @@ class NativeCheckpoints:
     Attributes:
         chosen: The committed checkpoint that this round resumes from.
         listed: The checkpoints in the stored record.
-        kept: How many of the newest checkpoints are kept even if only perdure has asked for them. None keeps all.
+        kept: Without `most_recent_k`, how many of the newest checkpoints are kept even if only perdure has asked for
+            them. None keeps all.
         paused_in: This attempt's ID if an early end may be only a pause, as at a time limit. Later attempts continue.
         is_requested: Whether perdure, and not the script, has asked for the checkpoint that is being written.
     """
@@ -146,7 +147,7 @@ class NativeCheckpoints:
         self.chosen: Committed | None = None
         self.listed: list[Committed] = []
         self.paused_in: int | None = round.attempt_id
-        self.kept = round.settings.most_recent_k
+        self.kept: int | None = None
         self.is_requested = False
         self._initial: str | None = None
         self._step, self._step_at = 0, time.monotonic()
@@ -280,7 +281,7 @@ class NativeCheckpoints:
         self._step, self._step_at, self._is_owed, self.is_requested = step, now, not is_whole, False
 
     def _add(self, record: Record, new: Committed, began: float, nbytes: int) -> None:
-        before, surplus = record.checkpoints, record.add(new, self.kept)
+        before, surplus = record.checkpoints, record.add(new, self._round.settings.most_recent_k or self.kept)
         if is_newest := newest(record.checkpoints) == new:
             record.link(new)
         if not self._write(record):  # the next commit lists it, and nothing is deleted until then

@@ -14,6 +14,7 @@ then replaces a shorter `soft_timeout`.
 
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import lru_cache, partial
 
 from ... import Round
 
@@ -23,31 +24,36 @@ LONGEST_S = 1e8
 """The length of a pause whose timeout is off."""
 
 
+@lru_cache(2)
 def _timeouts(text: str) -> dict[str, float]:
     pairs = (pair.partition("=") for pair in text.split(","))
     return {name: LONGEST_S if limit == "off" else min(float(limit), LONGEST_S) for name, _, limit in pairs}
+
+
+def _timeout_s(round: Round, *names: str) -> float:
+    """Return the timeout of the first of the sections `names` that has one. An operator may change it at any time."""
+    timeouts = _timeouts(round.settings.rank_section_timeouts)
+    return next(timeouts[name] for name in names if name in timeouts)
 
 
 class TrainingPhases:
     """Keeps the rank in one phase at a time."""
 
     def __init__(self, round: Round) -> None:
-        settings = round.settings
-        timeouts, defaults = (_timeouts(each.rank_section_timeouts) for each in (settings, type(settings)()))
-        uses_section = timeouts["step"] != defaults["step"] or settings.calc_ft_timeouts
-        evaluation_s = timeouts.get("eval", timeouts.get("evaluation", timeouts["setup"]))
         self._round = round
-        self._step: Phase = (lambda: round.section("step")) if uses_section else nullcontext
-        self._evaluation: Phase = lambda: round.pause(max=evaluation_s)
+        self._default_step_s = _timeouts(type(round.settings)().rank_section_timeouts)["step"]
+        self._evaluation: Phase = lambda: round.pause(max=_timeout_s(round, "eval", "evaluation", "setup"))
         self._saving: Phase = lambda: round.section("checkpointing")
-        self._long_work: Phase = lambda: round.pause(max=timeouts["setup"])
+        self._long_work: Phase = lambda: round.pause(max=_timeout_s(round, "setup"))
         self._phase: Phase = nullcontext
         self._entered = ExitStack()
         self.before_long_work: Callable[[], None] = lambda: None
         """Called before each evaluation and save."""
 
     def begin_step(self) -> None:
-        self._enter(self._step)
+        round = self._round
+        uses_section = _timeout_s(round, "step") != self._default_step_s or round.settings.calc_ft_timeouts
+        self._enter(partial(round.section, "step") if uses_section else nullcontext)
 
     def end_step(self) -> None:
         self._enter(nullcontext)

@@ -81,12 +81,15 @@ class FrameworkRound:
         self.framework_saved = False
         self.step = self._stored_step = 0
         self._framework, self._call, self._initial = framework, call, initial
-        self.has_interval = bool(settings.save_interval or settings.non_persistent_save_interval)
         self.has_trained = False
         self._is_checked = self.resumes
         """Whether the state is known to be savable."""
         self._rescues, self._updates = rescue, MarkedUpdates(round)
         self.patches.callback(self._updates.abandon)
+
+    @property
+    def has_interval(self) -> bool:
+        return bool(self.round.settings.save_interval or self.round.settings.non_persistent_save_interval)
 
     @property
     def resumes(self) -> bool:
@@ -217,13 +220,13 @@ class FrameworkRound:
         round.ping(step)
         if self.saves and not self._is_checked:
             self._check(source)
-        stops = round.must_save(step)
+        is_needed = round.must_save(step)
         if self.saves:
-            if stops or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
+            if is_needed or self.framework_saved or (self.has_interval and round.checkpointer.due(step)):
                 self._save(source)
-            if not stops and round.settings.non_persistent_save_interval == "auto":
+            if not is_needed and round.settings.non_persistent_save_interval == "auto":
                 cast("Any", round.checkpointer).stand_by(step, source.state)
-        elif stops or self.framework_saved or self.native.is_due(step):
+        elif is_needed or self.framework_saved or self.native.is_due(step):
             self._save_natively(source)
         if round.should_stop(step):  # a planned restart is called off if its checkpoint fails
             raise SystemExit(0)

@@ -1,19 +1,29 @@
-"""The requests that `perdure stop`, `drain`, `reload` and `grow` send to a running job."""
+"""The requests that commands such as `perdure stop` and `perdure set` send to a running job."""
 
 from enum import Enum
 
 import msgspec
+
+from ..config.knobs import Value
 
 
 class Action(str, Enum):
     STOP = "stop"
     """All ranks save a checkpoint of the same step, and the job ends."""
     DRAIN = "drain"
-    """Save a checkpoint, stop the processes of a node or rank, and start a new round without them."""
+    """Save a checkpoint, stop the processes of nodes or ranks, and start a new round without them."""
+    CHECKPOINT = "checkpoint"
+    """All ranks save a checkpoint of the same step, and keep training."""
+    SET = "set"
+    """Change settings, also for later attempts."""
+    ROLLBACK = "rollback"
+    """Abandon the steps after a checkpoint, and start a new round from it."""
     RELOAD = "reload"
     """Save a checkpoint and start a new round with a new process for every rank."""
     GROW = "grow"
     """Save a checkpoint and start a new round that includes the ranks that joined during this one."""
+    STACKS = "stacks"
+    """Report the stacks of all processes, without disturbing them."""
 
 
 class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults=True):
@@ -21,9 +31,13 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
 
     name: A unique ID, so that a resent request is not applied twice.
     who: The requesting user, for the log.
-    target: For DRAIN, a node name or a rank number.
+    target: For DRAIN, a node name, a rank number, or a Slurm host list of them.
     code: For STOP, the job's exit code.
     waits: The requester waits for the outcome of the planned restart.
+    keeps: For CHECKPOINT, exempt the checkpoint from retention.
+    values: For SET, the parsed settings. `rank_section_timeouts` has only the sections that change.
+    step: For ROLLBACK, the checkpoint's step.
+    all_threads: For STACKS, whether to include the threads other than the main one.
     """
 
     name: str
@@ -32,3 +46,7 @@ class OperatorRequest(msgspec.Struct, frozen=True, tag="operator", omit_defaults
     target: str = ""
     code: int = 0
     waits: bool = False
+    keeps: bool = False
+    values: dict[str, Value] = {}
+    step: int = -1
+    all_threads: bool = False

@@ -240,13 +240,13 @@ class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
 
 
 class RollbackEvent(LogEvent, tag="rollback", frozen=True, kw_only=True):
-    """The job rolls back to `ckpt_step`, or does not because an earlier job has done so.
+    """The job rolls back for `perdure rollback` or `ckpt_step`, or does not because an earlier job has done so.
 
     Action: To roll back to the same step again, change `rollback_id`.
     """
 
     step: int
-    """The value of `ckpt_step`."""
+    """The step of the checkpoint."""
 
 
 class TrainingEvent(LogEvent, tag="training", frozen=True):

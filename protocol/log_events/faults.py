@@ -55,6 +55,10 @@ class StandsEvent(LogEvent, tag="stands", frozen=True):
     """
 
 
+class StacksEvent(LogEvent, tag="stacks", frozen=True):
+    """Who ran `perdure stacks`, how many groups of equal stacks it found, and which ranks gave no stack."""
+
+
 class ObservedEvent(LogEvent, tag="observed", frozen=True):
     """A timeout expired, but no action was taken because `observe_only` is set.
 

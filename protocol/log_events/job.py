@@ -111,6 +111,15 @@ class PlannedEvent(LogEvent, tag="planned", frozen=True):
     """
 
 
+class OperatorEvent(LogEvent, tag="operator", frozen=True, kw_only=True):
+    """An operator's `perdure checkpoint`, `set` or `rollback` has succeeded, or with a warning has failed."""
+
+    command: str
+    """The name of the command."""
+    user: str
+    """The user who ran it."""
+
+
 class CalledOffEvent(LogEvent, tag="called_off", frozen=True):
     """A planned restart is called off, because its checkpoint cannot be stored or the new code does not compile.
 

@@ -8,6 +8,7 @@ import msgspec
 
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
+from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
 from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..names import NO_ROUND
@@ -16,6 +17,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
 from ..reports.rescue import CanRescue, RescueOffer, RescueOrder
+from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
 from .log_line import LogLine
 
@@ -219,6 +221,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
+    first_round: See `Directive.first_round`.
     """
 
     round: int
@@ -243,6 +246,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_world_size: int = 1
     overrides: dict[str, str] = {}
     store_secret: str = ""
+    first_round: int = 0
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):
@@ -337,10 +341,13 @@ FromRank = (
     | Passed
     | Parked
     | AwaitsSave
+    | StepAnswer
+    | NcclTimeout
     | CheckedStep
     | ModelHash
     | HashedParameters
     | Located
+    | DumpedStacks
     | Leaving
     | Recovering
     | Exiting
@@ -367,7 +374,9 @@ ToRank = (
     | StopAt
     | TrainOn
     | SaveVerdict
+    | RankOrders
     | Locate
+    | DumpStacks
     | RequestParameterHashes
     | CancelSaves
     | SpillSaves

@@ -30,6 +30,7 @@ from ..config.knobs import Value
 from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
+from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
 from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
 from ..faults import Fault
 from ..host.process_id import ProcessId
@@ -40,6 +41,7 @@ from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
 from ..reports.round_progress import RanksStopped, RoundProgress
+from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.step_times import StepTimes
 from ..settings import Settings
 from ..training import TrainingScan
@@ -125,6 +127,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     can_rescue: The trainer marks its updates in `round`; see `CanRescue`.
     rescue: What the rank can save after the fault that ended `round`, until it reaches the restart barrier.
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
+    answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     """
 
     slot: Slot
@@ -157,6 +160,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     awaits_stop: int = -1
     awaits_repeat: int = -1
     before_restore: bool = False
+    answer: StepAnswer | None = None
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -421,13 +425,17 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     warm_up_is_set: bool = False
     """The user has set `section_warmup_timeout`, so it also extends an out-of-section timeout that the user has set."""
     from_script: dict[str, Value] = {}
-    """The settings that the training script has changed. They replace those in `Welcome`."""
+    """The settings that the training script or an operator has changed. They replace those in `Welcome`."""
     tentative: bool = False
     """The hold may be called off, so a rank that has saved the stop step waits before it leaves the function."""
     needed_bytes: int = 0
     """The expected size of the checkpoint of a tentative stop; 0 if unknown."""
     called_off: int = 0
     """How many holds of `round` have been called off."""
+    orders: RankOrders | None = None
+    """What operators have asked of the ranks; None if they have asked for nothing."""
+    first_round: int = 0
+    """The first round that has `epoch`. Only `perdure rollback` changes the epoch within an attempt."""
     save_verdict: tuple[int, bool] | None = None
     """The step and the answer of the latest `SaveVerdict` of `round`."""
     rescue: RescueOrder | None = None
@@ -482,7 +490,13 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
 
 class InProgress(msgspec.Struct, frozen=True, tag="in_progress"):
-    """An operator's request is accepted. Its outcome follows as `Acknowledge` or `Refused`."""
+    """An operator's request is accepted. Its outcome follows as `Acknowledge`, `Done` or `Refused`."""
+
+
+class Done(msgspec.Struct, frozen=True, tag="done"):
+    """An operator's request was carried out. `text` is the outcome, for the operator."""
+
+    text: str
 
 
 class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
@@ -507,6 +521,7 @@ Delivered = (
     | RestartRequest
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | NcclTimeout
     | Observation
 )
 """The messages that an agent resends until they are acknowledged."""
@@ -583,6 +598,7 @@ FromAgent = (
     | RanksStopped
     | ModelHash
     | HashedParameters
+    | AgentStacks
     | RelayOpen
     | Relayed
     | ChaosPlan
@@ -595,8 +611,10 @@ FromController = (
     | Directive
     | InjectFault
     | RequestParameterHashes
+    | RequestStacks
     | Refused
     | InProgress
+    | Done
     | Unknown
     | Acknowledge
     | BeRelay

@@ -64,7 +64,7 @@ def test_a_bad_command_line_is_a_usage_error(words: list[str], capsys: pytest.Ca
         ("inspect --jsno run", "unknown option --jsno; did you mean --json?"),
         ("checkpoints list --sav x", "unknown option --sav; did you mean --save?"),
         ("--nproc 4 run -- python t.py", "--nproc must come after the command: write `perdure run --nproc ...`"),
-        ("checkpoints verify ckpt", "unexpected argument ckpt; see --help"),
+        ("checkpoints verify save ckpt", "unexpected argument ckpt; see --help"),
         ("inspekt run", "unknown command inspekt; did you mean inspect?"),
         ("train.py", "unknown command train.py: write `perdure run -- python train.py`"),
         ("xyzzy", f"unknown command xyzzy; choose from {', '.join(COMMANDS)}"),

@@ -49,6 +49,7 @@ from ...protocol.messages.controller_agent import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ...protocol.reports.round_progress import RanksStopped, RoundProgress
+from ...protocol.reports.stacks import AgentStacks, RequestStacks
 from ...protocol.run_files.endpoint import Endpoint
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
@@ -101,6 +102,8 @@ class Handlers:
     """Called with a warning to log."""
     superseded: Callable[[str], None] = lambda reason: None
     """Called with the reason if the controller runs a new attempt, which this agent can join only as a new agent."""
+    stacks: Callable[[RequestStacks], None] = lambda request: None
+    """Called with a request for the stacks of the agent's processes."""
 
 
 class ControllerLink:
@@ -212,6 +215,7 @@ class ControllerLink:
         message: Heartbeat
         | ModelHash
         | HashedParameters
+        | AgentStacks
         | Relayed
         | RelayOpen
         | LogLine
@@ -445,6 +449,8 @@ class ControllerLink:
             self._on.harm(message)
         elif isinstance(message, RequestParameterHashes):
             self._on.ask(message)
+        elif isinstance(message, RequestStacks):
+            self._on.stacks(message)
         elif isinstance(message, BeRelay | UseRelay | Forward) and self._relaying is not None:
             self._relaying.handle(message, self.address)
         if envelope.seq:

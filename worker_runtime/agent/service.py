@@ -72,6 +72,7 @@ from .processes.guarding import keep_guard
 from .processes.reaper import become_subreaper, reaper
 from .progress_reports import ProgressReporter
 from .script_watch import ScriptWatch
+from .stack_snapshots import StackSnapshots
 from .supervisor import RankSupervisor
 
 DELIVERY_S = 2.0
@@ -123,6 +124,7 @@ class Agent:
             ended=lambda code, reason: self._do(machine.abandoned(code, reason, time.monotonic())),
             warn=lambda text: self._context.warn(text),  # the context does not exist yet
             superseded=self._superseded,
+            stacks=lambda request: self._stacks.answer(request),
         )
         self._given: GivenAddress | None = None
         if options.address:
@@ -142,6 +144,7 @@ class Agent:
         self._heartbeats = HeartbeatReader(self._context, self._ranks.processes)
         self._progress = ProgressReporter(self._context, self._ranks.processes)
         self._script = ScriptWatch(self._context, self._ranks.processes)
+        self._stacks: StackSnapshots = StackSnapshots(self._context, self._ranks.processes)
         self._controllers = ControllerHost(self._context)
         self._depot = DaemonLink(
             self._ranks.environment.base,
@@ -313,7 +316,8 @@ class Agent:
     def _directed(self, incarnation: int, directive: Directive) -> None:
         if directive.from_script and (welcome := self._welcome) is not None and incarnation == welcome.incarnation:
             settings = msgspec.structs.replace(welcome.settings, **directive.from_script)
-            self._ranks.environment.is_scripts_save = bool(directive.from_script.get("save"))
+            is_operators = directive.orders is not None and "save" in directive.orders.values
+            self._ranks.environment.is_scripts_save = bool(directive.from_script.get("save")) and not is_operators
             if settings != welcome.settings:
                 self._adopt_settings(msgspec.structs.replace(welcome, settings=settings))
         self._controllers.job_ended |= directive.phase is Phase.END

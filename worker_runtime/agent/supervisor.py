@@ -10,6 +10,7 @@ import trio
 
 from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
+from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.control.script_requests import (
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
@@ -37,6 +38,7 @@ from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import OBSERVED, ResumeEvidence
 from ...protocol.reports.position import Position
+from ...protocol.reports.stacks import DumpedStacks
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -329,6 +331,8 @@ class RankSupervisor:
         match message:
             case Located():
                 process.question.set_answer(message)
+            case DumpedStacks():
+                process.set_stacks(message)
             case Imported():
                 self.forks.on_imports_reported(process.slot, message)
             case Importing():
@@ -342,6 +346,7 @@ class RankSupervisor:
                 | FrameworkCheckpoint()
                 | OwnCheckpointsDeclared()
                 | ResumeEvidence()
+                | NcclTimeout()
             ):
                 self._deliver(message)
             case Unwinding():

@@ -27,6 +27,7 @@ import msgspec
 
 from ...protocol.checkpoints import SaveId
 from ...protocol.control.chaos import STEP_FAULTS, PlannedFault
+from ...protocol.control.rank_orders import RankOrders
 from ...protocol.exit_codes import ExitCode
 from ...protocol.faults import DETAIL_LIMIT
 from ...protocol.host.text import clean, clip
@@ -53,6 +54,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.names import RESERVE
 from ...protocol.reports.model_hash import HashedParameters, RequestParameterHashes
 from ...protocol.reports.rescue import RescueOrder
+from ...protocol.reports.stacks import DumpStacks
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
 from ..shared.beat_page import W_AUTO, W_RUNTIME_RAN, W_STACKS_FILE
@@ -62,6 +64,7 @@ from ..shared.stderr import print_line
 from .blocked import BlockedWatch
 from .chaos import inject_fault
 from .interrupt import FunctionCall, Interrupter
+from .stack_dump import dump_stacks
 from .supervision import Supervision
 
 IDLE_STAMP_S = 0.25
@@ -106,6 +109,7 @@ class AgentLink(Generic[RunT]):
         self.orders: queue.SimpleQueue[RunT | Enter | Interrupt | Finish] = queue.SimpleQueue()
         """For the main thread: a round to run, an assignment as hot spare, or the end of a round or of the job."""
         self.interrupter = Interrupter(self.wake, self.note)
+        self.on_orders: Callable[[RankOrders], None] = lambda orders: None
         self.on_spill: Callable[[SpillSaves], None] = lambda order: None
         self.on_drop: Callable[[tuple[SaveId, ...]], None] = lambda saves: None
         """Called with checkpoints that can no longer be completed."""
@@ -280,10 +284,15 @@ class AgentLink(Generic[RunT]):
             self.on_stop(order)
         elif isinstance(order, Locate):
             self._start_locate(order.question)
+        elif isinstance(order, DumpStacks):
+            with contextlib.suppress(OSError):  # unlike `send`, never wait for the agent
+                self._socket.send(self._encoder.encode(dump_stacks()))
         elif isinstance(order, RequestParameterHashes):
             self.send(self.on_question(order))
         elif isinstance(order, CancelSaves):
             self.on_drop(order.saves)
+        elif isinstance(order, RankOrders):
+            self.on_orders(order)
         elif isinstance(order, SpillSaves):
             self.on_spill(order)
         elif isinstance(order, InjectInRank):

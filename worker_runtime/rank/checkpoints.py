@@ -17,11 +17,13 @@ from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import NO_FAULTS, Resume, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
+from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
 from ..shared.beat_page import STEP_MAX
 from . import restart_checks
 from .agreed_stop import AgreedStop
 from .interrupt import AllLeave
+from .step_orders import StepOrders
 
 if TYPE_CHECKING:
     from ...checkpoint_io.api.checkpointer import Checkpointer
@@ -92,6 +94,9 @@ class Checkpoints:
         self._called = called
         self._enter: Enter | None = None
         self._stop = AgreedStop()
+        self._orders: StepOrders | None = None
+        self._job_settings: Settings | None = None
+        """The job's settings from which `_settings` was derived."""
         self._compare: Compare = lambda step, state: None
         self.defer: Callable[[SaveId, Any, Any], Any] = lambda save, state, copy: None
         self.restored: Callable[[Mapping[str, Any]], None] = lambda state: None
@@ -109,13 +114,23 @@ class Checkpoints:
         self._close_lock = threading.Lock()
         """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
 
-    def begin(self, enter: Enter, round: CheckpointRound, stop: AgreedStop, compare: Compare | None = None) -> None:
+    def begin(
+        self,
+        enter: Enter,
+        round: CheckpointRound,
+        stop: AgreedStop,
+        compare: Compare | None = None,
+        orders: StepOrders | None = None,
+    ) -> None:
         """Start a round. Unfinished saves of earlier rounds are dropped."""
         self._enter, self._stop, self._saved_step = enter, stop, -1
         self._round, self._compare = round, compare or self._compare
+        self._orders, self._job_settings = orders, enter.settings
         settings = CheckpointSettings.of(enter.settings, enter.node, enter.keys)
-        if settings != self._settings:
+        if settings != self._settings and not (settings and self._settings and self._settings.can_change_to(settings)):
             self.close()  # a new controller may have different settings
+        elif settings is not None and self._checkpointer is not None:
+            self._checkpointer.configure(settings, in_round=False)
         self._settings = settings
         self._cancelled = set()  # no cancellation for this round can arrive before `Entered` is sent
         if self._checkpointer is not None:
@@ -173,6 +188,7 @@ class Checkpoints:
         every = settings.non_persistent_save_interval
         tiers = due_tiers(step, 1 if every == "auto" else every, settings.save_interval)
         only_local = settings.local is not None and settings.save is not None and tiers == [Tier.LOCAL]
+        only_local = only_local and not (self._orders is not None and self._orders.is_requested(step))
         return not only_local and not any(save.step == step for save in tuple(self._cancelled))
 
     @property
@@ -196,6 +212,21 @@ class Checkpoints:
             return restart_checks.check_restart(None, 0, limit_s)
         directory = settings.save or settings.local
         return restart_checks.check_restart(directory, needed_bytes, min(limit_s, settings.save_timeout / 2))
+
+    def _follow_settings(self) -> None:
+        """Adopt the settings that an operator has changed during this round."""
+        enter, orders = self._enter, self._orders
+        if enter is None or orders is None or orders.settings is self._job_settings:
+            return
+        self._job_settings = orders.settings
+        self._settings = CheckpointSettings.of(self._job_settings, enter.node, enter.keys)
+        if self._settings is not None and self._checkpointer is not None:
+            self._checkpointer.configure(self._settings, in_round=True)
+
+    def _reach(self, round: CheckpointRound, step: int) -> None:
+        if self._orders is not None:
+            self._orders.reach(step, round.pause)
+            self._follow_settings()
 
     def _must_repeat(self, save: SaveId, limit_s: float) -> bool:
         repeats = self._stop.must_repeat is not None and self._stop.must_repeat(save.step, limit_s)
@@ -246,6 +277,7 @@ class Checkpoints:
         """Wait up to `save_timeout` until all checkpoints are durable. Call this after all ranks have returned, because
         the timeout for the last rank's return is shorter."""
         if self._checkpointer is not None:
+            self._follow_settings()
             self._checkpointer.finish()
 
     def store_resumed(self, pinged: int) -> None:
@@ -284,7 +316,9 @@ class Checkpoints:
         from ...checkpoint_io.state.round_context import RoundContext
 
         self._bound_round = round
-        enter, last = self._enter, _LastStep(round, self._stop)
+        enter, orders = self._enter, self._orders
+        is_requested: Callable[[int], bool] = orders.is_requested if orders else lambda step: False
+        last = _LastStep(round, self._stop, is_requested)
         checkpointer.begin(
             RoundContext(
                 rank=round.rank,
@@ -308,6 +342,10 @@ class Checkpoints:
                 waited=self._waited,
                 must_save=last.must_save,
                 is_last=last.is_known,
+                reach=lambda step: self._reach(round, step),
+                is_requested=is_requested,
+                postpone=orders.postpone if orders else lambda step: None,
+                directory_of=orders.directory_of if orders else lambda step: None,
                 spills=lambda step: self._spills.round == round.index and step in self._spills.steps,
                 is_tentative=lambda: self._stop.tentative and self._stop.step is not None,
                 must_repeat=self._must_repeat,
@@ -319,21 +357,25 @@ class Checkpoints:
 class _LastStep:
     """Makes the checkpointer save the step after which all ranks stop."""
 
-    def __init__(self, round: CheckpointRound, stop: AgreedStop) -> None:
-        self._round, self._stop = round, stop
+    def __init__(self, round: CheckpointRound, stop: AgreedStop, is_requested: Callable[[int], bool]) -> None:
+        self._round, self._stop, self._is_requested = round, stop, is_requested
         self._saved_after = STEP_MAX
         self._called_off = 0
 
     def must_save(self, step: int) -> bool:
-        """Return whether `step` is the last step. Raises AllLeave at the following step, to end a training function
-        that never calls `should_stop`."""
+        """Return whether `step` is the last step, or an operator has asked for it.
+
+        Raises AllLeave at the step after the last one, to end a training function that never calls `should_stop`.
+        """
         if not self._round.must_save(step):
             return False
+        if self._is_requested(step) and not self.is_known(step):
+            return True
         if self._called_off != self._stop.called_off:
             self._called_off, self._saved_after = self._stop.called_off, STEP_MAX
         if step > self._saved_after:
             if not self._round.should_stop(step):
-                return False
+                return self._is_requested(step)
             raise AllLeave(f"all ranks leave after step {self._saved_after}")
         self._saved_after = step
         return True

@@ -295,6 +295,10 @@ class FunctionCall:
         """Wait until the ranks have agreed on the last step, the stop is called off, or an interrupt is requested."""
         while self.stop.held and self.stop.step is None and self.wanted is None:
             self.stop.sleep()
+        self.raise_if_interrupted()
+
+    def raise_if_interrupted(self) -> None:
+        """After a wait in `AgreedStop.sleep`, raise the requested interrupt unless it has to be deferred."""
         self.stop.wake()  # another thread may wait, too
         in_main = threading.get_ident() == threading.main_thread().ident
         wanted = self.wanted is not None and in_main and self.inside and not self.depth and not self.is_shielded

@@ -230,7 +230,7 @@ class Rescuing:
         """Whether the rest of this step may fail each time, so that the job would end without its work."""
         enter, restarts = self._enter, self._enter.settings.num_in_job_restarts
         resumed = enter.resume.save if enter.resume is not None else None
-        first = resumed.round + 1 if resumed is not None and resumed.epoch == enter.epoch else 0
+        first = resumed.round + 1 if resumed is not None and resumed.epoch == enter.epoch else enter.first_round
         fruitless = enter.round - first - sum(each >= first for each in self._services.undeferred_rounds)
         limit = FRUITLESS_ROUNDS if restarts is None else min(FRUITLESS_ROUNDS, max(restarts - 1, 1))
         return fruitless >= limit and self._services.checkpoints.saved_step < 0

@@ -21,14 +21,18 @@ from ...protocol.settings import Settings
 from ..shared.beat_page import (
     PAGE_BYTES,
     STEP_MAX,
+    W_IRREGULAR,
     W_PAUSE_MAX,
     W_PAUSE_UNTIL,
+    W_PAUSED,
     W_PING,
     W_RESUMED,
+    W_STALLED,
     W_STEP,
     W_STRIDE,
     note_early_ping,
 )
+from ..shared.stall_meter import StallMeter
 from ..shared.stderr import print_line
 from ..shared.step_times import SPENT, SPENT_THEN
 from .checkpoints import Checkpoints, round_over_error
@@ -37,6 +41,7 @@ from .rescuing import Rescuing, Update
 from .results import Results
 from .sections import Section, unknown_section
 from .sections import UnknownSection as UnknownSection
+from .step_orders import StepOrders
 from .steps import IMPLEMENTATION, FunctionScope, Steps
 
 if TYPE_CHECKING:
@@ -95,8 +100,6 @@ class Round:
         local_world_size: The number of ranks on this node.
         resume: The checkpoint that the controller chose for all ranks to resume from, or None if there is none.
             `resume.step` is its step.
-        settings: The job's settings, with one attribute for each key of `perdure.toml`. Without `perdure run`, they
-            have their default values.
         supervised: Whether the process was started by `perdure run`.
 
     Example:
@@ -113,11 +116,13 @@ class Round:
         "_checkpoints",
         "_call",
         "_note",
+        "_orders",
         "_rescuing",
         "_results",
         "_scope",
         "_sections",
         "_stop",
+        "_stalls",
         "_thread",
         "_words",
         "index",
@@ -125,7 +130,6 @@ class Round:
         "local_world_size",
         "rank",
         "resume",
-        "settings",
         "supervised",
         "world_size",
     )
@@ -146,9 +150,10 @@ class Round:
         settings: Settings | None = None,
         note: Callable[[str, str], None] = lambda level, text: print_line(text),
         rescuing: Rescuing | None = None,
+        orders: StepOrders | None = None,
     ) -> None:
         """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
-        self.settings = settings or Settings()
+        self._orders = orders or StepOrders(call, settings or Settings())
         self.supervised = settings is not None
         self._note = note
         self.index = call.index
@@ -167,6 +172,26 @@ class Round:
         self._stop = stop = call.stop
         self._scope = FunctionScope(lambda: stop.left or stop.signalled)
         self._thread = get_ident()
+        self._stalls = StallMeter()
+
+    @property
+    def settings(self) -> Settings:
+        """The job's settings, with one attribute for each key of `perdure.toml`.
+
+        Without `perdure run`, they have their default values. `perdure set` may change some during the round. `save`
+        and the intervals then change in `checkpointer.due` or `must_save`, at the same step on all ranks.
+
+        Example:
+            ```python
+            if round.settings.save is None:
+                round.log("this job saves nothing", "warning")
+            ```
+        """
+        return self._orders.settings
+
+    @settings.setter
+    def settings(self, settings: Settings) -> None:
+        self._orders.settings = settings
 
     @property
     def over(self) -> bool:
@@ -289,6 +314,11 @@ class Round:
             note_early_ping(words, now)
         words[W_PING] = now
         words[SPENT_THEN] = words[SPENT]
+        if now >= self._stalls.due:
+            totals = self._stalls.measure(words, now)
+            words = self._words  # private memory, if the round has ended meanwhile
+            words[W_STALLED], words[W_IRREGULAR] = totals
+            words[SPENT_THEN] = words[SPENT]
         if is_early and get_ident() == self._thread:
             self._checkpoints.check_optimizers()
 
@@ -381,7 +411,8 @@ class Round:
         """
         if not 0 < max < 1e9:
             raise ValueError(f"round.pause(max={max!r}) takes a positive number of seconds")
-        until = monotonic_ns() + int(max * 1e9)
+        began = monotonic_ns()
+        until = began + int(max * 1e9)
         words = self._words
         before = words[W_PAUSE_UNTIL], words[W_PAUSE_MAX]
         words[W_PAUSE_UNTIL], words[W_PAUSE_MAX] = until, int(max * 1e9)
@@ -389,7 +420,9 @@ class Round:
             yield
         finally:
             words = self._words  # private memory, if the round has ended meanwhile
-            words[W_RESUMED] = monotonic_ns()  # first, so that the agent never counts the pause as idle time
+            now = words[W_RESUMED] = monotonic_ns()  # first, so that the agent never counts the pause as idle time
+            if not before[1]:  # the outermost pause
+                words[W_PAUSED] += now - (words[W_PING] if words[W_PING] > began else began)
             words[W_PAUSE_UNTIL], words[W_PAUSE_MAX] = before
 
     @property
@@ -573,7 +606,7 @@ class Round:
         return True
 
     def must_save(self, step: SupportsIndex) -> bool:
-        """Return whether the job intends to stop after `step`, so that the step has to be saved.
+        """Return whether `step` has to be saved: the job intends to stop after it, or `perdure checkpoint` has asked.
 
         This is for loops with their own schedule of checkpoints; `checkpointer.due` includes it. Call `should_stop`
         after the save, because a planned restart is called off if its checkpoint fails.
@@ -599,7 +632,8 @@ class Round:
         number = _number(step, "must_save(step)")
         stops = not self._stop.passes(number) and self._is_last(number)
         self._stop.uncount()
-        return stops and not self._stop.is_further_step(number)
+        self._orders.reach(number, self.pause, asks_due=True)
+        return (stops and not self._stop.is_further_step(number)) or self._orders.is_requested(number)
 
     def resumed_after(self, step: int) -> None:
         """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.

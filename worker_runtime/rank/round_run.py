@@ -26,6 +26,7 @@ from ...checkpoint_io.drop_in_reports import await_drop_ins
 from ...checkpoint_io.restore.read_watch import RESUME_WATCH
 from ...protocol.checkpoints import SaveReports
 from ...protocol.config.knobs import limits_of
+from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.agent_rank import (
@@ -59,6 +60,7 @@ from ..collectives.waits import Waits
 from ..rehearsal import PLAN_VARIABLE
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
+from ..shared.environment_rules import nccl_monitor_timeout_s
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink
@@ -72,6 +74,7 @@ from .process_hooks import registered_resets, set_current_round
 from .rescuing import RescueServices, Rescuing
 from .results import Results
 from .round import Round, end_round
+from .step_orders import StepOrders
 from .stop_orders import StopOrders
 from .stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
 from .supervision import Supervision
@@ -107,10 +110,11 @@ class RankRuntime:
         self.leaks = leaks.RoundLeaks()
         watchers[leaks.MODULES] = self.leaks.watch
         self._local_rank = int(supervised.slot.rpartition("/")[2])
+        self._nccl_limit_s = inf
         self._compatibility, self.graphs = Compatibility(self.link.warn_once), CapturedGraphs()
         makers = {**self.waits.makers, **self.graphs.makers, leaks.OPTIMIZER: self.leaks.tracking}
         makers[ENGINE_MODULE, "DeepSpeedEngine.__init__"] = deepspeed_state.tracking
-        self.torch = TorchHooks(watchers, self.page.note_group, makers, self.page.note_stage, self._compatibility)
+        self.torch = TorchHooks(watchers, self._note_nccl_group, makers, self.page.note_stage, self._compatibility)
         self.checkpoints = Checkpoints(
             lambda report: self.link.send(SaveReports((report,))),
             self.link.note,
@@ -155,6 +159,13 @@ class RankRuntime:
         fault = self.faults.unhealthy(text, str(error.__cause__ or ""), round, self.page.words[W_STEP])
         return msgspec.structs.replace(fault, error=kind)
 
+    def _note_nccl_group(self, timeout_s: float) -> None:
+        self.page.note_group(timeout_s)
+        limit_s = min(timeout_s, nccl_monitor_timeout_s(os.environ))
+        if self._local_rank == 0 and limit_s < self._nccl_limit_s:
+            self._nccl_limit_s = limit_s
+            self.link.send(NcclTimeout(limit_s))
+
     def _on_stamp(self) -> None:
         self.stop_signal.watch()
         self._probe.probe()
@@ -171,7 +182,7 @@ class RankRuntime:
     def _new_round(self, enter: Enter) -> "RoundRun":
         run = RoundRun(enter, self)
         self._stop_orders = run.stop_orders
-        self.link.on_rescue = run.rescuing.obey
+        self.link.on_rescue, self.link.on_orders = run.rescuing.obey, run.orders.obey
         return run
 
 
@@ -198,6 +209,9 @@ class RoundRun:
             enter.round, self._abort, around.link.wake, lambda: around.page.words[W_STEP], last_step_of(enter)
         )
         self.stop_orders = StopOrders(self.call, around.page, around.stop_signal, around.checkpoints, around.link.send)
+        self.orders = StepOrders(
+            self.call, enter.settings, enter.rank, around.link.send, lambda: around.page.words[W_STEP]
+        )
         self.rescuing = Rescuing(enter, self.call, around.rescues, self._deadlines, self._end_in_function)
         self.stop_orders.prepare_to_park = self.rescuing.prepare_to_park
         around.link.blocked_watch = BlockedWatch(self.call, self._deadlines, around.page, enter.settings)
@@ -223,7 +237,7 @@ class RoundRun:
             self._around.checkpoints.copy_deferred = self.rescuing.copy_deferred
             self._around.checkpoints.restored = self.rescuing.note_restore
             self._around.checkpoints.stands_for = self.rescuing.stands_for
-            self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare)
+            self._around.checkpoints.begin(self.enter, round, self.call.stop, self.rescuing.compare, self.orders)
             self._around.results.begin(self.enter, self._around.link.send)
             self._around.link.send(Entered(call.index))
             entered = True
@@ -260,11 +274,11 @@ class RoundRun:
             self.exit = error
         self.rescuing.note_return()
         if stop.step is not None or stop.signalled:
-            limit_s = self.enter.settings.save_timeout
+            limit_s = round.settings.save_timeout
             with round.pause(max=limit_s):
                 self._around.checkpoints.finish()
             with round.pause(max=limit_s):
-                await_drop_ins(limit_s, is_total=self.enter.settings.save_is_total)
+                await_drop_ins(limit_s, is_total=round.settings.save_is_total)
         return value
 
     def _prepare(self, port: Port | None) -> None:
@@ -314,6 +328,7 @@ class RoundRun:
             settings=enter.settings,
             note=self._around.link.note,
             rescuing=self.rescuing,
+            orders=self.orders,
         )
 
     @property

@@ -40,17 +40,27 @@ class _Copy:
 
 
 class EarlyCopies:
-    """The early copies of one round. `hashes` reads the present state, and `warn` logs a warning."""
+    """The early copies of one round. `hashes` reads the present state, and `warn` logs a warning.
 
-    def __init__(self, enter: Enter, hashes: Callable[[], Hashes], warn: Callable[[str], None]) -> None:
-        self._enter, self._hashes, self._warn = enter, hashes, warn
+    See `RoundContext` for `directory_of`.
+    """
+
+    def __init__(
+        self,
+        enter: Enter,
+        hashes: Callable[[], Hashes],
+        warn: Callable[[str], None],
+        directory_of: Callable[[int], str | None],
+    ) -> None:
+        self._enter, self._hashes, self._warn, self._directory_of = enter, hashes, warn, directory_of
         self._copy: _Copy | None = None
         self._usual: dict[bool, set[str]] = {}
         """The entries that have changed each time, by `is_after_loop`."""
         self._resumed: list[Change] = []
-        self._own_file = self._file(enter.rank)
+        self._own_files = {enter.settings.save: self._file(enter.rank, None)}
+        """By directory, of which there are several if an operator changes `save`."""
         if (resume := enter.resume) is not None:
-            file = self._file(enter.rank % resume.world_size)
+            file = self._file(enter.rank % resume.world_size, resume.directory)
             try:
                 self._resumed = patiently(file.read, enter.settings.save_timeout).get(resume.save, [])
             except (OSError, ValueError) as error:
@@ -59,9 +69,9 @@ class EarlyCopies:
                     raise  # the storage may recover for the next round
                 self._refuse(f"{file.path} may list changes that it lacks, and is unusable: {error}", "Repair that")
 
-    def _file(self, rank: int) -> ChangesFile:
-        settings = self._enter.settings
-        return ChangesFile(str(settings.save or settings.non_persistent_local_ckpt_dir), self._enter.function, rank)
+    def _file(self, rank: int, directory: str | None) -> ChangesFile:
+        directory = directory or self._enter.settings.save or self._enter.settings.non_persistent_local_ckpt_dir
+        return ChangesFile(str(directory), self._enter.function, rank)
 
     # ---- in the run that saves ------------------------------------------------------------------------------------
 
@@ -130,14 +140,17 @@ class EarlyCopies:
         if not copy.is_stored or not (changes or copy.is_listed):
             return
         enter, copy.is_listed = self._enter, bool(changes)
+        directory = self._directory_of(copy.step) or enter.settings.save
+        file = self._own_files.setdefault(directory, self._file(enter.rank, directory))
         try:
-            self._own_file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
+            file.write(SaveId(copy.step, enter.epoch, enter.round), list(changes.values()))
         except (OSError, ValueError) as error:
-            self._warn(f"cannot list the changes that follow a save in {self._own_file.path}, retrying: {error}")
+            self._warn(f"cannot list the changes that follow a save in {file.path}, retrying: {error}")
 
     def _retry_listing(self) -> None:
-        with suppress(OSError, ValueError):  # `_list` has logged the failure
-            self._own_file.flush()
+        for file in self._own_files.values():
+            with suppress(OSError, ValueError):  # `_list` has logged the failure
+                file.flush()
 
     # ---- in the run that resumes ----------------------------------------------------------------------------------
 

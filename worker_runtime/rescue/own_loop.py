@@ -56,7 +56,7 @@ class OwnLoop:
     def __init__(self, enter: Enter, context: RoundContext, edge: CodeType, warn: Callable[[str], None]) -> None:
         """edge: the code that calls the training function."""
         self._context, self._edge, self._lead_s = context, edge, enter.settings.lead_s
-        self.copies = EarlyCopies(enter, self._hashes, warn)
+        self.copies = EarlyCopies(enter, self._hashes, warn, context.directory_of)
         self._restored: list[Mapping[str, Any]] = []
         self._updates: Updates | None = None
         self._state: State | None = None

@@ -163,14 +163,18 @@ def check_legacy(environ: Mapping[str, str], settings: Settings | None) -> list[
     return found if settings is None else [*found, *check_nccl_monitor(environ, settings)]
 
 
+def nccl_monitor_timeout_s(environ: Mapping[str, str]) -> float:
+    """Return the seconds after which torch's heartbeat monitor kills a hung process; OFF if it is disabled."""
+    if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS:
+        return OFF
+    text = environ.get(MONITOR_TIMEOUT, "")
+    return float(text) if re.fullmatch(r"[0-9]{1,9}", text) else NCCL_MONITOR_TIMEOUT
+
+
 def check_nccl_monitor(environ: Mapping[str, str], settings: Settings) -> list[Violation]:
     """Check that `hard_timeout` expires before torch's heartbeat monitor kills the process."""
     name = MONITOR_TIMEOUT
-    if environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in FALSE_WORDS or settings.hard_timeout == OFF:
-        return []
-    text = environ.get(name, f"{NCCL_MONITOR_TIMEOUT:g}")
-    seconds = int(text) if re.fullmatch(r"[0-9]{1,9}", text) else NCCL_MONITOR_TIMEOUT
-    if seconds > settings.hard_timeout:
+    if settings.hard_timeout == OFF or nccl_monitor_timeout_s(environ) > settings.hard_timeout:
         return []
     return [
         Violation(

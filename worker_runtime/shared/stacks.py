@@ -86,10 +86,10 @@ def main_thread_of(printed: str) -> MainFrame:
     frames: list[tuple[str, str, str]] = _FRAME.findall(printed[threads[-1] :])
     if not frames:
         return MainFrame()
-    file, line, function = next((each for each in frames if not _is_library(each[0])), frames[0])
+    file, line, function = next((each for each in frames if not is_library(each[0])), frames[0])
     return MainFrame(f"{file}:{line}", function)
 
 
-def _is_library(file: str) -> bool:
+def is_library(file: str) -> bool:
     """A virtual environment may also use the packages of another one, such as a container's torch."""
     return file.startswith(_LIBRARIES) or "/site-packages/" in file or "/dist-packages/" in file

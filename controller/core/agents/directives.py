@@ -18,6 +18,7 @@ from ....protocol.checkpoints import (
     Sweep,
     Tier,
 )
+from ....protocol.control.rank_orders import RankOrders
 from ....protocol.exit_codes import ExitCode
 from ....protocol.messages.controller_agent import Activity, Directive, Kill, Phase, SlotAssignment, Stage
 from ....protocol.names import NO_ROUND
@@ -90,6 +91,8 @@ def _shared(job: JobState) -> Directive:
     if phase is Phase.END and job.saves.carried:  # the writer processes would end with the agents
         phase = Phase.RELEASE if job.budget.first_round > round.index else Phase.ABORT
     depot = DaemonOrders(confirmed=job.saves.last_local is not None, training=_training_record(job))
+    if job.operator.search or job.saves.moves.left:
+        depot = msgspec.structs.replace(depot, search=job.operator.search, moved_from=job.saves.moves.left)
     common = Directive(
         NO_ROUND,
         phase,
@@ -130,6 +133,8 @@ def _shared(job: JobState) -> Directive:
         tentative=job.stop.tentative is not None,
         needed_bytes=job.stop.tentative.needed_bytes if job.stop.tentative is not None else 0,
         called_off=round.checkpoints.called_off,
+        orders=_rank_orders(job, round),
+        first_round=job.training.first_round,
         save_verdict=round.checkpoints.verdict,
         exits=phase is Phase.RELEASE and len(round.exited) == round.size,
         locate=phase is Phase.RUN and round.hang.to_locate is not None,
@@ -151,6 +156,12 @@ def _shared(job: JobState) -> Directive:
         spans=job.script.spans if phase is Phase.RUN else (),
         may_overwrite=round.restart.may_overwrite,
     )
+
+
+def _rank_orders(job: JobState, round: RoundState) -> RankOrders | None:
+    if not (job.operator.values or job.operator.questions):
+        return None
+    return RankOrders(round.index, job.operator.values, round.orders.question, round.orders.order)
 
 
 def _training_record(job: JobState) -> TrainingRecord | None:
@@ -190,17 +201,21 @@ def _with_slot_orders(directive: Directive, round: RoundState, agent: AgentRecor
 def _for_depot(job: JobState, agent: AgentRecord, shared: DaemonOrders) -> DaemonOrders:
     """Return the orders for the agent's checkpoint daemon, including the `shared` ones that all daemons get."""
     saves, name, node = job.saves, agent.name, agent.node
-    publish = tuple(each.order for each in saves.publications.values() if each.agent == name)
+    commits = (each.order for each in saves.publications.values() if each.agent == name)
+    publish = tuple(msgspec.structs.replace(each, directory=job.former_directory(each.save)) for each in commits)
     own_prunes = (save for save, whose in reversed(saves.durable_prunes.items()) if whose == name)
-    prune = [Prune(save, Tier.DURABLE) for save in islice(own_prunes, PRUNES_AT_ONCE)][::-1]
-    certify = tuple(Certify(save) for save, whose in saves.certifications.items() if whose == name)
+    prune = [Prune(save, Tier.DURABLE, job.former_directory(save)) for save in islice(own_prunes, PRUNES_AT_ONCE)][::-1]
+    certified = (save for save, whose in saves.certifications.items() if whose == name)
+    certify = tuple(Certify(save, job.former_directory(save)) for save in certified)
     replicate: tuple[Replicate, ...] = ()
     if (node in saves.local_prunes or node in saves.replicas) and job.depots.speaker(node) is agent:
         prune += [Prune(save, Tier.LOCAL) for save in list(saves.local_prunes.get(node, ()))[-PRUNES_AT_ONCE:]]
         replicate = tuple(saves.replicas.get(node, {}).values())
     sweep = _sweeps(job, agent) if job.phase in ENDING and not saves.carried else ()
     table = _tables(job).get(node)
-    return DaemonOrders(publish, tuple(prune), certify, replicate, sweep, shared.confirmed, table, shared.training)
+    return msgspec.structs.replace(
+        shared, publish=publish, prune=tuple(prune), certify=certify, replicate=replicate, sweep=sweep, table=table
+    )
 
 
 def _tables(job: JobState) -> dict[str, ShardTable]:

@@ -83,7 +83,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     record, budget = _updated(job, agent, state), job.budget
     if record is None:
         return
-    if state.step > budget.furthest_step and state.round >= budget.first_rounds[-1]:
+    if state.step > budget.furthest_step and state.round >= budget.counts_from:
         budget.furthest_step, budget.sound = state.step, True
     if record.ready_since is None and state.stage is _GATE:
         record.ready_since = job.now

@@ -67,8 +67,7 @@ def make_final(job: JobState) -> None:
 def answer_operators(job: JobState, error: str = "") -> None:
     """Send the outcome of the planned restart to the commands that wait for it."""
     for name in job.stop.operators:
-        job.operator_answers[name] = error
-        job.commands.append(Answer(name, error))
+        job.answer(Answer(name, error))
     job.stop.operators.clear()
 
 

@@ -5,7 +5,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
-from ..policies import chaos, hangs, script_requests, stalls, starting_over, stopping
+from ..policies import chaos, hangs, operator_settings, script_requests, stalls, starting_over, stopping
 from ..saves import fault_rate, progress, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
@@ -20,9 +20,11 @@ AGE_TICK_S = 10.0
 def on_opened(job: JobState, event: Opened) -> None:
     """Initialise the job, or after a failover restart its timers and wait for the agents to reconnect."""
     first = job.incarnation == 0
-    configuration.opened(job, *script_requests.with_script_settings(job, event.settings, event.sources), first=first)
+    settings, sources = operator_settings.with_changes(job, event)
+    configuration.opened(job, *script_requests.with_script_settings(job, settings, sources), first=first)
     job.incarnation = event.incarnation
     former, job.node = job.node, event.node
+    job.quoted_run_dir = event.quoted_run_dir
     job.expected = event.expected or job.expected
     job.timers.clear()
     job.links.clear()
@@ -51,6 +53,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.sent.clear()  # the previous controller's directives may not have arrived
     job.touch_all()
     _restart_timers(job)
+    job.operator.restart_waits(job.now)
     if former != job.node:
         links.expect_no_return(job, former)
     job.log(

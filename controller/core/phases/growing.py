@@ -42,7 +42,9 @@ def decide(job: JobState) -> bool:
     if round.is_plain or job.keeps_saves:
         refusal = reconfiguring.plan_growth(job, why)
     else:
-        refusal = "the job saves no checkpoints; set save, or run `perdure grow` if the trainer saves its own"
+        refusal = (
+            f"the job saves no checkpoints; set save, or run {job.recommended('grow')} if the trainer saves its own"
+        )
     if refusal:
         job.log(PlannedEvent(f"not {why}: {refusal}", level="warning"))
     return not refusal

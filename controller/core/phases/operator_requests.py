@@ -1,37 +1,85 @@
-"""Handles operator requests to a running job: `perdure stop`, `drain`, `reload` and `grow`."""
+"""Handles operators' requests to a running job.
 
+Requests are events, so a failover controller continues them from the journal, and answers when the command resends.
+"""
+
+from ....protocol.config.knobs import show
 from ....protocol.control.operator_request import Action, OperatorRequest
-from ....protocol.host.text import counted
+from ....protocol.host.host_lists import BadHostList, expand
+from ....protocol.host.text import counted, excerpt
 from ..policies import stopping
 from ..policies.placement import CannotPlace
 from ..state import wording
 from ..state.commands import Answer
 from ..state.events import OperatorAsked, StopAsked
 from ..state.job_state import JobState
-from ..state.phase import ENDING, IN_THE_FUNCTION
+from ..state.operator import PendingRequest
+from ..state.phase import ENDING, IN_THE_FUNCTION, Timer
 from ..state.roster import COMING, SlotRecord
-from . import reconfiguring
+from . import reconfiguring, requested_steps, rolling_back
 
 ANSWERS_KEPT = 1000
 """How many answers are kept for requests that arrive twice. A client repeats its request only for seconds."""
+PENDING_LIMIT = 64
 
 
 def on_request(job: JobState, event: OperatorAsked) -> None:
     """Execute each operator request once, and reply every time it arrives."""
-    request = event.request
-    if request.name not in job.operator_answers:
-        job.operator_answers[request.name] = refusal = _execute(job, request)
+    request, answers = event.request, job.operator.answers
+    if request.name in answers:
+        job.commands.append(answers[request.name])
+        return
+    if request.action in _LASTING:
+        _accept(job, request)
+    else:
+        refusal = _execute(job, request)
         if request.waits and not refusal and job.stop.planned and job.phase in IN_THE_FUNCTION:
             job.stop.operators.append(request.name)
-        if len(job.operator_answers) > ANSWERS_KEPT:
-            del job.operator_answers[next(iter(job.operator_answers))]
-    is_final = request.name not in job.stop.operators
-    job.commands.append(Answer(request.name, job.operator_answers[request.name], is_final))
+        job.answer(Answer(request.name, refusal, is_final=request.name not in job.stop.operators))
+    if len(answers) > ANSWERS_KEPT:
+        del answers[next(name for name, answer in answers.items() if answer.is_final)]
+
+
+def _title(request: OperatorRequest) -> str:
+    words = [request.target, str(request.step) if request.step >= 0 else "", "--keep" if request.keeps else ""]
+    words += (f"{name}={show(value).removesuffix(' s')}" for name, value in request.values.items())
+    given = excerpt(" ".join(filter(None, words)))
+    return f"perdure {request.action.value}{f' {given}' if given else ''} by {request.who}"
+
+
+def _accept(job: JobState, request: OperatorRequest) -> None:
+    """Queue a request whose outcome `advance` reports."""
+    pending = PendingRequest(request, _title(request))
+    pending.wait(job.now, job.settings.save_timeout)
+    job.operator.pending.append(pending)
+    job.answer(Answer(request.name, is_final=False))
+    if len(job.operator.pending) > PENDING_LIMIT:
+        job.conclude(pending, f"{PENDING_LIMIT} other requests are waiting; try again when they are done")
+
+
+def advance(job: JobState) -> bool:
+    """Carry the queued requests on, oldest first. Runs in every phase of the job."""
+    pending = job.operator.pending
+    for each in pending if Timer.ATTACH in job.timers else ():  # ranks cannot answer while their agents reconnect
+        each.until = max(each.until, job.timers[Timer.ATTACH] + requested_steps.ANSWER_S)
+    has_moved = any(_LASTING[each.request.action](job, each) for each in tuple(pending))
+    job.timers.pop(Timer.OPERATOR, None)
+    if pending:
+        job.timers[Timer.OPERATOR] = min(each.until for each in pending)
+    return has_moved
+
+
+_LASTING = {
+    Action.CHECKPOINT: requested_steps.advance,
+    Action.SET: requested_steps.advance,
+    Action.ROLLBACK: rolling_back.advance,
+}
+"""The requests that take time, each with the function that takes its next step."""
 
 
 def _execute(job: JobState, request: OperatorRequest) -> str:
     """Execute an operator's request. Return why it is refused, or an empty string."""
-    why = f"perdure {request.action.value}{f' {request.target}' if request.target else ''} by {request.who}"
+    why = _title(request)
     match request.action:
         case Action.STOP:
             if job.phase in ENDING:
@@ -46,25 +94,36 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
             return reconfiguring.plan_restart(job, why, renews=True)
         case Action.GROW:
             return _grow(job, why)
+        case _:
+            return ""  # `controller/stack_requests.py` collects the stacks, outside the journal
 
 
 def _drain(job: JobState, target: str, why: str) -> str:
-    out = [record for record in _slots_of_target(job, target) if not record.agent.lost]
-    if not out:
+    """Drain all nodes and ranks of the host list `target` in one planned restart, or none of them.
+
+    A list may include nodes that are lost or drained already, as that of a rack does. An unknown name is refused,
+    because the operator may switch off the node that was meant.
+    """
+    by_node: dict[str, list[SlotRecord]] = {}
+    for record in job.roster.slots():
+        by_node.setdefault(record.agent.node, []).append(record)
+    try:
+        names = [target] if target in by_node else expand(target)
+    except BadHostList as error:
+        return str(error)
+    slots = {name: by_node.get(name) or _slots_of_rank(job, name) for name in names}
+    out = [record for records in slots.values() for record in records if not record.agent.lost]
+    if unknown := [name for name in names if not slots[name]] or ([] if out else names):
         nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
         ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
-        return f"there is no node or rank {target}; the job has {wording.listing(nodes)}{ranks}"
+        return f"there is no node or rank {wording.listing(unknown)}; the job has {wording.listing(nodes)}{ranks}"
     if all(record.dismissed for record in out):
-        return f"{target} is already drained"
+        return f"{excerpt(target)} is already drained"
     return reconfiguring.plan_restart(job, why, out, dismisses=True)
 
 
-def _slots_of_target(job: JobState, target: str) -> list[SlotRecord]:
-    """Return the slots of the node `target`, or the slot of the rank `target`."""
-    of_node = [record for record in job.roster.slots() if record.agent.node == target]
-    if of_node or not target.isdecimal():
-        return of_node
-    record = job.round.seats.get(int(target))
+def _slots_of_rank(job: JobState, name: str) -> list[SlotRecord]:
+    record = job.round.seats.get(int(name)) if name.isdecimal() else None
     return [] if record is None else [record]
 
 

@@ -1,5 +1,7 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
+from msgspec.structs import replace
+
 from ....protocol.exit_codes import ExitCode
 from ....protocol.faults import DEVICE_FAULT, Fault, FaultKind
 from ....protocol.host.text import counted
@@ -70,6 +72,8 @@ def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bo
             return True
         quarantine.lift(job, "no checkpoint could be read, so the storage may be the cause")
         return job.end(error.code, f"{error}{_last_cause(job)}")
+    if plan is not None and (directory := job.former_directory(plan.resume.save)):
+        plan.resume = replace(plan.resume, directory=directory)
     if plan is None and index == 0 and job.keeps_saves and not framework_resumes(job):
         job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
     _warn_of_higher_step(job, plan, index)
@@ -132,7 +136,8 @@ def _warn_of_higher_step(job: JobState, plan: ResumePlan | None, index: int) -> 
     last = max((record.step for record in good), default=-1)
     if last > plan.resume.step:
         text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
-        fix = f"ckpt_step={last} resumes from the older job's checkpoint; `perdure checkpoints prune` deletes it"
+        prune = job.recommended(f"checkpoints prune --step {last} --yes")
+        fix = f"ckpt_step={last} resumes from the older job's checkpoint; after this job, {prune} deletes it"
         job.log(OlderBranchEvent(f"{text}; {fix}", level="warning"))
 
 

@@ -36,9 +36,9 @@ def plan_restart(
     renews: replace all processes before the next round.
     """
     out = _with_nodes(job, out)
-    if job.round.is_plain and not _is_over(job):
+    if job.round.is_plain and not why_over(job):
         return "the script calls no resilient function, so its ranks cannot restart without losing work"
-    if refusal := _refusal(job) or _size_refusal(job, out):
+    if refusal := why_no_round(job) or _size_refusal(job, out):
         return refusal
     if tentative := calling_off.make_tentative(job):
         tentative.drained += [record for record in out if dismisses and not record.dismissed]
@@ -61,7 +61,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     out = _with_nodes(job, out)
     has_ranks = any(record.rank is not None for record in out)
     may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
-    if refusal := (_refusal(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
+    if refusal := (why_no_round(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
         return refusal
     _dismiss(job, out, why)
     if has_ranks:
@@ -72,7 +72,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
 
 def plan_growth(job: JobState, why: str) -> str:
     """Plan a restart with more ranks, also of an unmodified script. Return an empty string, or why it is refused."""
-    if not (refusal := _refusal(job)):
+    if not (refusal := why_no_round(job)):
         calling_off.make_tentative(job)
         _begin(job, why)
     return refusal
@@ -102,18 +102,18 @@ def _begin(job: JobState, why: str) -> None:
         job.touch_all()
 
 
-def _is_over(job: JobState) -> str:
+def why_over(job: JobState) -> str:
     """Return why the job's training is over, or an empty string."""
     if job.phase in ENDING or job.stop.request is not None:
         return "the job is already ending"
     return "the training function is complete" if job.phase is JobPhase.RELEASED else ""
 
 
-def _refusal(job: JobState) -> str:
+def why_no_round(job: JobState) -> str:
     """Return why the job cannot have another round, or an empty string."""
     limit = job.settings.max_iterations
     is_last = limit is not None and job.round.index + 1 >= limit
-    return _is_over(job) or (f"round {job.round.index} is the last one (max_iterations={limit})" if is_last else "")
+    return why_over(job) or (f"round {job.round.index} is the last one (max_iterations={limit})" if is_last else "")
 
 
 def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
@@ -152,20 +152,25 @@ def end_round(job: JobState) -> bool:
                 shard_replication.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error"
             )
         )
-    round.times.quiesced = job.now
-    for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
-        job.timers.pop(timer, None)
-    for record in round.seats.values():
-        record.rank = None  # a later death of the process is not a fault of this round
     text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step > 0 else "")
     job.log(LeftEvent(text, step=stop.step))
     if loss := _describe_loss(job):
         job.log(PlannedEvent(f"{stop.planned}: {loss}", level="error"))
     calling_off.answer_operators(job, loss)
+    leave_round(job)
+    return True
+
+
+def leave_round(job: JobState) -> None:
+    """End the round without a fault. Ranks that are still training are interrupted."""
+    job.round.times.quiesced = job.now
+    for timer in (Timer.GRACE, Timer.ENTRY, Timer.COMPLETION, Timer.LOCATE):
+        job.timers.pop(timer, None)
+    for record in job.round.seats.values():
+        record.rank = None  # a later death of the process is not a fault of this round
     stragglers.conclude(job)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)
-    return True
 
 
 def _describe_loss(job: JobState) -> str:

@@ -52,7 +52,7 @@ def _warn_of_restored_mismatch(job: JobState, step: int, dispute: ReplicaMismatc
     than = f" as {wording.ranks(dispute.peers)}" if dispute.peers else ""
     plan = job.round.resumes_from
     saved = f"the checkpoint of step {plan.resume.step}" if plan is not None else "their initial state"
-    fix = "Find a certified checkpoint with `perdure checkpoints`, and resume from it with ckpt_step"
+    fix = f"Find a certified checkpoint with {job.recommended('checkpoints')}, and resume from it with ckpt_step"
     job.log(
         ReplicasEvent(
             f"{who}{than}: the mismatch is in {saved}. {fix}", level="warning", step=step, ranks=dispute.ranks

@@ -3,8 +3,8 @@
 Rules for settings:
 1. The launcher wins. A setting from perdure.toml, the environment or the command line keeps its value, and one line
    reports a different value in the script. A script's value that conflicts with the launcher's is dropped likewise.
-2. Every other value takes effect, or ends the job with an error that names the launcher's option. Timeouts that nobody
-   has set rise with it, as they do at the launch.
+2. Every other value takes effect, or ends the job with an error that names the launcher's option. Timeouts that are
+   not set rise with it, as they do at the launch.
 3. A rank sends its settings before it first reports that it is ready, so they precede the first round. The latest
    settings replace earlier ones, because a reloaded script or a second training function may have others.
 4. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.

@@ -63,7 +63,7 @@ def choose(job: JobState, seats: Mapping[int, SlotRecord], *, first: bool) -> Re
         steps = {r.step for r in job.saves.records.values() if r.durable_is_good or r.local_is_good(reachable)}
         available = f"complete: {_steps(steps)}" if steps else "no other step has one either"
         if len(steps) >= RESUME_CANDIDATES:
-            available += "; `perdure checkpoints` lists older ones too"
+            available += f"; {job.recommended('checkpoints')} lists older ones too"
         raise NoCheckpoint(ExitCode.FAILED, f"no complete checkpoint of step {wanted} (ckpt_step); {available}")
     allowed = [record for record in allowed if not record.is_rescue]  # without rescues, the job would start over too
     spent = [record for record in allowed if record.spent]
@@ -75,8 +75,8 @@ def choose(job: JobState, seats: Mapping[int, SlotRecord], *, first: bool) -> Re
         raise NoCheckpoint(
             ExitCode.CHECKPOINTS_SPENT,
             f"every reachable checkpoint is damaged, or quarantined because resuming from it failed: {which}; "
-            "none was deleted. Examine them with `perdure checkpoints`, or start over with another `save` directory"
-            f"{own if job.script.has_optional_save else ''}",
+            f"none was deleted. Examine them with {job.recommended('checkpoints')}, "
+            f"or start over with another `save` directory{own if job.script.has_optional_save else ''}",
         )
     if refusal := partial.refusal(job, allowed) or _lost_branch(job):
         raise NoCheckpoint(ExitCode.CHECKPOINTS_SPENT, refusal)

@@ -68,6 +68,8 @@ def stocked(job: JobState, event: InventoryReceived) -> None:
         job.roster.found(agent, event.address, durable=event.durable, last=event.last)
         take(job, agent, event.reports, stock=True)
         job.touch(agent)
+        if event.last and job.operator.values.get("most_recent_k"):  # the scan lists the old checkpoints only now
+            retention.drop_superseded(job, Tier.DURABLE)
 
 
 def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, stock: bool) -> None:
@@ -393,7 +395,18 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
         _log_if_last_of_function(job, record, replaced)
     over = replaced.save if replaced is not None else None
     quarantined = replaced is not None and not replaced.durable_is_good
-    orders.publish(job, CommitOrder(record.save, record.world_size, record.digest, over, quarantined), agent)
+    _mark_if_asked_to_keep(job, record)
+    order = CommitOrder(record.save, record.world_size, record.digest, over, quarantined, record.is_kept)
+    orders.publish(job, order, agent)
+
+
+def _mark_if_asked_to_keep(job: JobState, record: CheckpointRecord) -> None:
+    """Exempt the first checkpoint from retention that fulfils a `perdure checkpoint --keep`."""
+    for pending in job.operator.pending:
+        first, save = pending.begins, record.save
+        is_open = pending.request.keeps and pending.kept is None and first is not None
+        if is_open and first and (save.epoch, save.round) == (first.epoch, first.round) and save.step >= first.step:
+            pending.kept, record.is_kept = save, True
 
 
 def _resumed_if_set_aside(job: JobState, record: CheckpointRecord) -> CheckpointRecord | None:
@@ -431,7 +444,8 @@ def _drop_duplicate(job: JobState, record: CheckpointRecord, kept: CheckpointRec
 
 def _of_step(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
     """Return the other checkpoints of the same step, from other rounds or jobs, that compete for its final name."""
-    others = job.saves.of_step(record.step)
+    directory = job.former_directory(record.save)
+    others = (other for other in job.saves.of_step(record.step) if job.former_directory(other.save) == directory)
     return [other for other in others if other is not record and not (other.set_aside or record.set_aside)]
 
 
@@ -441,7 +455,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, stock: 
         orders.prune_durable(job, report.save)
         return
     record = _record_of(job, report)
-    record.set_aside = record.set_aside or report.set_aside
+    record.set_aside, record.is_kept = record.set_aside or report.set_aside, record.is_kept or report.is_kept
     others = _of_step(job, record)
     if any(other.published and other.age > record.age for other in others):
         return  # a stale report: a newer checkpoint has taken the name since

@@ -28,7 +28,7 @@ def storing_tier(job: JobState) -> Tier:
     return Tier.LOCAL if job.settings.save is None else Tier.DURABLE
 
 
-def _of(job: JobState, save: SaveId) -> SaveOutcomes:
+def of(job: JobState, save: SaveId) -> SaveOutcomes:
     """Return the outcomes that `save` belongs to. Those of an earlier job's checkpoint are not kept."""
     function = job.function_of(save)
     if function < 0:
@@ -38,29 +38,29 @@ def _of(job: JobState, save: SaveId) -> SaveOutcomes:
 
 def current(job: JobState) -> SaveOutcomes:
     """Return the outcomes of the resilient function that the latest round has run."""
-    return _of(job, SaveId(0, job.epoch, job.round.index))
+    return of(job, SaveId(0, job.epoch, job.round.index))
 
 
 def note_begun(job: JobState, save: SaveId, *, last: bool = False) -> None:
-    outcomes = _of(job, save)
+    outcomes = of(job, save)
     outcomes.begun = max(outcomes.begun, (save.round, save.step))
     if last:
         outcomes.required = max(outcomes.required, (save.round, save.step))
 
 
 def note_stored(job: JobState, save: SaveId) -> None:
-    outcomes = _of(job, save)
+    outcomes = of(job, save)
     outcomes.stored = max(outcomes.stored, (save.round, save.step))
 
 
 def note_failed(job: JobState, save: SaveId, why: str) -> None:
-    outcomes = _of(job, save)
+    outcomes = of(job, save)
     if (save.round, save.step) > outcomes.failed:
         outcomes.failed, outcomes.why = (save.round, save.step), why
 
 
 def note_shard_failed(job: JobState, report: SaveReport) -> None:
-    save, outcomes = report.save, _of(job, report.save)
+    save, outcomes = report.save, of(job, report.save)
     if report.why.startswith(_BUSY):
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
     elif not (job.round.faults.findings and report.why.startswith(_WRITER_GONE)):
@@ -83,7 +83,7 @@ def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveRe
 
 def note_repeated(job: JobState, save: SaveId) -> None:
     """Forget how the first attempt at `save` has ended, because the ranks write it again."""
-    outcomes, key = _of(job, save), (save.round, save.step)
+    outcomes, key = of(job, save), (save.round, save.step)
     outcomes.skipped = NO_SAVE
     if outcomes.failed == key:
         outcomes.failed = NO_SAVE

@@ -63,6 +63,7 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
     needed = resume_candidates((record.save for record in good), youngest=job.epoch, step=job.settings.ckpt_step)
     needed |= resume_candidates((each.save for each in good if not job.training.abandons(each)), youngest=job.epoch)
     needed |= _needed_for_mismatch(job, good)
+    needed |= {each.save for each in good for pending in job.operator.pending if each.step == pending.request.step}
     return [
         record
         for record in records

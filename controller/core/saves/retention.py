@@ -9,7 +9,8 @@ resubmitted job runs through all of them.
 On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) takes the place of the second newest.
 There are thus more than two only while replication is in progress.
 
-A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to these, until there is a newer one.
+A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to these, until there is a newer one. Those of
+`perdure checkpoint --keep`, and those in a directory that the job has left (`moving.py`), are kept for good.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier
@@ -57,7 +58,8 @@ def drop_unfinished(job: JobState) -> None:
 
 def is_over(job: JobState, save: SaveId) -> bool:
     """Whether the checkpoint `save` belongs to an earlier round of this job."""
-    return save.epoch == job.epoch and save.round < job.round.index
+    is_before_rollback = 0 < job.training.first_epoch <= save.epoch < job.epoch
+    return is_before_rollback or (save.epoch == job.epoch and save.round < job.round.index)
 
 
 def pruned(job: JobState, report: SaveReport) -> None:
@@ -96,6 +98,7 @@ def drop_superseded(job: JobState, tier: Tier) -> None:
 def _durable_surplus(job: JobState) -> list[CheckpointRecord]:
     """Return the superseded checkpoints on the durable tier."""
     present = [record for record in job.saves.records.values() if record.durable.in_use and not record.durable.dropped]
+    present = [each for each in present if not (each.published and (each.is_kept or job.former_directory(each.save)))]
     functions = {record.function for record in present}
     return [record for function in functions for record in _surplus_of(job, present, function)]
 

@@ -28,8 +28,8 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
             record = take_effect(record)
     job.training.rollbacks = record.rollbacks
     job.training.is_rollback_done = is_done = not is_copy and _is_rollback_done(job, record)
-    if is_done:
-        step, again = record.rollbacks[-1].step, (job.settings.rollback_id or 0) + 1
+    if is_done and (step := job.settings.ckpt_step) is not None:
+        again = (job.settings.rollback_id or 0) + 1
         text = f"ckpt_step = {step}: an earlier job has rolled back to that step, and this job continues its work"
         job.log(RollbackEvent(f"{text}; to roll back again, set rollback_id = {again}", step=step))
     # Another rollback replaces the last one only when it takes effect.
@@ -39,7 +39,12 @@ def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> Training
 
 def _is_rollback_done(job: JobState, record: TrainingRecord) -> bool:
     asked = job.settings.ckpt_step, job.settings.rollback_id
-    return record.is_step_used and any((last.step, last.rollback_id) == asked for last in record.rollbacks[-1:])
+    return record.is_step_used and any(_served(last) == asked for last in record.rollbacks[-1:])
+
+
+def _served(rollback: Rollback) -> tuple[int | None, int | None]:
+    """Return the `ckpt_step` and `rollback_id` that `rollback` has carried out or superseded."""
+    return rollback.launched_with or (rollback.step, rollback.rollback_id)
 
 
 def begin(job: JobState, base: SaveId) -> None:

@@ -55,6 +55,10 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
                 job.end(ExitCode.USAGE, scan.problem)
         event = replace(event, reports=tuple(each for each in event.reports if _is_own(job, each)))
     ledger.stocked(job, event)
+    search = job.operator.search
+    if search is not None and scan is not None and event.last and scan.included_step == search[1]:
+        job.operator.search = None
+        job.touch_all()
     _note_progress(job, event.reports)
 
 

@@ -8,8 +8,8 @@ resets a budget.
 - `num_in_job_restarts` counts restarts after any fault, and only progress resets it. The first loss of a given node or
   agent is not counted, because the training did not cause it; the second loss is.
 
-Progress is a new highest step, or a periodic checkpoint of a new highest step. Neither mark is ever lowered within a
-resilient function, so reaching or saving a step again is no progress, and every failing job ends. A trainer that does
+Progress is a new highest step, or a periodic checkpoint of a new highest step. Within a resilient function, only an
+operator lowers them. So reaching or saving a step again is no progress, and every failing job ends. A trainer that does
 not use perdure's checkpoints may report no steps, or count them from 0 in every epoch. For such a trainer, a round of
 LONG_ROUND_S is progress too, unless it fails at a step at which an earlier one failed.
 
@@ -101,6 +101,8 @@ class Budget:
         """Whether the job is known to work: it has reached a step, completed a checkpoint or run for FIRST_STEPS_S."""
         self.first_rounds = [0]
         """The index of the first round of each resilient function so far."""
+        self.counts_from = 0
+        """The first round whose steps count: that of the current resilient function, or the one after a rollback."""
         self.saves = 0
         """The number of complete checkpoints that had a higher step than all before them."""
         self.streak = Streak()
@@ -136,6 +138,14 @@ class Budget:
         """Forget the inherited restarts and highest step, because the user has chosen to go back to an earlier step."""
         self.restarts, self._inherited = 0, (0, -1)
 
+    def go_back(self, step: int, next_round: int) -> None:
+        """Count progress from `step` again, because an operator has rolled the running job back."""
+        self.furthest_step = self._furthest_at_last_failure = self._furthest_save = step
+        self.counts_from, self.streak, self._saves_at_last_failure = next_round, Streak(), self.saves
+        self._failed_steps.clear()
+        self._progressed()
+        self.roll_back()
+
     def _is_new(self, step: int) -> bool:
         """Whether `step` of the current function is beyond what earlier attempts have reached."""
         return (len(self.first_rounds) - 1, step) > self._inherited
@@ -155,6 +165,7 @@ class Budget:
     def function_completed(self, next_round: int) -> None:
         """Reset the step and failure counters for the next resilient function."""
         self.first_rounds.append(next_round)
+        self.counts_from = next_round
         self.furthest_step = self._furthest_at_last_failure = self._furthest_save = -1
         self.streak = Streak()
         self._failed_steps.clear()

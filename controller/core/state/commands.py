@@ -11,6 +11,7 @@ from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.catalog import check_declared
 from ....protocol.messages.controller_agent import Directive
 from ....protocol.names import AgentName, Slot
+from ....protocol.run_files.changed_settings import ChangedSetting
 
 
 class Accept(msgspec.Struct, frozen=True, tag="accept"):
@@ -42,12 +43,14 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
     name: the name of the request or plan.
     refusal: why it was refused; empty if it was accepted.
-    is_final: False if another answer follows, with the outcome of a planned restart.
+    is_final: False if another answer follows, with the outcome.
+    text: the outcome of a request that was carried out, if there is more to report than that.
     """
 
     name: str
     refusal: str = ""
     is_final: bool = True
+    text: str = ""
 
 
 class SendFault(msgspec.Struct, frozen=True, tag="strike"):
@@ -90,6 +93,12 @@ class KeepLimits(msgspec.Struct, frozen=True, tag="keep_limits"):
     limits: tuple[LearnedLimits, ...]
 
 
+class KeepSettings(msgspec.Struct, frozen=True, tag="keep_settings"):
+    """Store the settings that operators have changed, for later attempts. This precedes all other commands."""
+
+    changed: dict[str, ChangedSetting]
+
+
 class Finished(msgspec.Struct, frozen=True, tag="finished"):
     """The job has ended: write its exit status and exit.
 
@@ -107,7 +116,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     world: str = ""
 
 
-Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | Finished
+Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | KeepSettings | Finished
 
 
 def need_sync(commands: Iterable[Command]) -> bool:

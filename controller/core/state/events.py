@@ -7,6 +7,7 @@ from ....protocol.config.knobs import Value
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
+from ....protocol.control.rank_orders import NcclTimeout
 from ....protocol.control.script_requests import (
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
@@ -17,6 +18,7 @@ from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
 from ....protocol.names import AgentName
 from ....protocol.reports.observation import Observation
+from ....protocol.run_files.changed_settings import ChangedSetting
 from ....protocol.settings import Settings
 from ....protocol.training import TrainingScan
 from .replicas import ReplicaMismatch
@@ -34,6 +36,8 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: the history of earlier attempts, if the job was requeued.
     limits: timeouts learned by earlier runs.
     node: the node that this controller runs on.
+    quoted_run_dir: the absolute run directory as a shell word, for the commands that the log recommends.
+    changed: the settings that operators have changed in earlier attempts.
     """
 
     job: str
@@ -46,6 +50,8 @@ class Opened(msgspec.Struct, frozen=True, tag="opened"):
     past: AttemptCarryover = AttemptCarryover()
     limits: tuple[LearnedLimits, ...] = ()
     node: str = ""
+    quoted_run_dir: str = ""
+    changed: dict[str, ChangedSetting] = {}
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):
@@ -249,6 +255,7 @@ Event = (
     | RestartRestricted
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | NcclTimeout
     | Observation
     | Tick
 )
@@ -300,7 +307,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | Observation):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | NcclTimeout | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

@@ -15,17 +15,18 @@ from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault
 from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.faults import SuspectEvent
-from ....protocol.log_events.job import EndingEvent
+from ....protocol.log_events.job import EndingEvent, OperatorEvent
 from ....protocol.messages.controller_agent import Directive, ExplicitSetting
 from ....protocol.names import AgentName, Slot
 from ....protocol.settings import Settings
 from . import wording
 from .budget import Budget
 from .chaos import Chaos
-from .commands import Command, Log
+from .commands import Answer, Command, Log
 from .daemons import CheckpointDaemons
 from .events import StopAsked
 from .learning import Learning
+from .operator import OperatorState, PendingRequest
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
 from .retries import AttemptCarryover, Retries
 from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
@@ -135,8 +136,10 @@ class JobState:
     """The number of the current controller, from 1."""
     node: str = ""
     """The node that the current controller runs on."""
+    quoted_run_dir: str = ""
+    """See `Opened.quoted_run_dir`."""
     epoch: int = 0
-    """Distinguishes this job's checkpoints from other jobs'. Final from the first round on; see `new_epoch`."""
+    """Distinguishes this job's checkpoints from other jobs'. From the first round on, only a rollback changes it."""
     began: float = 0.0
     """When the attempt began, in seconds on the current controller's clock."""
     began_wall: float = 0.0
@@ -193,8 +196,7 @@ class JobState:
     """Evicted agents whose remaining processes are ended before the next round."""
     replacement_is_late: bool = False
     """Whether `replacement_timeout` has expired since the last round began."""
-    operator_answers: dict[str, str] = field(default_factory=dict[str, str])
-    """The refusal for each operator request, by the request's name; empty if it was accepted."""
+    operator: OperatorState = field(default_factory=OperatorState)
     replicas_drift: bool = False
     """Whether replicas are no longer compared, because the program itself makes their parameters differ."""
     warned_of_straggler: bool = False
@@ -276,6 +278,10 @@ class JobState:
             return -1
         return bisect_right(self.budget.first_rounds, save.round) - 1
 
+    def former_directory(self, save: SaveId) -> str:
+        """See `Resume.directory`."""
+        return self.saves.moves.former_directory(save, self.settings.save)
+
     # ---- changes ----------------------------------------------------------------------------------------------
 
     def move(self, phase: JobPhase) -> None:
@@ -332,6 +338,27 @@ class JobState:
         for suspect in suspects:
             suspect.left_out |= {LeftOut.FAILS}
         self.log(SuspectEvent(f"{why}: excluding {wording.listing(s.slot for s in suspects)}", level="error"))
+
+    def answer(self, answer: Answer) -> None:
+        """Reply to an operator's request, and remember the reply for when the request is resent."""
+        self.operator.answers[answer.name] = answer
+        self.commands.append(answer)
+
+    def conclude(self, pending: PendingRequest, error: str = "", *, text: str = "") -> bool:
+        """Log and send the outcome of an operator's request, which is either `error` or `text`. Returns True."""
+        state, request = self.operator, pending.request
+        state.pending.remove(pending)
+        if state.search is not None and state.search[0] == pending.question:
+            state.search = None
+            self.touch_all()
+        level, command = "warning" if error else "info", request.action.value
+        self.log(OperatorEvent(f"{pending.title}: {error or text}", level=level, command=command, user=request.who))
+        self.answer(Answer(request.name, error, text=text))
+        return True
+
+    def recommended(self, words: str) -> str:
+        """Return the command `perdure WORDS` for this job in backticks. It works in any working directory."""
+        return f"`perdure {words}{f' --run-dir {self.quoted_run_dir}' if self.quoted_run_dir else ''}`"
 
     def log(self, event: LogEvent) -> None:
         """Write a log line for the current round."""

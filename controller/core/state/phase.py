@@ -97,6 +97,8 @@ class Timer(str, Enum):
     """Deadline for ranks to stop by themselves, after which they are interrupted to save their last finished step."""
     PARKED = "parked"
     """Deadline for all ranks to block in a repeated call of `should_stop` after some have."""
+    OPERATOR = "operator"
+    """The earliest deadline of an operator's request."""
     CHAOS = "chaos"
     """The time of the next injected fault."""
     STOP = "stop"

@@ -64,6 +64,10 @@ class Retries:
         self.follow(AttemptCarryover(rolled_back_to=(step, rollback_id)))
         return True
 
+    def go_back(self) -> None:
+        """Reset the highest step and the retries, because an operator has rolled the running job back."""
+        self.follow(AttemptCarryover(rolled_back_to=self._past.rolled_back_to))
+
     def failed(self, step: int, worked_s: float) -> None:
         """Record that a fault at `step` ended a round after `worked_s` seconds of training."""
         if worked_s >= LONG_ROUND_S and not step == self._failed_at >= 0:

@@ -18,6 +18,7 @@ from .round_records import (
     RoundCheckpoints,
     RoundFaults,
     RoundHang,
+    RoundOrders,
     RoundRescue,
     RoundRestart,
     RoundStall,
@@ -77,6 +78,7 @@ class RoundState:
     validation: RoundValidation = field(default_factory=RoundValidation)
     checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)
     transfers: RoundTransfers = field(default_factory=RoundTransfers)
+    orders: RoundOrders = field(default_factory=RoundOrders)
     rescue: RoundRescue = field(default_factory=RoundRescue)
     stragglers: RoundStragglers = field(default_factory=RoundStragglers)
 

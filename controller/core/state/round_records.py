@@ -4,6 +4,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.control.rank_orders import StepOrder, StepQuestion
 from ....protocol.faults import Fault
 from ....protocol.messages.controller_agent import RankBeat
 from ....protocol.names import AgentName, Slot
@@ -234,3 +235,11 @@ class RoundStragglers:
     """Time from planning the round to its first steps, which estimates the cost of a restart."""
     staying: set[int] = field(default_factory=set[int])
     """Stragglers that cannot be replaced, and for which that has been logged."""
+
+
+@dataclass(slots=True)
+class RoundOrders:
+    """The open question to the round's ranks, and their latest order; see `phases/requested_steps.py`."""
+
+    question: StepQuestion | None = None
+    order: StepOrder | None = None

@@ -11,6 +11,7 @@ from enum import Enum
 
 from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
 from ....protocol.names import AgentName
+from .operator import Moves
 from .phase import IllegalTransition
 from .roster import AgentRecord
 from .transfers import CarriedWrite, WriteKey
@@ -196,6 +197,8 @@ class CheckpointRecord:
     """Whether a round could not resume from the local shards. If some are still missing, deletion is logged."""
     is_rescue: bool = False
     """Whether it was saved in addition to the periodic checkpoints; see `saves/rescue.py` and `saves/takeover.py`."""
+    is_kept: bool = False
+    """Whether it is exempt from retention, because `perdure checkpoint --keep` has saved it."""
     is_wanted: bool = False
     """Whether the trainer has passed `last=True`."""
     alone: Tier | None = None
@@ -370,6 +373,8 @@ class Saves:
     suspicions: Suspicions = field(default_factory=Suspicions)
     furthest_offer: tuple[int, int] = (-1, -1)
     """The resilient function and the highest step that ranks have offered to save at a fault."""
+
+    moves: Moves = field(default_factory=Moves)
 
     carried: dict[WriteKey, CarriedWrite] = field(default_factory=dict[WriteKey, CarriedWrite])
     failed_restores: int = 0

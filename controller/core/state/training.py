@@ -20,6 +20,10 @@ class TrainingState:
     """The rollbacks that apply to this attempt, including its own from the first round on."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
+    first_epoch: int = 0
+    """The epoch with which the attempt began, if `perdure rollback` has changed it."""
+    first_round: int = 0
+    """The first round with the current epoch."""
     scans: dict[str | None, TrainingScan] = field(default_factory=dict[str | None, TrainingScan])
     """The latest scan of each home. A script may change the home after the first scan."""
     on_nodes: set[TrainingRecord] = field(default_factory=set[TrainingRecord])

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from perdure.bin.control.live_job import locate
+from perdure.bin.job_selection import find_viewed_job
 from perdure.bin.launch import joining, launch_registry, torchrun_options
 from perdure.bin.launch.launch_registry import LaunchRegistry
 from perdure.bin.launch.launcher import find_place
 from perdure.bin.launch.launches import Launch
 from perdure.bin.launch.slurm_step import join_allocation
 from perdure.bin.main import build_parsers
-from perdure.bin.viewing import find_viewed_job
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.settings import Settings

@@ -226,7 +226,10 @@ class AgentMachine:
         settings: the job's settings, which replace the agent's
         objection: why this node cannot run ranks with these settings; empty if it can
         """
+        shortest_s = self.job.limits.shortest_s
         self._outbox.add(*self.job.accept_controller(incarnation, settings))
+        for local in self.slots.values() if self.job.limits.shortest_s < shortest_s else ():
+            local.check_at = local.check_at and 0.0  # a rank that already hangs must not wait for the former timeout
         self._controller.stop_waiting()
         self._shutdown.controller_connected(objection)
         return self._outbox.flush()

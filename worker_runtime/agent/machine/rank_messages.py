@@ -2,6 +2,7 @@
 
 import msgspec
 
+from ....protocol.control.rank_orders import StepAnswer
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.log_events.faults import SlowEvent, StandsEvent, SwallowedEvent
 from ....protocol.messages.agent_rank import AwaitsSave, Entered, Leaving, Parked, Passed, Raised, Ready, Returned
@@ -21,6 +22,7 @@ LiveMessage = (
     | Passed
     | Parked
     | AwaitsSave
+    | StepAnswer
     | CheckedStep
     | Leaving
     | LogLine
@@ -53,6 +55,9 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
             return _passed(local, message)
         case Parked() | AwaitsSave() | CheckedStep() | CanRescue() | RescueOffer():
             _record(local, message, step)
+            return [Report((local.state,))]
+        case StepAnswer():
+            local.change(answer=message)
             return [Report((local.state,))]
         case LogLine():
             return [msgspec.structs.replace(message, slot=local.slot)]
@@ -127,6 +132,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         activity=Activity.NONE,
         parked=0,
         awaits_repeat=-1,
+        answer=None,
         can_rescue=False,
     )
     return [Report((local.state,))]

@@ -41,6 +41,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
             actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
+    actions += _pass_on_orders(local, directive)  # first, because an order may name the directory for a rescue
     if local.state.rescue is not None:
         actions += _answer_offer(local, local.state.rescue.round, directive)
     if directive.phase is Phase.END:
@@ -174,6 +175,13 @@ def _spill_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
     return [] if sent == local.spills else [SendToRank(local.slot, local.generation, local.spills)]
 
 
+def _pass_on_orders(local: LocalSlot, directive: Directive) -> list[Action]:
+    if directive.orders is None or directive.orders == local.orders or not _runs(local, directive):
+        return []
+    local.orders = directive.orders
+    return [SendToRank(local.slot, local.generation, directive.orders)]
+
+
 def _answer_repeated_save(local: LocalSlot, directive: Directive) -> list[Action]:
     if directive.save_verdict is None or not _runs(local, directive):
         return []
@@ -200,6 +208,7 @@ def enter_message(local: LocalSlot, seat: SlotAssignment, directive: Directive, 
         master_port=directive.master_port,
         job=terms.job,
         epoch=directive.epoch,
+        first_round=directive.first_round,
         resume=directive.resume,
         settings=terms.settings,
         node=terms.node,

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.control.rank_orders import RankOrders
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.messages.agent_rank import HoldSteps, Recovering, SaveVerdict, SpillSaves, StopAt, TrainOn
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
@@ -70,6 +71,7 @@ class LocalSlot:
     stacks: str = ""
     """The stack traces collected for that request."""
     spills: SpillSaves | None = None
+    orders: RankOrders | None = None
     """The latest such order that the rank has received."""
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""

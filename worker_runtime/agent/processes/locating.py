@@ -76,7 +76,7 @@ def _is_any_stopped(process: RankProcess) -> bool:
 
 async def _position(process: RankProcess, reply: Located | None, stacks: str, trouble: str) -> tuple[Position, str]:
     if trouble:
-        stacks = await _run_py_spy(process.pid)
+        stacks = as_printed(await _run_py_spy(process.pid), process.pid)
     place, function = main_thread_of(stacks)
     position = Position(
         place=clean(place)[-PLACE_LIMIT:],
@@ -156,19 +156,6 @@ def find_spy() -> str | None:
     return shutil.which("py-spy", path=os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", ""))))
 
 
-async def _run_py_spy(pid: int) -> str:
-    """Return py-spy's dump in faulthandler's format, or an empty string if py-spy is missing or fails."""
-    found = find_spy()
-    if found is None:
-        return ""
-    command = [found, "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)]
-    with trio.move_on_after(SPY_S):
-        done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
-        if done.returncode == 0:
-            return as_printed(done.stdout, pid)
-    return ""
-
-
 class SpyFrame(msgspec.Struct):
     """A frame in py-spy's JSON output."""
 
@@ -185,14 +172,36 @@ class SpyThread(msgspec.Struct):
     os_thread_id: int | None = None
 
 
-def as_printed(reply: bytes, pid: int) -> str:
-    """Convert py-spy's JSON for process `pid` to faulthandler's format. An unknown schema gives an empty string."""
+async def spy_threads(pid: int) -> list[SpyThread]:
+    """Read the threads of process `pid` without pausing it, main thread last. Empty if py-spy is missing or fails."""
+    return _parse(await _run_py_spy(pid), pid)
+
+
+async def _run_py_spy(pid: int) -> bytes:
+    """Return py-spy's JSON for process `pid`, or nothing if py-spy is missing or fails."""
+    found = find_spy()
+    if found is None:
+        return b""
+    command = [found, "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)]
+    with trio.move_on_after(SPY_S):
+        done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+        if done.returncode == 0:
+            return done.stdout
+    return b""
+
+
+def _parse(reply: bytes, pid: int) -> list[SpyThread]:
     try:
         threads = msgspec.json.decode(reply, type=list[SpyThread])
     except msgspec.MsgspecError:
-        return ""
+        return []
+    return sorted(threads, key=lambda each: each.os_thread_id == pid)  # the main thread comes last
+
+
+def as_printed(reply: bytes, pid: int) -> str:
+    """Convert py-spy's JSON for process `pid` to faulthandler's format. An unknown schema gives an empty string."""
     lines: list[str] = []
-    for thread in sorted(threads, key=lambda each: each.os_thread_id == pid):  # the main thread comes last
+    for thread in _parse(reply, pid):
         lines.append(f"Thread 0x{thread.thread_id:016x} (most recent call first):")
         lines += [f'  File "{frame.filename}", line {frame.line} in {frame.name}' for frame in thread.frames]
         lines.append("")

@@ -25,6 +25,7 @@ from ....protocol.host.syscalls import pidfd_open
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
 from ....protocol.reports.observation import OBSERVED
+from ....protocol.reports.stacks import DumpedStacks, Thread
 from ....protocol.settings import Settings
 from ...shared.beat_page import W_HANDLES_SIGTERM, BeatPage
 from ...shared.death_watch import DeathWatch
@@ -83,6 +84,15 @@ class OperationsRequest:
 
 
 @dataclass
+class StacksRequest:
+    """A request for a rank's stacks. Everyone who wants them before the rank replies shares one request."""
+
+    is_sent: bool = False
+    threads: tuple[Thread, ...] = ()
+    answered: trio.Event = field(default_factory=trio.Event)
+
+
+@dataclass
 class RankProcess:
     """The process in one slot. Its owner runs `wait_exit` in a separate task and then calls `finish`."""
 
@@ -111,6 +121,8 @@ class RankProcess:
     """Whether `finish` has closed the process's descriptors and heartbeat page."""
     question: OperationsRequest = field(default_factory=OperationsRequest)
     """The most recent request to the runtime thread."""
+    stacks_request: StacksRequest = field(default_factory=StacksRequest)
+    """The next request for `perdure stacks`, or the unanswered one."""
     staged: StagedShards = field(default_factory=StagedShards)
     started_at: float = 0.0
     """The Unix time at which the process was started."""
@@ -122,6 +134,11 @@ class RankProcess:
     @property
     def key(self) -> tuple[int, int]:
         return self.identity.pid, self.identity.start
+
+    def set_stacks(self, reply: DumpedStacks) -> None:
+        request, self.stacks_request = self.stacks_request, StacksRequest()
+        request.threads = reply.threads
+        request.answered.set()
 
     def printed_at(self) -> float:
         """Return when the rank last printed or was started, or infinity if the agent does not see its stdout."""

@@ -16,7 +16,9 @@ import msgspec
 from ....protocol.host.text import clean, clip
 from ....protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, FromRank, Locate, Located, ToRank
 from ....protocol.reports.position import STACKS_LIMIT
+from ....protocol.reports.stacks import DumpStacks
 from ...collectives.operations import Operations, operations
+from ..stack_dump import dump_stacks
 
 TICK_S = 1.0
 CLOSE_S = 5.0
@@ -96,7 +98,10 @@ class AgentSocket:
         except OSError as error:
             return isinstance(error, BlockingIOError)
         with suppress(msgspec.DecodeError):
-            if isinstance(packet, bytes) and isinstance(order := msgspec.msgpack.decode(packet, type=ToRank), Locate):
+            order = msgspec.msgpack.decode(packet, type=ToRank) if isinstance(packet, bytes) else None
+            if isinstance(order, DumpStacks):
+                self.send(dump_stacks())
+            elif isinstance(order, Locate):
                 stacks, found = _stacks(), Operations()
                 with suppress(Exception):  # the script may be creating or destroying its process groups
                     found = operations(0)

@@ -328,6 +328,42 @@ def test_an_impossible_request_is_refused_and_changes_nothing(
     assert not any(record.suspect for record in core.state.roster.slots())
 
 
+@pytest.mark.parametrize("target", ["host[0-1]", "host0,host1", "0,1", "[0-1]", "host0,0,host1"])
+def test_a_host_list_is_drained_in_one_restart(target: str) -> None:
+    core = running(layout=(1, 1, 1, 1))
+    assert ask(core, Action.DRAIN, target) == ""
+    assert [core.order(agent).drained for agent in core.nodes] == [True, True, False, False]
+    leave(core, 12)
+    for slot in ("n0/0", "n1/0"):
+        core.gone(slot, killed_by="drained")
+    come_back(core)
+    assert (core.phase, core.job.state.round.index, sorted(core.seats)) == (JobPhase.RUNNING, 1, ["n2/0", "n3/0"])
+
+
+@pytest.mark.parametrize(
+    ("target", "why"),
+    [
+        ("host[2-5]", "there is no node or rank host4, host5; the job has"),
+        ("host[0-3]", "the job would end"),
+        ("host[0-99999999999]", "more than 65536 names"),
+        ("host[0-1", "brackets do not match"),
+        ("9" * 5000, "at most 255 characters"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_a_host_list_is_drained_as_a_whole_or_not_at_all(target: str, why: str) -> None:
+    core = running(layout=(1, 1, 1, 1))
+    assert why in ask(core, Action.DRAIN, target)
+    assert not any(core.order(agent).drained for agent in core.nodes)
+    assert not core.job.state.stop.planned
+
+
+def test_a_host_list_may_include_drained_nodes() -> None:
+    core = running(layout=(1, 1, 1, 1))
+    answers = [ask(core, Action.DRAIN, target) for target in ("host0", "host[0-1]", "host0,host1")]
+    assert answers == ["", "", "host0,host1 is already drained"]
+
+
 def test_a_planned_restart_survives_a_failover() -> None:
     core = running()
     ask(core, Action.DRAIN, "host1")

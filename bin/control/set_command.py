@@ -1,0 +1,71 @@
+"""`perdure set NAME=VALUE ...`: changes settings of a running job and of its later attempts."""
+
+import argparse
+import os
+import re
+import sys
+
+from ...protocol.config.changeable import CHANGEABLE, refusal_of
+from ...protocol.config.knobs import KnobKind, Value, limits_of, parse, unquoted, written_limits
+from ...protocol.config.values import PathContext, Unusable
+from ...protocol.control.operator_request import Action
+from ...protocol.exit_codes import ExitCode
+from ...protocol.host.text import excerpt, printable
+from ...protocol.settings import KNOBS
+from . import live_job
+
+EXAMPLE = "write for example soft_timeout=10m"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "words",
+        nargs="+",
+        metavar="NAME=VALUE",
+        help=f"A setting and its new value, written as for `perdure run`. These can change: {', '.join(CHANGEABLE)}.",
+    )
+    live_job.add_arguments(parser)
+
+
+def main(args: argparse.Namespace) -> int:
+    try:
+        values = _values(args)
+    except ValueError as error:
+        print(printable(f"perdure set: {error}"), file=sys.stderr)
+        return int(ExitCode.USAGE)
+    return live_job.request(args, Action.SET, "the settings are changed", values=values)
+
+
+def _values(args: argparse.Namespace) -> dict[str, Value]:
+    """Parse the assignments, and take the remaining word for the job. Raises ValueError."""
+    values: dict[str, Value] = {}
+    jobs: list[str] = []
+    for word in filter(None, (*args.words, args.named_job)):
+        key, equals, text = word.partition("=")
+        name = key.strip().lower().replace("-", "_")
+        if not equals and name in KNOBS:
+            raise ValueError(f"{name} has no value: {EXAMPLE}")
+        if not equals or "/" in key:
+            jobs.append(word)
+        elif name in values:
+            raise ValueError(f"{name} is given twice: leave out one of the values")
+        else:
+            values[name] = _parsed(name, text)
+    if not values or len(jobs) > 1:
+        raise ValueError(f"{excerpt(jobs[-1] if jobs else '')} is not of the form NAME=VALUE: {EXAMPLE}")
+    args.named_job = jobs[0] if jobs else None
+    return values
+
+
+def _parsed(name: str, text: str) -> Value:
+    if refusal := refusal_of(name):
+        raise ValueError(refusal)
+    try:
+        value = parse(KNOBS[name], text, text=True, context=PathContext(os.getcwd(), dict(os.environ)))
+    except Unusable as error:
+        example = "" if error.example is None else f" {name}={error.example}"
+        raise ValueError(f"{name}={excerpt(text)}: {error.rule}; {error.fix}{example}") from None
+    if KNOBS[name].kind is not KnobKind.LIMITS or not isinstance(value, str):
+        return value
+    named = {re.split("[=:]", pair)[0].strip() for pair in unquoted(text).split(",")}
+    return written_limits({section: limit for section, limit in limits_of(value).items() if section in named})

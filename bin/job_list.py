@@ -1,0 +1,174 @@
+"""Finds run directories, summarizes their jobs, and finds the nodes that failed in several, for `perdure jobs`.
+
+A node is listed so that it can be excluded, so only faults that may come from the node count against it. An exception
+or an exit usually comes from the program, and would condemn whichever node runs rank 0. It counts only if the job
+itself has blamed the node, in the advice of `perdure inspect` or in its file `bad-nodes`.
+"""
+
+import os
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ..controller.history.reader import HistoryReader
+from ..controller.history.records import HistoryError
+from ..controller.model.build import build_model
+from ..controller.model.types import SEVERITY, HealthState, Incident, JobModel
+from ..protocol.faults import FaultKind
+from ..protocol.host.directory_trial import within
+from ..protocol.run_files.verdict import JobEnd
+from .job_selection import is_run_dir
+from .launch.bad_nodes import FILE_NAME, NODE_ADVICE
+
+READ_TIMEOUT_S = 60.0
+"""The time for reading one run directory, whose file system may be frozen."""
+BAD_NODES_BYTES = 1 << 20
+
+_PROGRAM_KINDS = frozenset(kind.value for kind in (FaultKind.EXCEPTION, FaultKind.EXIT, FaultKind.OOM))
+_OTHER_ADVICE = ("none", "fix the program", "check the network", "find out who stopped")
+"""How `Incident.action` begins if the fault was injected, or has a known cause other than the node."""
+
+
+class ListedJob(msgspec.Struct, frozen=True, kw_only=True):
+    """One run directory. The field names are keys of `perdure jobs --json`, and None means unknown."""
+
+    run_dir: str
+    job: str | None = None
+    health: HealthState | None = None
+    severity: int | None = None
+    reasons: tuple[str, ...] = ()
+    exit_code: int | None = None
+    began: float | None = None
+    wall_s: float | None = None
+    step: int | None = None
+    world_size: int | None = None
+    goodput: float | None = None
+    incident_count: int | None = None
+    failed_nodes: dict[str, int] = {}
+    """The number of faults that count against each node."""
+    error: str | None = None
+    """Why the history could not be read, or where it is damaged."""
+
+
+class FailedNode(msgspec.Struct, frozen=True):
+    """A node that has failed in several jobs. The field names are keys of `perdure jobs --json`."""
+
+    node: str
+    faults: int
+    jobs: tuple[str, ...]
+    run_dirs: tuple[str, ...]
+
+
+def list_jobs(places: Iterable[Path]) -> list[ListedJob]:
+    """Return the jobs of the run directories that are, or are directly in, `places`: oldest first, unreadable last."""
+    found: dict[str, ListedJob] = {}
+    for place in places:
+        try:
+            run_dirs = list(_run_dirs_in(place))
+        except OSError as error:
+            run_dirs = []
+            found[str(place)] = ListedJob(run_dir=str(place.absolute()), error=f"cannot list it: {error.strerror}")
+        for run_dir in run_dirs:
+            if (key := os.path.realpath(run_dir)) not in found:  # a link such as `latest` is not a second job
+                found[key] = _read_in_time(run_dir.absolute())
+    return sorted(found.values(), key=lambda job: (job.began is None, job.began or 0.0, job.run_dir))
+
+
+def _run_dirs_in(place: Path) -> Iterator[Path]:
+    if is_run_dir(place):
+        yield place
+        return
+    for path in sorted(place.iterdir(), key=lambda path: (os.path.islink(path), path)):
+        if is_run_dir(path) or (os.path.isdir(path) and not os.access(path, os.X_OK)):
+            yield path
+
+
+def _read_in_time(run_dir: Path) -> ListedJob:
+    jobs: list[ListedJob] = []
+
+    def read() -> str:
+        try:
+            jobs.append(_read(run_dir))
+        except HistoryError as error:
+            return str(error)
+        except Exception as error:  # records that are well-formed but contradictory must not hide the other jobs
+            return f"its history is damaged ({type(error).__name__}: {error})"
+        return ""
+
+    error = within(READ_TIMEOUT_S, read, f"it was not read within {READ_TIMEOUT_S:g} s; check its file system")
+    return ListedJob(run_dir=str(run_dir), error=error) if error else jobs[0]
+
+
+def _read(run_dir: Path) -> ListedJob:
+    try:
+        attempts = HistoryReader(run_dir).read()
+    except HistoryError:
+        if (failed := _failed_start(run_dir)) is None:
+            raise
+        return failed
+    model = build_model(attempts, time.time())
+    return ListedJob(
+        run_dir=str(run_dir),
+        job=model.job,
+        health=model.health.state,
+        severity=SEVERITY[model.health.state],
+        reasons=model.health.reasons,
+        exit_code=None if model.end is None else model.end.code,
+        began=model.began,
+        wall_s=model.goodput.wall_s,
+        step=model.step,
+        world_size=model.world_size,
+        goodput=model.goodput.ratio,
+        incident_count=len(model.incidents),
+        failed_nodes=_faults_by_node(model, run_dir),
+        error=next((attempt.damage for attempt in attempts if attempt.damage), None),
+    )
+
+
+def _failed_start(run_dir: Path) -> ListedJob | None:
+    """Return the job if its controller could not start, which leaves an exit status but no endpoint or history."""
+    with suppress(OSError, msgspec.MsgspecError):
+        end = JobEnd.read(run_dir / "verdict.json")
+        if end is not None and end.code and {"endpoint.json", "history", "journal"}.isdisjoint(os.listdir(run_dir)):
+            state = HealthState.FAILED
+            job = ListedJob(run_dir=str(run_dir), health=state, severity=SEVERITY[state], began=end.ended)
+            return msgspec.structs.replace(job, reasons=(end.reason,), exit_code=end.code, wall_s=0.0, incident_count=0)
+    return None
+
+
+def _faults_by_node(model: JobModel, run_dir: Path) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for incident in filter(_may_be_the_node, model.incidents):
+        counts[incident.node] = counts.get(incident.node, 0) + 1
+    # This file also has the nodes whose ranks could not start, which is no incident.
+    with suppress(OSError), open(run_dir / FILE_NAME, errors="replace") as file:
+        return dict.fromkeys(filter(None, file.read(BAD_NODES_BYTES).splitlines()), 1) | counts
+    return counts
+
+
+def _may_be_the_node(incident: Incident) -> bool:
+    if not incident.node or incident.action.startswith(_OTHER_ADVICE):
+        return False
+    return incident.kind not in _PROGRAM_KINDS or incident.action.startswith(NODE_ADVICE)
+
+
+def failed_nodes(jobs: Sequence[ListedJob], min_jobs: int) -> list[FailedNode]:
+    """Return the nodes that have failed in at least `min_jobs` of `jobs`, those with the most jobs first."""
+    by_node: dict[str, list[ListedJob]] = {}
+    for job in jobs:
+        for node in job.failed_nodes:
+            by_node.setdefault(node, []).append(job)
+    nodes = (
+        FailedNode(
+            node,
+            sum(job.failed_nodes[node] for job in own),
+            tuple(job.job or "" for job in own),
+            tuple(job.run_dir for job in own),
+        )
+        for node, own in by_node.items()
+        if len(own) >= min_jobs
+    )
+    return sorted(nodes, key=lambda each: (-len(each.jobs), -each.faults, each.node))

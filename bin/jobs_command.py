@@ -1,0 +1,126 @@
+"""`perdure jobs [DIR ...]`: lists jobs with their health and goodput, and the nodes that failed in several of them."""
+
+import argparse
+import json
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from ..controller.core.state import wording
+from ..controller.log.lines import one_line
+from ..controller.views.terminal import console_for, render, table
+from ..controller.views.words import date_and_time, duration
+from ..protocol.exit_codes import ExitCode
+from ..protocol.host.host_lists import compress, is_plain_name
+from ..protocol.host.text import counted, excerpt, shortened
+from .job_list import FailedNode, ListedJob, failed_nodes, list_jobs
+from .job_selection import RUNS, is_run_dir
+from .printing import print_lines
+
+NAME_WIDTH = 60
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "directories",
+        type=Path,
+        nargs="*",
+        metavar="DIR",
+        help="A run directory, or a directory of run directories. (default: perdure-runs, the run directories in the "
+        "working directory, and PERDURE_RUN_DIR)",
+    )
+    parser.add_argument(
+        "--min-jobs",
+        type=_positive,
+        default=2,
+        metavar="N",
+        help="List the nodes that failed in at least N jobs. (default: 2)",
+    )
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument(
+        "--bad-nodes", action="store_true", help="Print only those nodes, as a host list for `sbatch --exclude`."
+    )
+    form.add_argument("--json", action="store_true", help="Print one line of JSON with all jobs and those nodes.")
+    parser.epilog = "The exit code is 1 if a directory is unreadable or damaged. The other jobs are still listed."
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer; give the number of jobs, such as 2")
+    return int(text)
+
+
+def main(args: argparse.Namespace) -> int:
+    """Print the jobs or their bad nodes. Returns 0, or 1 if the answer may be incomplete."""
+    places: list[Path] = args.directories or _default_places()
+    jobs = list_jobs(places)
+    nodes = failed_nodes(jobs, args.min_jobs)
+    problems = [f"{job.run_dir}: {job.error}" for job in jobs if job.error]
+    if args.json:
+        # Unlike msgspec, `json` escapes terminal controls beyond ASCII, and accepts file names that are not UTF-8.
+        print_lines([json.dumps(msgspec.to_builtins({"jobs": jobs, "bad_nodes": nodes}), separators=(",", ":"))])
+    elif args.bad_nodes:
+        print_lines([_host_list(nodes)])
+        odd = (each.node for each in nodes if not is_plain_name(each.node))
+        problems += (f"left out the node `{excerpt(node)}`, because a host list cannot hold that name" for node in odd)
+    elif jobs:
+        print_lines(_screen(jobs, nodes, args.min_jobs))
+    if not jobs:
+        where = ", ".join(str(each.absolute()) for each in args.directories or (RUNS, Path()))
+        print(one_line(f"perdure jobs: found no job in {where}"), file=sys.stderr)
+    for problem in problems:
+        print(one_line(f"perdure jobs: {problem}"), file=sys.stderr)
+    return int(ExitCode.FAILED if problems else ExitCode.COMPLETED)
+
+
+def _default_places() -> list[Path]:
+    """Return the places where the other commands find a job. An unreadable directory here need not be a job."""
+    named = [Path(name) for name in (RUNS, os.environ.get("PERDURE_RUN_DIR")) if name and os.path.isdir(name)]
+    try:
+        return [*named, *filter(is_run_dir, (Path(), *sorted(Path().iterdir())))]
+    except OSError:
+        return [*named, Path()]  # which `list_jobs` reports
+
+
+def _host_list(nodes: Sequence[FailedNode]) -> str:
+    return compress(each.node for each in nodes if is_plain_name(each.node))
+
+
+def _screen(jobs: Sequence[ListedJob], nodes: Sequence[FailedNode], min_jobs: int) -> Iterator[str]:
+    console = console_for(sys.stdout)
+    headers = ("job", "health", "started", "time", "step", "goodput", "incidents", "run directory")
+    yield from render(console, table(headers, map(_row, jobs)))
+    if not nodes:
+        return
+    yield ""
+    yield f"nodes that failed in at least {counted(min_jobs, 'job')}"
+    rows = ((_name(each.node), str(each.faults), wording.listing(map(_name, each.jobs))) for each in nodes)
+    yield from render(console, table(("node", "faults", "jobs"), rows))
+    if hosts := _host_list(nodes):
+        yield ""
+        yield f"to avoid them, pass to sbatch: --exclude={shlex.quote(hosts)}"
+
+
+def _row(job: ListedJob) -> tuple[str, ...]:
+    path, here = Path(job.run_dir), Path.cwd()
+    run_dir = str(path.relative_to(here) if path.is_relative_to(here) else path)
+    if job.health is None or job.began is None:
+        return "-", "unreadable", "-", "-", "-", "-", "-", run_dir
+    return (
+        _name(job.job or "-"),
+        job.health.value + (f" ({job.exit_code})" if job.exit_code else ""),
+        date_and_time(job.began)[5:16],
+        duration(job.wall_s or 0.0),
+        "unknown" if job.step is None else str(job.step),
+        "unknown" if job.goodput is None else f"{job.goodput * 100:.1f} %",
+        str(job.incident_count),
+        run_dir,
+    )
+
+
+def _name(text: str) -> str:
+    return shortened(one_line(text), NAME_WIDTH)

@@ -1,0 +1,17 @@
+"""Prints to a reader that may exit early."""
+
+import os
+import sys
+from collections.abc import Iterable
+
+
+def print_lines(lines: Iterable[str]) -> bool:
+    """Print `lines`, and return False if the reader, such as `head`, has exited."""
+    try:
+        for line in lines:
+            print(line)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or Python's final flush would fail
+        return False
+    return True

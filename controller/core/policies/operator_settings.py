@@ -1,0 +1,153 @@
+"""Checks and applies the settings that an operator changes with `perdure set`.
+
+Rules:
+1. A request takes effect as a whole, or not at all. The rules between settings are those of the launch, and timeouts
+   that are not set rise with the changed ones.
+2. An operator's value wins over the launcher's and the script's, also after a failover.
+3. Later attempts inherit a value for as long as the launcher has the value that it replaced. A user who has edited the
+   batch script since then has made the more recent choice.
+"""
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+import msgspec
+
+from ....protocol.config.changeable import OF_CHECKPOINTS, refusal_of
+from ....protocol.config.knobs import OFF, Value, limits_of, show, written_limits
+from ....protocol.config.rules import derived_timeouts, order_violations, violations
+from ....protocol.config.section_limits import configured_limits
+from ....protocol.control.rank_orders import NcclTimeout
+from ....protocol.log_events.job import SettingsEvent
+from ....protocol.run_files.changed_settings import NAME, ChangedSetting
+from ....protocol.settings import KNOBS, SAVE, Settings
+from ..state.commands import KeepSettings
+from ..state.events import Opened
+from ..state.job_state import JobState
+
+OPERATOR = "perdure set"
+"""The source of a setting that an operator has changed."""
+SECTIONS = "rank_section_timeouts"
+
+
+def on_nccl_timeout(job: JobState, event: NcclTimeout) -> None:
+    job.operator.nccl_timeout_s = min(job.operator.nccl_timeout_s, event.seconds)
+
+
+def refusal(job: JobState, asked: Mapping[str, Value]) -> str:
+    """Return why the job cannot take the values `asked`, or an empty string."""
+    if unchangeable := "; ".join(filter(None, map(refusal_of, asked))):
+        return unchangeable
+    try:
+        values = _completed(job, asked)
+        settings = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
+    except (msgspec.ValidationError, ValueError) as error:
+        return f"invalid settings: {error}"
+    sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
+    broken = (each for each in violations(settings, sources) if values.keys() & each.knobs)
+    wrong = "; ".join("{}: {}; {}".format(*each.parts) for each in broken)
+    return _checkpoint_refusal(job, asked) or wrong or _timeout_refusal(job, settings)
+
+
+def _checkpoint_refusal(job: JobState, asked: Mapping[str, Value]) -> str:
+    names, settings = [name for name in asked if name in OF_CHECKPOINTS], job.settings
+    if names and job.round.is_plain:
+        return f"{names[0]} has no effect on an unmodified script, which writes its checkpoints by itself"
+    if SAVE in asked and None in (asked[SAVE], settings.save):
+        return "a running job can move save, but cannot turn it on or off: stop the job, and start it with --save"
+    if SAVE in asked and (settings.trainer_save_dir or job.script.own_saves_round >= job.budget.first_round):
+        fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
+        return f"save cannot be moved, because the trainer's framework writes there by itself: {fix}"
+    automatic = [name for name in names if name != SAVE and isinstance(asked[name], str)]
+    if automatic and settings.trainer_save_dir:
+        return f"{automatic[0]} = {asked[automatic[0]]}: the trainer's framework needs a number of steps"
+    return ""
+
+
+def _timeout_refusal(job: JobState, settings: Settings) -> str:
+    limit_s = job.operator.nccl_timeout_s
+    if limit_s <= settings.hard_timeout < OFF and settings.hard_timeout != job.settings.hard_timeout:
+        why = f"torch kills a rank that hangs for {show(limit_s)}, by the timeout of an NCCL group or of its monitor"
+        return f"hard_timeout would be {show(settings.hard_timeout)}, but {why}: keep hard_timeout below that"
+    if job.settings.output_timeout == OFF != settings.output_timeout:
+        return "output_timeout was off when the ranks started, so their output is not monitored: start the job with it"
+    return ""
+
+
+def _completed(job: JobState, asked: Mapping[str, Value]) -> dict[str, Any]:
+    """Return `asked` with the other sections' timeouts, and with the timeouts that have to rise."""
+    values: dict[str, Any] = dict(asked)
+    if SECTIONS in values:
+        values[SECTIONS] = written_limits(
+            {**limits_of(job.settings.rank_section_timeouts), **limits_of(values[SECTIONS])}
+        )
+    checked = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
+    return values | derived_timeouts(checked, {*job.sources, *values})
+
+
+def apply(job: JobState, asked: Mapping[str, Value]) -> str:
+    """Change settings that `refusal` accepts, and describe the changes. `saves/moving.py` stores a new `save`."""
+    before, values = job.settings, _completed(job, asked)
+    job.settings = _with(before, values)
+    job.sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
+    job.operator.values = job.operator.values | values
+    job.script.changed = job.script.changed | values
+    if configured_limits(before) != configured_limits(job.settings):
+        job.round.limits = None  # learned timeouts would hide the change
+    job.touch_all()
+    store(job, [name for name in asked if name != SAVE])
+    text = ", ".join(f"{name} = {show(value)} (was {show(getattr(before, name))})" for name, value in values.items())
+    if job.settings.save_is_total and not before.save_is_total and "save_timeout_mode" not in asked:
+        text += "; save_timeout now limits a checkpoint's total time, unless you set save_timeout_mode=stall"
+    return text
+
+
+def store(job: JobState, names: list[str]) -> None:
+    """Pass the current values of the settings `names` on to later attempts."""
+    state = job.operator
+    for name in names:
+        state.stored[name] = ChangedSetting(getattr(job.settings, name), getattr(state.launched, name))
+    if names:
+        job.commands.append(KeepSettings(dict(state.stored)))
+
+
+def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, str]]:
+    """Return a new controller's settings and their sources, with the changes of this attempt or of earlier ones."""
+    state = job.operator
+    if not job.incarnation:
+        state.launched, state.stored = event.settings, _inherited(job, event)
+        state.values = {name: each.value for name, each in state.stored.items()}
+        state.values |= derived_timeouts(_with(event.settings, state.values), {*event.sources, *state.values})
+    if state.stored or event.changed:
+        job.commands.append(KeepSettings(dict(state.stored)))
+    own = {*state.stored, *(name for name, source in job.sources.items() if source == OPERATOR)}
+    values = {name: value for name, value in state.values.items() if name in own or name not in event.sources}
+    return _with(event.settings, values), {**event.sources, **dict.fromkeys(sorted(own), OPERATOR)}
+
+
+def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
+    def is_current(name: str) -> bool:
+        return show(getattr(event.settings, name)) == show(event.changed[name].replaces)
+
+    kept = {name: each for name, each in event.changed.items() if is_current(name)}
+    settings = _with(event.settings, {name: each.value for name, each in kept.items()})
+    settings = _with(settings, derived_timeouts(settings, {*event.sources, *kept}))
+    conflicting = {name for each in order_violations(settings) for name in each.knobs}
+    if conflicting & kept.keys():  # leaving out only those could cause other conflicts
+        kept = {name: each for name, each in kept.items() if name not in _ORDERED}
+    if dropped := [name for name in event.changed if name not in kept]:
+        listed = ", ".join(f"{name} = {show(event.changed[name].value)}" for name in dropped)
+        text = f"dropping {listed} of `perdure set`, because the launcher's settings have changed since"
+        job.log(SettingsEvent(text, level="warning"))
+    if kept:
+        listed = ", ".join(f"{name} = {show(each.value)}" for name, each in kept.items())
+        fix = f"to use the launcher's, delete {NAME} in the run directory before the job starts"
+        job.log(SettingsEvent(f"settings that `perdure set` changed in an earlier attempt: {listed}; {fix}"))
+    return kept
+
+
+_ORDERED = {name for smaller, knob in KNOBS.items() for larger in knob.less_than for name in (smaller, larger)}
+
+
+def _with(settings: Settings, values: Mapping[str, Value]) -> Settings:
+    return msgspec.structs.replace(settings, **cast(dict[str, Any], values))

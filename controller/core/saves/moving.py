@@ -1,0 +1,51 @@
+"""Moves a running job's durable tier to another directory, for `perdure set save=...`.
+
+Rules:
+1. A checkpoint's directory follows from its ID: those before the agreed step are in the former one. Writes and commits
+   that are under way finish there, and rounds still resume from there.
+2. Retention deletes nothing that is committed in a former directory, because a later attempt may not know of the move.
+3. The new directory becomes the training's home with its first committed checkpoint. Only then do later attempts
+   inherit it, so they never start from an empty directory.
+4. The former home then gets a marker, which keeps a job with the old `save` from training its steps again.
+"""
+
+from msgspec.structs import replace
+
+from ....protocol.checkpoints import SaveId
+from ....protocol.settings import SAVE
+from ..policies import operator_settings
+from ..state.job_state import JobState
+from ..state.operator import DirectoryMove
+from . import outcomes
+
+
+def is_own(job: JobState, directory: str) -> bool:
+    """Whether the job has saved to `directory` in this attempt, and has not left it for good."""
+    moves = job.saves.moves
+    return directory in (job.settings.save, *(each.former for each in moves.made)) and directory not in moves.left
+
+
+def begin(job: JobState, first: SaveId, real_path: str) -> None:
+    """Record that `save` is about to change, for the checkpoints from `first` on."""
+    moves, former = job.saves.moves, job.settings.save
+    assert former is not None
+    moves.made.append(DirectoryMove(first, former))
+    moves.home, moves.real_path = moves.home or former, real_path
+
+
+def confirm(job: JobState) -> bool:
+    """Make the current directory the training's home, once it has a committed checkpoint."""
+    moves, training = job.saves.moves, job.training
+    first = moves.made[-1].first
+    if outcomes.current(job).stored < (first.round, first.step):
+        return False
+    if not any(each.durable_is_good and not job.former_directory(each.save) for each in job.saves.records.values()):
+        return False
+    if moves.home != job.settings.save:
+        moves.left += (moves.home,)
+    moves.home, training.home = "", job.settings.save
+    if (record := training.record) is not None:
+        training.record = replace(record, directory=moves.real_path, revision=record.revision + 1)
+    operator_settings.store(job, [SAVE])
+    job.touch_all()
+    return True

@@ -1,0 +1,65 @@
+"""The text of `perdure stacks`: each group's stack, and then one line per group, where a terminal shows it last."""
+
+from collections.abc import Iterator
+
+from ...protocol.host.text import counted, plural, printable, shortened
+from ...protocol.reports.stacks import Frame, Members, StackGroup, StackReport
+from .frames import without_own_frames
+
+RANGES_LISTED, NODES_WIDTH = 8, 80
+
+
+def summary(report: StackReport) -> str:
+    """Describe a report in one line: `8 processes in 3 groups; no stack from rank 3 on n0`."""
+    text = f"{report.count} process{'' if report.count == 1 else 'es'} in {counted(report.group_count, 'group')}"
+    return f"{text}; no stack from {_who(report.without_stack)}" if report.without_stack.count else text
+
+
+def stack_lines(report: StackReport, *, all_frames: bool) -> Iterator[str]:
+    """Yield the printable lines of `report`. `all_frames` keeps perdure's own frames."""
+    return map(printable, _lines(report, all_frames))
+
+
+def _lines(report: StackReport, all_frames: bool) -> Iterator[str]:
+    for group in filter(lambda group: group.threads, report.groups):
+        yield f"{_who(group)}: {group.trouble}" if group.trouble else _who(group)
+        for index, thread in enumerate(group.threads):
+            yield f"  {'another' if index else 'main'} thread, most recent call first:"
+            text = "\n".join(f"    {printable(_frame(frame))}" for frame in thread)
+            yield from (text if all_frames else without_own_frames(text)).splitlines()
+        yield ""
+    yield summary(report)
+    width = len(str(report.count))
+    for group in report.groups:
+        yield f"  {group.count:>{width}}  {_who(group)}: {_where(group)}"
+    if report.left_out.count:
+        groups = counted(report.group_count - len(report.groups), "more group")
+        yield f"  {report.left_out.count:>{width}}  {_who(report.left_out)}: in {groups}, left out"
+
+
+def _frame(frame: Frame) -> str:
+    return f'File "{frame.file}", line {frame.line} in {frame.function}' if frame.file else f"[{frame.function}]"
+
+
+def _where(group: StackGroup) -> str:
+    place = group.place and f"at {group.place.file}:{group.place.line}, in {group.place.function}"
+    return "; ".join(filter(None, (group.trouble, place)))
+
+
+def _who(members: Members) -> str:
+    """Name some processes: `ranks 0-2, 4-15 on n[0-1]`, or `n0/8 (no rank) on n0`."""
+    names: list[str] = []
+    if members.rank_count:
+        listed = members.ranks[:RANGES_LISTED]
+        ranges = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in listed)
+        more = _more(members.rank_count - sum(last - first + 1 for first, last in listed))
+        names.append(f"{plural(members.rank_count, 'rank')} {ranges}{more}")
+    if slots := members.slots[:RANGES_LISTED]:
+        names.append(f"{', '.join(slots)}{_more(members.count - members.rank_count - len(slots))} (no rank)")
+    nodes = shortened(members.nodes, NODES_WIDTH)
+    count = f" ({counted(members.node_count, 'node')})" if nodes.endswith("...") else ""
+    return f"{' and '.join(names)} on {nodes}{count}"
+
+
+def _more(count: int) -> str:
+    return f" and {count} more" if count else ""

@@ -1,0 +1,74 @@
+"""How an operator's request reaches the running ranks without a restart.
+
+A checkpoint on request, or a change of when and where ranks save, must happen at the same step on all ranks. The
+controller sends a `StepQuestion`. Each rank answers with the last step that it has reached, and waits if it reaches
+another. The `StepOrder` then names the step after the highest answer, which no rank has passed.
+"""
+
+import msgspec
+
+from ..config.knobs import Value
+
+
+class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Asks each rank for a `StepAnswer`. Until the question is withdrawn, a rank passes no further step.
+
+    number: Increases with each question of the job.
+    directory: If set, the ranks keep training, and only check and prepare this directory as the new `save`.
+    needed_bytes: The size of the last checkpoint; 0 if unknown.
+    is_own: The job has used `directory` before, so it need not be free of checkpoints.
+    """
+
+    number: int
+    directory: str = ""
+    needed_bytes: int = 0
+    is_own: bool = False
+
+
+class StepAnswer(msgspec.Struct, frozen=True, tag="step_answer", omit_defaults=True):
+    """A rank's reply to the question `number`.
+
+    step: The highest step for which the trainer has called `due`, `must_save` or `save` in this round, or -1.
+    ignores_due: The trainer has finished steps without asking whether a checkpoint is due.
+    objection: Why the question's directory cannot be used.
+    real_path: From rank 0, that directory without symbolic links.
+    """
+
+    number: int
+    step: int = -1
+    ignores_due: bool = False
+    objection: str = ""
+    real_path: str = ""
+
+
+class StepOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What all ranks do at the first step from `step` on.
+
+    number: That of the question which has determined the step.
+    saves: Save a checkpoint of that step to the durable tier.
+    values: The new values of settings in `AT_ONE_STEP`.
+    """
+
+    number: int
+    step: int
+    saves: bool = False
+    values: dict[str, Value] = {}
+
+
+class RankOrders(msgspec.Struct, frozen=True, tag="rank_orders", omit_defaults=True):
+    """The state that operators' requests require of all ranks of `round`. It replaces the previous one.
+
+    values: The settings that operators have changed. A rank takes those in `AT_ONE_STEP` only from an order.
+    order: The round's latest order. A rank has received it before it answers the next question.
+    """
+
+    round: int
+    values: dict[str, Value] = {}
+    question: StepQuestion | None = None
+    order: StepOrder | None = None
+
+
+class NcclTimeout(msgspec.Struct, frozen=True, tag="nccl_timeout"):
+    """torch kills a rank that hangs for this long in an NCCL group, so `hard_timeout` must stay below it."""
+
+    seconds: float

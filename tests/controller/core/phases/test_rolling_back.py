@@ -1,0 +1,136 @@
+"""`perdure rollback` abandons the later steps at once, for this attempt and for all that follow."""
+
+import pytest
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.checkpoints import RESUME_CANDIDATES, SaveEvent, Tier
+from perdure.protocol.control.operator_request import Action
+from perdure.protocol.control.script_requests import FrameworkCheckpoint
+
+from ..harness_with_operator import OperatedHarness
+
+
+def trained(steps=(10, 20, 30), **knobs):
+    core = OperatedHarness(**knobs).open()
+    for step in steps:
+        core.published(step)
+    core.report("n0/0", step=35)
+    return core
+
+
+def come_back(core):
+    assert core.phase is JobPhase.PLANNING
+    core.gate(*core.states)
+    for slot in core.seats:
+        core.report(slot, step=-1)
+    core.enter(*core.seats)
+
+
+def roll_back(core, step):
+    core.ask(Action.ROLLBACK, step=step)
+    come_back(core)
+
+
+def next_attempt(core, **knobs):
+    later = OperatedHarness(core.orders("n0").training, **knobs)
+    committed = (each.save for each in core.state.saves.records.values() if each.durable_is_good)
+    later.stock["n0"] = [later.found(0, save=save) for save in committed]
+    return later.open()
+
+
+def test_no_later_round_or_attempt_returns_to_the_abandoned_steps():
+    core = trained()
+    roll_back(core, 10)
+    assert core.outcome() == "the steps after 10 are abandoned, and round 1 resumes from step 10 (durable tier)"
+    assert next_attempt(core).resumed == (10, "durable")
+    core.restart()
+    assert core.resumed == (10, "durable")
+    core.published(15)
+    core.restart()
+    assert core.resumed == next_attempt(core).resumed == (15, "durable")
+
+
+def test_the_new_branch_replaces_an_abandoned_checkpoint_of_the_same_step():
+    core = trained()
+    abandoned = core.save(20)
+    roll_back(core, 10)
+    core.written(20, Tier.DURABLE)
+    assert core.orders("n0").publish[0].over == abandoned
+
+
+def test_a_rollback_to_an_abandoned_step_undoes_the_first():
+    core = trained()
+    roll_back(core, 10)
+    core.published(15)
+    roll_back(core, 30)
+    assert core.resumed == next_attempt(core).resumed == (30, "durable")
+
+
+def test_the_launchers_ckpt_step_does_not_roll_back_again():
+    core = next_attempt(trained(), ckpt_step=20)
+    core.published(25)
+    roll_back(core, 10)
+    assert core.resumed == (10, "durable")
+    core.published(12)
+    assert next_attempt(core, ckpt_step=20).resumed == (12, "durable")
+    assert next_attempt(core, ckpt_step=20, rollback_id=1).resumed == (20, "durable")
+
+
+def test_the_repeated_steps_are_progress():
+    core = trained(num_in_job_restarts=1)
+    roll_back(core, 10)
+    for step in (12, 14, 16):
+        core.report("n0/0", step=step)
+        core.restart()
+    assert (core.phase, core.index) == (JobPhase.RUNNING, 4)
+
+
+def test_unfinished_checkpoints_of_the_abandoned_steps_are_deleted():
+    core = trained()
+    core.written(40, Tier.DURABLE, [0])
+    late = core.save_report(core.save(50), SaveEvent.WRITTEN, Tier.DURABLE, 1)
+    roll_back(core, 10)
+    core.report_saves("n1", late)
+    assert core.pruned("n0", Tier.DURABLE) == [40, 50]
+
+
+def test_a_request_during_a_recovery_applies_to_the_next_round():
+    core = trained()
+    core.fault("n1/0")
+    core.ask(Action.ROLLBACK, step=10)
+    core.settle()
+    assert (core.index, core.resumed) == (1, (10, "durable"))
+
+
+@pytest.mark.parametrize("is_found", [True, False])
+def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_train(is_found):
+    core = trained(range(1, 2 * RESUME_CANDIDATES), replica_check_interval=None)
+    oldest = core.found(0, save=core.save(1))
+    core.ask(Action.ROLLBACK, step=1)
+    assert (core.phase, core.orders("n1").search[1], core.outcome()) == (JobPhase.RUNNING, 1, None)
+    core.stock["n0"] = [oldest] * is_found
+    core.take_stock("n0", included_step=1)
+    assert core.orders("n1").search is None
+    if is_found:
+        come_back(core)
+        assert core.resumed == (1, "durable")
+    else:
+        assert core.outcome().startswith("ERROR no usable checkpoint of step 1; the newest are 48, 49")
+        assert core.phase is JobPhase.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("prepare", "reason"),
+    [
+        (lambda core: core.do(FrameworkCheckpoint(32, 0, seconds=1.0)), "checkpoints that it writes by itself"),
+        (lambda core: core.next_function(), "first resilient function"),
+        (lambda core: core.stop(), "already ending"),
+    ],
+)
+def test_a_rollback_that_could_be_ignored_is_refused(prepare, reason):
+    core = trained()
+    prepare(core)
+    epoch = core.state.epoch
+    core.ask(Action.ROLLBACK, step=10)
+    assert reason in core.outcome()
+    assert (core.phase, core.state.epoch) == (JobPhase.RUNNING, epoch)

@@ -1,0 +1,202 @@
+"""An operator's commands on real jobs. tests/controller/core/phases has the variants."""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from ..warm import LightPopen
+from .cluster import core_of, kill_controller, replace_controller
+from .harness import DEADLINE_S, PERDURE
+
+pytestmark = pytest.mark.fault
+
+HEAD = """
+import torch, torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+def build(round):
+    dist.init_process_group("gloo")
+    torch.manual_seed(round.rank)
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2)))
+    return model, torch.optim.Adam(model.parameters())
+
+def is_last(round, step):
+    emit("step", round, step=step)
+    if "END" in os.environ:
+        return step == int(os.environ["END"])
+    if has_flag("pause"):
+        emit("paused", round)
+        while has_flag("pause"):
+            with round.pause(max=60):
+                time.sleep(0.01)
+    time.sleep(0.05)
+    ends = torch.tensor(int(has_flag("release")))
+    dist.broadcast(ends, 0)
+    return bool(ends)
+
+def report(round, step, model):
+    emit("result", round, step=step, weights=[each.tolist() for each in model.parameters()])
+"""
+
+STEPS = """
+@perdure.resilient
+def train(round):
+    model, optimizer = build(round)
+    data = torch.arange(120.0).reshape(40, 3).sin()
+    loader = DataLoader(data, 2, sampler=DistributedSampler(data))
+    loop = round.steps(10**6, model=model, optimizer=optimizer, loader=loader)
+    emit("resumed", round, step=loop.step)
+    for step, batch in loop:
+        model(batch).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if is_last(round, step):
+            break
+    report(round, loop.step, model)
+
+train()
+"""
+
+OWN_LOOP = """
+@perdure.resilient
+def train(round):
+    model, optimizer = build(round)
+    state = perdure.exact_state(model=model, optimizer=optimizer)
+    step = round.checkpointer.restore(state) or 0
+    emit("resumed", round, step=step)
+    while True:
+        step += 1
+        optimizer.zero_grad()
+        model(torch.randn(2, 3)).square().mean().backward()
+        with round.update(step, state):
+            optimizer.step()
+        round.ping(step)
+        ends = is_last(round, step)
+        if round.checkpointer.due(step) or ends:
+            round.checkpointer.save(step, state, last=ends)
+        if round.should_stop(step):
+            return
+        if ends:
+            return report(round, step, model)
+
+train()
+"""
+
+
+def begin(job, *words):
+    command = [str(PERDURE), *map(str, words), "--run-dir", str(job.run_dir)]
+    return LightPopen(command, env=job.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def outcome(process, code=0):
+    output, _ = process.communicate(timeout=DEADLINE_S)
+    assert process.returncode == code, output
+    return output
+
+
+def ask(job, *words, code=0):
+    return outcome(begin(job, *words), code)
+
+
+def committed_step(output):
+    return int(re.search(r"step (\d+) is committed", output)[1])
+
+
+def steps_in(directory):
+    return sorted(int(path.name[5:]) for path in directory.glob("iter_???????"))
+
+
+def assert_undisturbed(launch, source, job):
+    """Let `job` finish, and compare its weights with those of a job that has had no command."""
+    assert job.finish() == 0, job.output()
+    (end,) = {each.more["step"] for each in job.events("result")}
+    plain = launch(source, nproc=2, env={"END": str(end)})
+    assert plain.wait_end() == 0, plain.output()
+    results = [{each.rank: each.more["weights"] for each in one.events("result")} for one in (job, plain)]
+    assert results[0] == results[1]
+    assert len(results[0]) == 2
+
+
+@pytest.mark.smoke
+def test_a_job_on_two_nodes_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(launch, tmp_path):
+    old, new, source = tmp_path / "old", tmp_path / "new", HEAD + STEPS
+    local = {"non_persistent_local_ckpt_dir": tmp_path / "local", "non_persistent_save_interval": 3}
+    job = launch(source, nproc=1, nodes=("n0", "n1"), save=old, save_interval=10**5, most_recent_k=1, **local)
+    job.wait_event("step")
+
+    kept = committed_step(ask(job, "checkpoint", "--keep"))
+    assert steps_in(old) == [kept]
+
+    job.set_flag("pause")
+    job.wait_event("paused")
+    assert "is_last" in ask(job, "stacks")
+    waiting = begin(job, "checkpoint")
+    job.wait_for(lambda: (core := core_of(job)) and core.state.operator.pending, "the request to be journaled")
+    kill_controller(job)
+    replace_controller(job)
+    (job.folder / "said-pause").unlink()
+    second = committed_step(outcome(waiting))
+    assert steps_in(old) == [kept, second]
+
+    assert "hard_timeout" in ask(job, "set", "soft_timeout=1h", "hard_timeout=1m", code=1)
+    assert "save_interval = 4" in ask(job, "set", "save_interval=4", "rank-section-timeouts=step=2h")
+    job.wait_for(lambda: steps_in(old)[1:] and steps_in(old)[-1] % 4 == 0 and second not in steps_in(old), "a save")
+    moved = committed_step(ask(job, "set", f"save={new}"))
+    assert kept in steps_in(old)
+    assert max(steps_in(old)) < moved <= max(steps_in(new))
+    assert not job.events("resumed", round=1), "no command so far needs a restart"
+
+    assert "no usable checkpoint" in ask(job, "rollback", 10**6, code=1)
+    assert f"round 1 resumes from step {kept}" in ask(job, "rollback", kept)
+    assert job.wait_event("resumed", round=1).more["step"] == kept
+    again = job.wait_event("step", round=1)
+    assert again.pid == job.events("step", round=0, rank=again.rank)[0].pid
+
+    listed = LightPopen([str(PERDURE), "jobs", "--json", str(job.run_dir)], env=job.env, stdout=subprocess.PIPE)
+    assert json.loads(outcome(listed))
+    assert_undisturbed(launch, source, job)
+    assert not job.log("fault")
+    history = ask(job, "inspect")
+    assert all(f"perdure {command}" in history for command in ("checkpoint", "stacks", "set", "rollback")), history
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", disk], check=False, timeout=300).returncode:
+        pytest.skip("mounting needs root")
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True, timeout=300)
+
+
+def test_a_job_leaves_a_full_disk_without_losing_a_step_and_stays_away_after_a_requeue(launch, tmp_path, small_disk):
+    old, new, source = small_disk / "saves", tmp_path / "new", HEAD + OWN_LOOP
+    options = {"nproc": 2, "save": old, "save_interval": 5, "most_recent_k": 2, "run_dir": tmp_path / "run"}
+    job = launch(source, **options)
+    job.wait_log("checkpoint")
+
+    def fill():
+        subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/ballast", "oflag=append", "conv=notrunc"], check=False)
+        return job.log("save_failed")
+
+    job.wait_for(fill, "a checkpoint to fail")
+    assert "No space left" in ask(job, "set", f"save={small_disk}/other", code=1)
+    moved = committed_step(ask(job, "set", f"save={new}", "save_interval=auto", "completion_timeout=7m"))
+    job.wait_for(lambda: max(steps_in(new)) > moved, "an automatic checkpoint")
+    ask(job, "stop", "--requeue")
+    assert job.wait_end() == 75
+    assert not job.events("resumed", round=1)
+
+    requeued = launch(source, **options)
+    assert requeued.wait_event("resumed").more["step"] == max(each.more["step"] for each in job.events("step"))
+    assert "completion_timeout = 420 s" in requeued.wait_log("settings", "earlier attempt")["text"]
+    assert_undisturbed(launch, source, requeued)
+
+    (small_disk / "ballast").unlink()
+    resubmitted = launch(source, nproc=2, save=old)
+    assert resubmitted.wait_end() == 78
+    assert f"pass --save {new}" in resubmitted.reason()

@@ -1,0 +1,136 @@
+"""A rank's side of an operator's request: it answers the controller, and applies the order at the agreed step.
+
+`protocol/control/rank_orders.py` describes the agreement. As in `agreed_stop.py`, it needs no lock:
+
+    main thread      (1) reached = step    (2) held? yes: wait; then apply the orders for this step
+    runtime thread   (3) held = True       (4) answer with `reached`; later, queue the order and clear `held`
+
+A rank that passes (2) without waiting has its step included in the answer, so the order names a later one.
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from threading import Thread
+from typing import Any, cast
+
+import msgspec
+
+from ...protocol.config.changeable import AT_ONE_STEP
+from ...protocol.config.knobs import Value
+from ...protocol.control.rank_orders import RankOrders, StepAnswer, StepOrder, StepQuestion
+from ...protocol.settings import SAVE, Settings
+from .interrupt import FunctionCall
+from .new_directory import check_directory
+
+PAUSE_S = 86_400.0
+"""A rank's wait for an order is no hang. The controller limits it, and the agent does if there is no controller."""
+
+
+class StepOrders:
+    """One rank's orders in one round. `obey` runs in the runtime thread, and the other methods in the trainer's.
+
+    Args:
+        pinged: Returns the last step that the rank has pinged.
+    """
+
+    def __init__(
+        self,
+        call: FunctionCall,
+        settings: Settings,
+        rank: int = 0,
+        send: Callable[[StepAnswer], None] = lambda answer: None,
+        pinged: Callable[[], int] = lambda: -1,
+    ) -> None:
+        self.settings = settings
+        """The job's settings, with the changes that have taken effect on this rank."""
+        self._call, self._rank, self._send, self._pinged = call, rank, send, pinged
+        self._at_start = settings
+        self._at_once: Mapping[str, Value] = {}
+        self._at_step: Mapping[str, Value] = {}
+        """The changed settings. The runtime thread replaces the former, and the trainer's thread the latter."""
+        self._directories: tuple[tuple[int, str], ...] = ()
+        """Each new `save`, with the first step that goes there."""
+        self._orders: deque[StepOrder] = deque()
+        self._last_order = self._last_question = 0
+        self._is_held = self._asks_due = False
+        self._reached = self._passed = self._requested = -1
+
+    # ---- the trainer's thread ---------------------------------------------------------------------------------
+
+    def reach(self, step: int, pause: Callable[..., AbstractContextManager[None]], *, asks_due: bool = False) -> None:
+        """Apply the orders for `step`, after waiting for an agreement that is in progress.
+
+        Raises:
+            RoundInterrupted: If the round ends meanwhile.
+        """
+        self._asks_due = self._asks_due or asks_due
+        if step <= self._passed:
+            return
+        self._reached = step
+        if self._is_held:
+            with pause(max=PAUSE_S):
+                while self._is_held and self._call.wanted is None:
+                    self._call.stop.sleep()
+                self._call.raise_if_interrupted()
+        while self._orders and self._orders[0].step <= step:
+            order = self._orders.popleft()
+            self._requested = step if order.saves else self._requested
+            self._at_step = {**self._at_step, **order.values}
+            self._update_settings()
+        self._passed = step
+
+    def is_requested(self, step: int) -> bool:
+        """Whether an operator has asked for a checkpoint of `step`, which the rank has reached."""
+        return step == self._requested >= 0
+
+    def postpone(self, step: int) -> None:
+        """Move a requested checkpoint of `step` to the next step."""
+        if self.is_requested(step):
+            self._requested = -1
+            self._orders.appendleft(StepOrder(0, step + 1, saves=True))
+
+    def directory_of(self, step: int) -> str | None:
+        """Return the durable directory for the checkpoint of `step`, even if the rank has not reached that step."""
+        moved = (directory for first, directory in reversed(self._directories) if first <= step)
+        return next(moved, self._at_start.save)
+
+    def _update_settings(self) -> None:
+        parts = None
+        while parts != (self._at_once, self._at_step):  # the other thread may do the same
+            parts = self._at_once, self._at_step
+            self.settings = msgspec.structs.replace(self._at_start, **cast("dict[str, Any]", {**parts[0], **parts[1]}))
+
+    # ---- the runtime thread -----------------------------------------------------------------------------------
+
+    def obey(self, orders: RankOrders) -> None:
+        """Handle a message from the agent. Messages for another round are ignored."""
+        if orders.round != self._call.index:
+            return
+        self._at_once = {name: value for name, value in orders.values.items() if name not in AT_ONE_STEP}
+        self._update_settings()
+        order, question = orders.order, orders.question
+        if order is not None and order.number > self._last_order:
+            self._last_order = order.number
+            if SAVE in order.values:
+                self._directories += ((order.step, str(order.values[SAVE])),)
+            self._orders.append(order)
+        self._is_held = question is not None and not question.directory
+        self._call.stop.wake()
+        if question is not None and question.number > self._last_question:
+            self._last_question = question.number
+            self._answer(question)
+
+    def _answer(self, question: StepQuestion) -> None:
+        has_steps = self._call.stop.passed >= 0 or self._reached >= 0
+        answer = StepAnswer(question.number, self._reached, ignores_due=has_steps and not self._asks_due)
+        if not question.directory:
+            self._send(answer)
+        elif not has_steps and self._pinged() < 0:  # the setup may still write files that must move too
+            self._send(msgspec.structs.replace(answer, objection="the training has not begun yet; try again"))
+        else:
+            Thread(target=self._check, args=(question, answer), name="perdure-new-directory", daemon=True).start()
+
+    def _check(self, question: StepQuestion, answer: StepAnswer) -> None:
+        objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
+        self._send(msgspec.structs.replace(answer, objection=objection, real_path=real_path))
