@@ -49,6 +49,8 @@ class Parser(argparse.ArgumentParser):
         super().__init__(formatter_class=readable_help, **options)
         self.abbreviated: Sequence[str] = ()
         """The options that may be abbreviated, because torchrun allows that: `--nnode` is common."""
+        self.actions: Sequence[str] = ()
+        """The command's actions, of which the first may be left out before a directory or a job."""
         self.short_help = short_help
         if short_help is not None:
             text = "List all options and settings."
@@ -67,6 +69,8 @@ class Parser(argparse.ArgumentParser):
         return f"{head.format_help()}\nexamples:\n{self.short_help.examples}\n{options.format_help()}"
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        if self.actions and args and not args[0].startswith("-") and not nearest(args[0], self.actions, 0.8):
+            args = [self.actions[0], *args]
         return super().parse_known_args(self._expanded(list(args)) if self.abbreviated else args, namespace)
 
     def _expanded(self, words: list[str]) -> list[str]:

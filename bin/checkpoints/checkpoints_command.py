@@ -33,6 +33,7 @@ from ...protocol.host.urls import local_path
 from ...protocol.run_files.changed_settings import read_changed
 from ...protocol.settings import LOCAL, SAVE
 from .. import configuration, job_selection
+from ..options import Parser
 from . import exporting
 from .copying import CommittedSource, CopyError, copy, take_key
 from .listing import Row, encode, read_rows, single_row, size, span, table
@@ -72,7 +73,8 @@ class TierDirectories(msgspec.Struct, frozen=True):
         return " and ".join(str(folder) for folder in (self.save, self.local) if folder is not None)
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: Parser) -> None:
+    parser.actions = list(ACTIONS)
     add_folders(parser)
     add_json(parser)
     actions = parser.add_subparsers(dest="action", metavar="ACTION")

@@ -155,7 +155,7 @@ class CheckpointDaemon:
                 if message.session != self._session or search not in (None, self._search):
                     self._session, self._search = message.session, search
                     scanned = replace(begin, ckpt_step=search[1]) if search else begin
-                    nursery.start_soon(self._scan_tiers, scanned, ownership)
+                    nursery.start_soon(self._scan_tiers, scanned, ownership, keeper if search else None)
                 if message.orders.confirmed and not self._is_confirmed:
                     self._is_confirmed = True
                     nursery.start_soon(self._update_marker)
@@ -175,11 +175,13 @@ class CheckpointDaemon:
             with trio.move_on_after(RELEASE_S):
                 await trio.to_thread.run_sync(settle, abandon_on_cancel=True)
 
-    async def _scan_tiers(self, begin: Begin, ownership: Ownership) -> None:
+    async def _scan_tiers(self, begin: Begin, ownership: Ownership, keeper: TrainingKeeper | None = None) -> None:
         """Claim the tiers' directories and report the checkpoints in them. Report none if another job owns one.
 
         The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
         waits only SCAN_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
+
+        keeper: stores the training's record first, so that the report shows whether that is possible.
         """
         self._scanning.cancel()
         with trio.CancelScope() as self._scanning:
@@ -190,6 +192,8 @@ class CheckpointDaemon:
                 self._marker = self._marker or UnconfirmedMarker(Path(begin.local) / begin.node)
                 with trio.move_on_after(FLUSH_S):
                     await self._update_marker()
+            if keeper is not None:
+                await keeper.store_in_home()
             async with trio.open_nursery() as nursery:
                 local, durable = _Scan(begin.local, local_inventory), _Scan(begin.home, durable_inventory)
                 nursery.start_soon(self._scan, local, begin)

@@ -133,6 +133,11 @@ class TrainingKeeper:
             with suppress(OSError):  # a full disk must not prevent a deletion
                 self._store(tier)
 
+    async def store_in_home(self) -> None:
+        """Try once to store the record in the home."""
+        if Tier.DURABLE in self._tiers:
+            await self._try_to_store(Tier.DURABLE)
+
     async def finish(self) -> None:
         """Store the job's last record, and let the eviction finish."""
         if self._record is None:
@@ -141,22 +146,28 @@ class TrainingKeeper:
             async with trio.open_nursery() as nursery:
                 for tier in self._tiers:
                     nursery.start_soon(self._try_to_store, tier)
+                for former in self._moved_from:
+                    nursery.start_soon(self._try_to_mark, former, self._record.directory)
             if Tier.LOCAL in self._tiers:
                 await self._try_to_store(Tier.LOCAL)  # for `home_age`
             await self._evicted.wait()
 
     async def _mark_moved(self, former: str, home: str) -> None:
         """Keep a job that is started with the former `save` from resuming there. Retries until the job ends."""
-        mark, has_logged = partial(training_file.mark_moved, location_of(former), home), False
-        while True:
-            try:
-                return await trio.to_thread.run_sync(mark, abandon_on_cancel=True)
-            except OSError as error:
-                if not has_logged and not isinstance(error, FileExistsError):  # another daemon was first
-                    text = f"cannot note in {former} that the training has moved to {home}: {error}; retrying"
-                    self._log("warning", f"checkpoint daemon: {text}")
-                has_logged = True
+        has_logged = False
+        while (error := await self._try_to_mark(former, home)) is not None:
+            if not has_logged and not isinstance(error, FileExistsError):  # another daemon was first
+                text = f"cannot note in {former} that the training has moved to {home}: {error}; retrying"
+                self._log("warning", f"checkpoint daemon: {text}")
+            has_logged = True
             await trio.sleep(MARK_RETRY_S)
+
+    async def _try_to_mark(self, former: str, home: str) -> OSError | None:
+        try:
+            await trio.to_thread.run_sync(training_file.mark_moved, location_of(former), home, abandon_on_cancel=True)
+        except OSError as error:
+            return error
+        return None
 
     async def _keep(self, tier: Tier) -> None:
         stored, has_logged = None, False

@@ -100,7 +100,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     complete: no file is missing.
     bad, certified: it has that marker; see `controller/core/saves/certified.py`.
     is_kept: it has the marker KEEP.
-    set_aside: it is committed, and another resilient function's checkpoint has taken its name.
+    set_aside: it is committed, and another checkpoint has taken its name.
     unsure: it counts as incomplete only because something could not be read.
     why: why it is incomplete or marked as bad.
     age: wall-clock seconds since its last change, for display.
@@ -128,6 +128,10 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def usable(self) -> bool:
         return self.complete and not self.bad
+
+    def outlasts(self, new: Manifest) -> bool:
+        """Whether the checkpoint is set aside, and so stays usable, when `new` takes its name."""
+        return self.usable and (self.is_kept or self.function != (new.function or 0))
 
 
 # ---- shards ---------------------------------------------------------------------------------------------------

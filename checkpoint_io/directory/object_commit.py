@@ -100,7 +100,7 @@ def _check_replaceable(there: FoundSave | None, save: SaveId) -> None:
 
 def _mark(old: ObjectPath, there: FoundSave, new: Manifest, guard: Callable[[], None]) -> None:
     """Record what becomes of a checkpoint when `new` takes its name."""
-    if there.usable and there.function != (new.function or 0):
+    if there.outlasts(new):
         (old / KEPT).write(b"", guard=guard)
     else:
         why = there.why or f"unusable, or from an earlier job: {new.save} has replaced it"

@@ -9,7 +9,7 @@ is done.
 The first checkpoint of a step wins, unless it is unusable or the order says to replace it. It is then moved to
 `iter_N.bad-<epoch>-<round>`. But each resilient function counts its own steps, and a resubmitted job needs the
 checkpoints of all of them. So that of another function stays usable: it is *set aside* as
-`iter_N.kept-<epoch>-<round>`.
+`iter_N.kept-<epoch>-<round>`. So is one of `perdure checkpoint --keep`, whose step a rollback may repeat.
 
 In an object store, `object_commit.py` replaces the renames.
 """
@@ -183,7 +183,7 @@ def _move_away(final: Path, there: FoundSave, new: Manifest, guard: Callable[[],
     If the new name is taken, a concurrent commit may already have moved the old checkpoint and committed `new`. So the
     mark is written only after the move, and the directory under the new name is deleted only if that is not the case.
     """
-    save, is_kept = new.save, there.usable and there.function != (new.function or 0)
+    save, is_kept = new.save, there.outlasts(new)
     target = final.with_name((kept_name if is_kept else bad_name)(there.save or save))
     guard()
     if not _rename(final, target):

@@ -31,6 +31,7 @@ from .phases import (
     planning,
     reconfiguring,
     released,
+    rolling_back,
     running,
     straggler_actions,
 )
@@ -132,6 +133,7 @@ RULES: dict[JobPhase, tuple[tuple[Timer | None, Rule], ...]] = {
         (None, script_requests.end_if_restart_is_forbidden),
         (None, evictions.release_nodes),
         (None, process_replacement.replace_processes),
+        (None, rolling_back.await_ranks),
         (Timer.REPLACEMENT, node_replacement.on_timeout),
         (None, planning.start_next_round),
     ),

@@ -1,5 +1,7 @@
 """The settings that `perdure set` can change in a running job."""
 
+from difflib import get_close_matches
+
 from ..host.text import excerpt
 from ..settings import KNOBS, SAVE
 
@@ -35,7 +37,9 @@ def refusal_of(name: str) -> str:
     if name in CHANGEABLE:
         return ""
     if name not in KNOBS:
-        return f"there is no setting {excerpt(name)}; `perdure set --help` lists those that can be changed"
+        meant = get_close_matches(name[:100], CHANGEABLE, n=1, cutoff=0.8)
+        fix = f"did you mean {meant[0]}?" if meant else "`perdure set --help` lists those that can be changed"
+        return f"there is no setting {excerpt(name)}; {fix}"
     if name in ("ckpt_step", "rollback_id"):
         return f"a running job cannot change {name}: use `perdure rollback STEP`"
     return f"a running job cannot change {name}: stop the job, and start it with another {KNOBS[name].flag}"

@@ -125,7 +125,17 @@ def test_chaos_and_report_tell_a_job_from_a_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "words", ["verify save", "verify --step 20 save", "verify 17", "--job 17", "list --run-dir 17"]
+    "words",
+    [
+        "verify save",
+        "verify --step 20 save",
+        "verify 17",
+        "17",
+        "save",
+        "perdure-runs/17",
+        "--job 17",
+        "list --run-dir 17",
+    ],
 )
 def test_checkpoints_takes_their_directory_or_their_job(save, tmp_path, capsys, words):
     running(tmp_path / "perdure-runs" / "17", job="17", save=str(save))

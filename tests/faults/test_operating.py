@@ -154,6 +154,9 @@ def test_a_job_on_two_nodes_obeys_all_commands_and_ends_with_the_bits_of_an_undi
     assert job.wait_event("resumed", round=1).more["step"] == kept
     again = job.wait_event("step", round=1)
     assert again.pid == job.events("step", round=0, rank=again.rank)[0].pid
+    ask(job, "set", "save_interval=off")
+    newer = committed_step(ask(job, "checkpoint", "--keep"))
+    assert f"round 2 resumes from step {newer}" in ask(job, "rollback", newer)
 
     listed = LightPopen([str(PERDURE), "jobs", "--json", str(job.run_dir)], env=job.env, stdout=subprocess.PIPE)
     assert json.loads(outcome(listed))

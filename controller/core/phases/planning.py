@@ -19,7 +19,7 @@ from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
-from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_on_its_way
+from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_inside, is_on_its_way
 from ..state.round import RoundState
 from ..state.round_records import RoundValidation, Times
 
@@ -30,7 +30,7 @@ def start_next_round(job: JobState) -> bool:
     roster, function, respawn = job.roster, job.completed, job.settings.respawn
     target = sizing.largest(job) or roster.size
     may_wait = Timer.RESPAWN in job.timers and not job.is_due(Timer.RESPAWN)
-    if Timer.ATTACH in job.timers or resume_wait.continues(job):
+    if Timer.ATTACH in job.timers or resume_wait.continues(job) or has_abandoned_ranks(job):
         return False
     # Thousands of reports may arrive during the wait, so scan for candidates only if that can change the result.
     wanted = min(target, roster.not_lost()) if may_wait else 0
@@ -52,6 +52,11 @@ def start_next_round(job: JobState) -> bool:
     if resume_wait.begin(job):
         return False
     return _plan(job, index, ready, target)
+
+
+def has_abandoned_ranks(job: JobState) -> bool:
+    """Whether ranks are still in a round that a rollback has abandoned, where they may use GPUs and write files."""
+    return job.round.index < job.training.first_round and bool(job.round.seats) and job.roster.has_any(is_inside)
 
 
 def _plan(job: JobState, index: int, ready: list[SlotRecord], target: int) -> bool:

@@ -4,7 +4,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
 from ..policies import stopping
-from ..saves import missed_saves, orders, outcomes, shard_replication
+from ..saves import missed_saves, moving, orders, outcomes, shard_replication
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
@@ -64,6 +64,9 @@ def start_next_function(job: JobState) -> bool:
         return False
     if job.stop.request is not None:
         return stopping.end(job)
+    if moving.is_awaited(job):
+        return False
+    moving.undo(job)
     job.timers.pop(Timer.REGATHER, None)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
@@ -72,7 +75,7 @@ def start_next_function(job: JobState) -> bool:
 
 def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
-    if job.saves.carried or not _is_another_called(job):
+    if job.saves.carried or moving.is_awaited(job) or not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
         return False
     if Timer.REGATHER not in job.timers:

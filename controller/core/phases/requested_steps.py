@@ -9,7 +9,7 @@ Rules:
 """
 
 from ....protocol.checkpoints import SaveId, Tier
-from ....protocol.config.changeable import AT_ONE_STEP
+from ....protocol.config.changeable import AT_ONE_STEP, INTERVALS
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
@@ -60,16 +60,16 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
     if question is not None and question.number == pending.question:
         return _collect_answers(job, pending, question)
     if why := why_over(job) or _refusal(job, pending):
-        return job.conclude(pending, why)
+        return _fail(job, pending, why)
     if pending.request.action is Action.SET and change_at_once(job, pending):
         return True
     if question is None and job.phase is JobPhase.RUNNING and job.round.times.entered is not None:
         return _ask(job, pending)
-    return is_late and job.conclude(pending, f"no round has run for {pending.limit_s:g} s (save_timeout); try again")
+    return is_late and _fail(job, pending, f"no round has run for {pending.limit_s:g} s (save_timeout); try again")
 
 
 def _refusal(job: JobState, pending: PendingRequest) -> str:
-    if pending.request.action is Action.CHECKPOINT:
+    if pending.request.action is not Action.SET:
         return checkpoint_refusal(job, keeps=pending.request.keeps)
     return "" if pending.changes else operator_settings.refusal(job, pending.request.values)
 
@@ -105,7 +105,8 @@ def _collect_answers(job: JobState, pending: PendingRequest, question: StepQuest
     if is_running and len(answers) < len(seats):
         silent, about = wording.ranks(seats.keys() - answers.keys()), f" about {question.directory}"
         text = f"{silent} did not answer{about if question.directory else ''} within {pending.limit_s:g} s"
-        return job.conclude(pending, f"{text}, so nothing has changed; see {job.recommended('stacks')}")
+        text += "" if pending.changes else ", so nothing has changed"
+        return _fail(job, pending, f"{text}; see {job.recommended('stacks')}")
     pending.wait(job.now, job.settings.save_timeout)
     if not is_running:
         return True
@@ -123,16 +124,16 @@ def _order(job: JobState, pending: PendingRequest, answers: list[StepAnswer]) ->
     request, ignores_due = pending.request, any(each.ignores_due for each in answers)
     first = SaveId(max(each.step for each in answers) + 1, job.epoch, job.round.index)
     if why := _refusal(job, pending):
-        return job.conclude(pending, why)
-    if request.action is Action.CHECKPOINT and ignores_due:
+        return _fail(job, pending, why)
+    if ignores_due and (request.action is not Action.SET or request.values.keys() & INTERVALS):
         fix = "save whenever one of them returns True"
-        return job.conclude(pending, f"the trainer calls neither `checkpointer.due` nor `round.must_save`: {fix}")
+        return _fail(job, pending, f"the trainer calls neither `checkpointer.due` nor `round.must_save`: {fix}")
     values = {} if pending.changes else {name: value for name, value in request.values.items() if name in AT_ONE_STEP}
     if SAVE in values:
         moving.begin(job, first, pending.real_path)
     if values:
         pending.changes = _change(job, pending)
-    saves = request.action is Action.CHECKPOINT or SAVE in request.values
+    saves = request.action is not Action.SET or SAVE in request.values
     job.round.orders.order = StepOrder(pending.question, first.step, saves, values)
     if not saves:
         return job.conclude(pending, text=f"{pending.changes}, from step {first.step} on")
@@ -146,7 +147,10 @@ def _order(job: JobState, pending: PendingRequest, answers: list[StepAnswer]) ->
 def _change(job: JobState, pending: PendingRequest) -> str:
     text = operator_settings.apply(job, pending.request.values)
     if "most_recent_k" in pending.request.values:  # a full disk takes no further checkpoint that would prompt this
+        dropped = len(job.saves.durable_prunes)
         retention.drop_superseded(job, Tier.DURABLE)
+        steps = sorted(save.step for save in list(job.saves.durable_prunes)[dropped:])
+        text += f", which deletes the checkpoints of these steps: {wording.listing(steps)}" if steps else ""
     return text
 
 
@@ -164,6 +168,8 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest, first: SaveId) ->
     is_over = first.round != job.round.index
     if stored is None and not is_over and failed is not None and not job.round.faults.findings:
         return _fail(job, pending, f"the checkpoint of step {failed} has failed: {known.why}")
+    if job.phase is JobPhase.RELEASED and pending.changes and _last_step(job) < first.step:
+        return _fail(job, pending, f"the training function has completed before step {first.step}")
     if not (is_over or job.phase is JobPhase.ENDED or job.now >= pending.until):
         return False
     if job.phase is JobPhase.ENDED:
@@ -177,6 +183,10 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest, first: SaveId) ->
         return True
     why = "the ranks have not reached it, and will save it when they do" if skipped is None else "the disk was busy"
     return _fail(job, pending, f"step {first.step} was not stored within {pending.limit_s:g} s (save_timeout): {why}")
+
+
+def _last_step(job: JobState) -> int:
+    return max(outcomes.current(job).begun[1], *(record.state.step for record in job.round.seats.values()))
 
 
 def _is_under_way(job: JobState, first: SaveId) -> bool:
@@ -206,11 +216,15 @@ def _conclude_stored(job: JobState, pending: PendingRequest, save: SaveId) -> bo
     else:
         text = f"step {save.step} is committed in {job.former_directory(save) or job.settings.save}"
     if pending.changes:
-        text = f"{pending.changes}; {text}. Pass the new --save to jobs that you submit later"
+        text = f"{pending.changes}; {text}"
+    if SAVE in request.values:
+        text += ". Pass the new --save to jobs that you submit later"
     return job.conclude(pending, text=f"{text}, and is exempt from most_recent_k" if request.keeps else text)
 
 
 def _fail(job: JobState, pending: PendingRequest, why: str) -> bool:
-    if pending.changes and (home := job.saves.moves.home):
+    if pending.request.action is Action.ROLLBACK:
+        why = f"{pending.changes}, but {why}. Until a checkpoint is committed, a requeue would undo the rollback"
+    elif pending.changes and (home := job.saves.moves.home):
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed there, a requeue would resume from {home}"
     return job.conclude(pending, why)

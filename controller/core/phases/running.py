@@ -69,6 +69,7 @@ def note_all_entered(job: JobState) -> bool:
         round_summary.log_running(job)
         output_timeout.log_coverage(job)
         starting_over.log_terms(job)
+        return bool(job.operator.pending)
     return False
 
 

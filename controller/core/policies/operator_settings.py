@@ -14,7 +14,7 @@ from typing import Any, cast
 import msgspec
 
 from ....protocol.config.changeable import OF_CHECKPOINTS, refusal_of
-from ....protocol.config.knobs import OFF, Value, limits_of, show, written_limits
+from ....protocol.config.knobs import MAX_SECTIONS, OFF, Value, limits_of, show, written_limits
 from ....protocol.config.rules import derived_timeouts, order_violations, violations
 from ....protocol.config.section_limits import configured_limits
 from ....protocol.control.rank_orders import NcclTimeout
@@ -24,10 +24,17 @@ from ....protocol.settings import KNOBS, SAVE, Settings
 from ..state.commands import KeepSettings
 from ..state.events import Opened
 from ..state.job_state import JobState
+from ..state.phase import Timer
 
 OPERATOR = "perdure set"
 """The source of a setting that an operator has changed."""
 SECTIONS = "rank_section_timeouts"
+WAITS = {
+    "replacement_timeout": (Timer.REPLACEMENT,),
+    "barrier_timeout": (Timer.BARRIER, Timer.ENTRY),
+    "completion_timeout": (Timer.COMPLETION,),
+}
+"""The waits that end a job or kill ranks, and that an operator may therefore want to extend while they last."""
 
 
 def on_nccl_timeout(job: JobState, event: NcclTimeout) -> None:
@@ -58,6 +65,9 @@ def _checkpoint_refusal(job: JobState, asked: Mapping[str, Value]) -> str:
     if SAVE in asked and (settings.trainer_save_dir or job.script.own_saves_round >= job.budget.first_round):
         fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
         return f"save cannot be moved, because the trainer's framework writes there by itself: {fix}"
+    if SAVE in asked and job.completed:
+        fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
+        return f"save cannot be moved, because later attempts need the checkpoints of the completed functions: {fix}"
     automatic = [name for name in names if name != SAVE and isinstance(asked[name], str)]
     if automatic and settings.trainer_save_dir:
         return f"{automatic[0]} = {asked[automatic[0]]}: the trainer's framework needs a number of steps"
@@ -77,10 +87,11 @@ def _timeout_refusal(job: JobState, settings: Settings) -> str:
 def _completed(job: JobState, asked: Mapping[str, Value]) -> dict[str, Any]:
     """Return `asked` with the other sections' timeouts, and with the timeouts that have to rise."""
     values: dict[str, Any] = dict(asked)
-    if SECTIONS in values:
-        values[SECTIONS] = written_limits(
-            {**limits_of(job.settings.rank_section_timeouts), **limits_of(values[SECTIONS])}
-        )
+    if isinstance(sections := values.get(SECTIONS), str):
+        limits = {**limits_of(job.settings.rank_section_timeouts), **limits_of(sections)}
+        if len(limits) > MAX_SECTIONS:
+            raise ValueError(f"{SECTIONS} would have {len(limits)} names, and allows at most {MAX_SECTIONS}")
+        values[SECTIONS] = written_limits(limits)
     checked = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
     return values | derived_timeouts(checked, {*job.sources, *values})
 
@@ -94,12 +105,20 @@ def apply(job: JobState, asked: Mapping[str, Value]) -> str:
     job.script.changed = job.script.changed | values
     if configured_limits(before) != configured_limits(job.settings):
         job.round.limits = None  # learned timeouts would hide the change
+    _extend_waits(job, before)
     job.touch_all()
     store(job, [name for name in asked if name != SAVE])
     text = ", ".join(f"{name} = {show(value)} (was {show(getattr(before, name))})" for name, value in values.items())
     if job.settings.save_is_total and not before.save_is_total and "save_timeout_mode" not in asked:
         text += "; save_timeout now limits a checkpoint's total time, unless you set save_timeout_mode=stall"
     return text
+
+
+def _extend_waits(job: JobState, before: Settings) -> None:
+    for name, timers in WAITS.items():
+        was, is_now = getattr(before, name), getattr(job.settings, name)
+        for timer in job.timers.keys() & timers if "auto" not in (was, is_now) and is_now > was else ():
+            job.timers[timer] += is_now - was
 
 
 def store(job: JobState, names: list[str]) -> None:

@@ -7,11 +7,14 @@ Rules:
 3. The new directory becomes the training's home with its first committed checkpoint. Only then do later attempts
    inherit it, so they never start from an empty directory.
 4. The former home then gets a marker, which keeps a job with the old `save` from training its steps again.
+5. All resilient functions of a script share one home. So only the first can move, and a move that has no checkpoint
+   when the second begins is undone.
 """
 
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.log_events.job import SettingsEvent
 from ....protocol.settings import SAVE
 from ..policies import operator_settings
 from ..state.job_state import JobState
@@ -37,7 +40,7 @@ def confirm(job: JobState) -> bool:
     """Make the current directory the training's home, once it has a committed checkpoint."""
     moves, training = job.saves.moves, job.training
     first = moves.made[-1].first
-    if outcomes.current(job).stored < (first.round, first.step):
+    if outcomes.of(job, first).stored < (first.round, first.step):
         return False
     if not any(each.durable_is_good and not job.former_directory(each.save) for each in job.saves.records.values()):
         return False
@@ -49,3 +52,18 @@ def confirm(job: JobState) -> bool:
     operator_settings.store(job, [SAVE])
     job.touch_all()
     return True
+
+
+def is_awaited(job: JobState) -> bool:
+    """Whether an operator waits for the first checkpoint in a new directory."""
+    return any(each.begins is not None and SAVE in each.request.values for each in job.operator.pending)
+
+
+def undo(job: JobState) -> None:
+    """Return to the home before the next resilient function, if the current directory has no checkpoint."""
+    moves = job.saves.moves
+    if home := moves.home:
+        begin(job, SaveId(0, job.epoch, job.round.index + 1), "")
+        moves.home, text = "", operator_settings.apply(job, {SAVE: home})
+        why = "because the first resilient function has committed no checkpoint in the new directory"
+        job.log(SettingsEvent(f"{text} again, {why}", level="warning"))

@@ -150,6 +150,8 @@ def _require_stop(job: JobState, step: int) -> None:
 def _conclude(job: JobState) -> None:
     """Account for the checkpoints of the last round, now that the job waits for none of them."""
     outcomes, round = current(job), job.round
+    if round.index < job.training.first_round:
+        return  # a rollback has abandoned the round's steps
     is_cut_short = round.to_return or any(r.state.left for r in round.seats.values())
     if job.stop.request is not None and (is_cut_short or (job.phase is JobPhase.RELEASED and may_be_writing(job))):
         resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0

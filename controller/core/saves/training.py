@@ -57,7 +57,7 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
     ledger.stocked(job, event)
     search = job.operator.search
     if search is not None and scan is not None and event.last and scan.included_step == search[1]:
-        job.operator.search = None
+        job.operator.search, state.stored_epoch = None, scan.stored.age[0] if scan.stored else 0
         job.touch_all()
     _note_progress(job, event.reports)
 

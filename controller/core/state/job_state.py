@@ -352,7 +352,8 @@ class JobState:
             state.search = None
             self.touch_all()
         level, command = "warning" if error else "info", request.action.value
-        self.log(OperatorEvent(f"{pending.title}: {error or text}", level=level, command=command, user=request.who))
+        line = f"{pending.title} failed: {error}" if error else f"{pending.title}: {text}"
+        self.log(OperatorEvent(line, level=level, command=command, user=request.who))
         self.answer(Answer(request.name, error, text=text))
         return True
 

@@ -28,7 +28,9 @@ class PendingRequest:
     begins: SaveId | None = None
     """The earliest checkpoint that fulfils the request, once the step is agreed or the rollback has happened."""
     changes: str = ""
-    """Describes the settings that have been changed."""
+    """Describes the settings that have been changed, or the rollback that has happened."""
+    saves: bool = False
+    """Whether a rollback takes effect only with a checkpoint."""
     kept: SaveId | None = None
     """The checkpoint that is being committed with the mark to keep it."""
 

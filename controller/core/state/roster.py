@@ -279,6 +279,10 @@ def has_process(record: SlotRecord) -> bool:
     return record.state.stage is not Stage.GONE and not record.agent.lost
 
 
+def is_inside(record: SlotRecord) -> bool:
+    return record.standing is SlotStatus.INSIDE
+
+
 def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
     if record.standing is _READY:  # the common case

@@ -24,6 +24,8 @@ class TrainingState:
     """The epoch with which the attempt began, if `perdure rollback` has changed it."""
     first_round: int = 0
     """The first round with the current epoch."""
+    stored_epoch: int = 0
+    """The epoch of the record that the latest search has found in the home."""
     scans: dict[str | None, TrainingScan] = field(default_factory=dict[str | None, TrainingScan])
     """The latest scan of each home. A script may change the home after the first scan."""
     on_nodes: set[TrainingRecord] = field(default_factory=set[TrainingRecord])

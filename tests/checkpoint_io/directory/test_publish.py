@@ -161,6 +161,15 @@ def test_a_good_checkpoint_is_replaced_if_the_order_names_it(tmp_path: Path) -> 
     assert publish(tmp_path, order, created=3.0).created == 2.0
 
 
+def test_a_checkpoint_to_keep_stays_usable_when_its_step_is_repeated(tmp_path):
+    order = written_save(tmp_path, A)
+    catalog.mark_to_keep(tmp_path, A)
+    publish(tmp_path, order, created=1.0)
+    publish(tmp_path, msgspec.structs.replace(written_save(tmp_path, B), over=A), created=2.0)
+    found = {(each.save, each.usable, each.is_kept, each.set_aside) for each in scan_durable(tmp_path)}
+    assert found == {(A, True, True, True), (B, True, False, False)}
+
+
 @pytest.mark.parametrize("harm", ["marked", "shard marked", "truncated", "no manifest", "nothing readable"])
 def test_an_unusable_checkpoint_is_replaced(tmp_path: Path, harm: str) -> None:
     publish(tmp_path, written_save(tmp_path, A), created=1.0)

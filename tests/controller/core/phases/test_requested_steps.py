@@ -132,3 +132,11 @@ def test_a_job_that_ends_answers_the_waiting_command():
     core.wait()
     assert core.finished
     assert core.outcome() == "ERROR the job has ended before the checkpoint was stored"
+
+
+def test_an_interval_that_the_trainer_would_ignore_is_refused():
+    core = OperatedHarness().open()
+    core.set(save_interval=7)
+    core.reply(6, 6, ignores_due=True)
+    assert core.outcome().startswith("ERROR the trainer calls neither")
+    assert core.state.settings == core.settings

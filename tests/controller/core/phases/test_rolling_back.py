@@ -8,6 +8,7 @@ from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.script_requests import FrameworkCheckpoint
 
 from ..harness_with_operator import OperatedHarness
+from .test_requested_steps import fail
 
 
 def trained(steps=(10, 20, 30), **knobs):
@@ -26,9 +27,12 @@ def come_back(core):
     core.enter(*core.seats)
 
 
-def roll_back(core, step):
+def roll_back(core, step, *, is_recorded=True):
     core.ask(Action.ROLLBACK, step=step)
     come_back(core)
+    assert core.outcome() is None
+    core.stored = core.orders("n0").training if is_recorded else None
+    core.take_stock("n0", included_step=step)
 
 
 def next_attempt(core, **knobs):
@@ -115,7 +119,7 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
         come_back(core)
         assert core.resumed == (1, "durable")
     else:
-        assert core.outcome().startswith("ERROR no usable checkpoint of step 1; the newest are 48, 49")
+        assert core.outcome().startswith("ERROR no usable checkpoint of step 1; the nearest are 31, 32")
         assert core.phase is JobPhase.RUNNING
 
 
@@ -134,3 +138,88 @@ def test_a_rollback_that_could_be_ignored_is_refused(prepare, reason):
     core.ask(Action.ROLLBACK, step=10)
     assert reason in core.outcome()
     assert (core.phase, core.state.epoch) == (JobPhase.RUNNING, epoch)
+
+
+def test_a_rollback_that_the_home_has_not_stored_is_no_success():
+    core = trained()
+    roll_back(core, 10, is_recorded=False)
+    assert core.outcome().startswith("ERROR the steps after 10 are abandoned")
+    assert "/old has not stored the rollback" in core.outcome()
+
+
+@pytest.mark.parametrize("respawn", [True, False])
+def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
+    core = trained(respawn=respawn, min_world_size=1, granularity="rank")
+    core.ask(Action.ROLLBACK, step=10)
+    core.gate("n0/0")
+    core.fail_over()
+    assert (core.phase, core.order("n1").kill) == (JobPhase.PLANNING, ())
+    core.wait()
+    assert "barrier_timeout" in core.order("n1").kill[0].why
+    core.gone("n1/0")
+    if respawn:
+        assert core.phase is JobPhase.PLANNING
+        core.respawn("n1/0")
+    assert (core.index, len(core.seats), core.resumed) == (1, 1 + respawn, (10, "durable"))
+
+
+def test_a_stop_before_the_next_round_misses_no_checkpoint():
+    core = trained()
+    core.ask(Action.ROLLBACK, step=10)
+    core.stop(code=0)
+    assert core.ending[0] == 0
+
+
+def test_an_earlier_request_for_a_checkpoint_finishes_first():
+    core = trained()
+    core.ask(Action.CHECKPOINT, keeps=True)
+    core.ask(Action.ROLLBACK, step=10)
+    core.reply(35, 35)
+    assert core.phase is JobPhase.RUNNING
+    core.published(36)
+    assert (core.outcome(0), core.phase) == (
+        "step 36 is committed in /old, and is exempt from most_recent_k",
+        JobPhase.PLANNING,
+    )
+
+
+def test_an_earlier_reload_finishes_first():
+    core = trained()
+    core.ask(Action.RELOAD)
+    core.ask(Action.ROLLBACK, step=10)
+    assert (core.phase, core.state.training.rollbacks) == (JobPhase.RUNNING, ())
+
+
+def test_a_kept_checkpoint_outlasts_the_same_step_of_the_new_branch():
+    core = trained(most_recent_k=3)
+    core.ask(Action.CHECKPOINT, keeps=True)
+    core.reply(35, 35)
+    kept = core.save(36)
+    core.published(36)
+    roll_back(core, 10)
+    for step in (36, 40, 50, 60, 70):
+        core.published(step)
+    assert core.state.saves.records[kept].durable_is_good
+    assert kept not in core.state.saves.durable_prunes
+
+
+def test_a_rollback_to_a_former_directory_takes_effect_with_a_checkpoint_in_the_new_one():
+    core = trained()
+    core.move("/new", 40)
+    core.published(40)
+    core.ask(Action.ROLLBACK, step=10)
+    come_back(core)
+    core.reply(-1, -1)
+    assert (core.resumed, core.outcome(), core.orders("n0").training.rollbacks) == ((10, "durable"), None, ())
+    assert core.order("n0").orders.order.saves
+    core.published(11)
+    assert core.outcome().endswith("(durable tier); step 11 is committed in /new")
+    assert [each.step for each in core.orders("n0").training.rollbacks] == [10]
+
+
+def test_a_directory_without_a_checkpoint_cannot_record_a_rollback():
+    core = trained()
+    core.move("/new", 40)
+    fail(core, 40)
+    core.ask(Action.ROLLBACK, step=10)
+    assert core.outcome().startswith("ERROR /new has no checkpoint yet")

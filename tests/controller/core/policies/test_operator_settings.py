@@ -5,6 +5,7 @@ import pytest
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.commands import KeepSettings
 from perdure.controller.core.state.events import Opened, ScriptConfigured
+from perdure.controller.core.state.phase import Timer
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.control.rank_orders import NcclTimeout
 from perdure.protocol.run_files.changed_settings import ChangedSetting
@@ -39,6 +40,8 @@ def test_other_sections_keep_their_timeouts():
         ({"save": None}, "cannot turn it on or off"),
         ({"soft_timeout": "long"}, "invalid settings"),
         ({"rank_section_timeouts": 5}, "invalid settings"),
+        ({"rank_section_timeouts": ",".join(f"part{n}=5" for n in range(14))}, "at most 16"),
+        ({"soft_timout": 5.0}, "did you mean soft_timeout?"),
         ({"soft_timeout": 470.0}, "hard_timeout would be 500 s, but torch kills a rank that hangs for 480 s"),
         ({"output_timeout": 5.0}, "output_timeout was off"),
     ],
@@ -57,6 +60,15 @@ def test_lowering_retention_frees_the_disk_without_another_checkpoint():
         core.published(step)
     core.set(most_recent_k=1)
     assert core.pruned("n0", Tier.DURABLE) == [1, 2]
+    assert core.outcome().endswith("which deletes the checkpoints of these steps: 1, 2")
+
+
+def test_a_wait_that_has_begun_is_extended():
+    core = OperatedHarness(barrier_timeout=200.0).open()
+    core.fault("n1/0")
+    deadline = core.state.timers[Timer.BARRIER]
+    core.set(barrier_timeout=500.0)
+    assert core.state.timers[Timer.BARRIER] == deadline + 300
 
 
 def test_the_operator_wins_over_a_failover_controller_and_the_script():

@@ -1,6 +1,7 @@
 """`perdure set save=...` never leaves a job, or its next attempt, without the newest checkpoint."""
 
 from perdure.protocol.checkpoints import SaveEvent, Tier
+from perdure.protocol.messages.controller_agent import Stage
 
 from ..harness_with_operator import OperatedHarness
 from ..phases.test_requested_steps import fail
@@ -82,3 +83,32 @@ def test_a_trainer_whose_framework_writes_there_is_refused():
     core = OperatedHarness(trainer_save_dir="/old").open()
     core.set(save="/new")
     assert core.outcome().startswith("ERROR save cannot be moved")
+
+
+def test_a_later_function_cannot_leave_the_checkpoints_of_the_first_behind():
+    core = OperatedHarness().open()
+    core.published(4)
+    core.next_function()
+    core.set(save="/new")
+    assert core.outcome().startswith("ERROR save cannot be moved, because later attempts need")
+
+
+def test_a_move_is_undone_if_the_first_function_has_no_checkpoint_there():
+    core = moving()
+    core.next_function()
+    assert "the training function has completed before step 8" in core.outcome()
+    core.published(9)
+    assert (core.state.settings.save, core.inherited, core.orders("n0").moved_from) == ("/old", {}, ())
+    assert not core.state.former_directory(core.save(9))
+
+
+def test_the_next_function_waits_for_the_first_checkpoint_in_the_new_directory():
+    core = moving()
+    save = core.written(8, Tier.DURABLE)
+    core.report("n0/0", step=8)
+    core.returns(*core.seats)
+    for slot in core.seats:
+        core.report(slot, stage=Stage.GATE, functions=1)
+    assert core.index == 0
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
+    assert (core.index, core.inherited) == (1, {"save": "/new"})
