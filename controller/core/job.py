@@ -40,6 +40,7 @@ from .policies import (
     deaths,
     hangs,
     learned_limits,
+    moving,
     node_replacement,
     operator_settings,
     output_timeout,
@@ -53,7 +54,7 @@ from .policies import (
     stopping,
     stragglers,
 )
-from .saves import carried, framework, missed_saves, moving, repeating, rescue, shard_replication, training
+from .saves import carried, framework, missed_saves, repeating, rescue, shard_replication, training
 from .state.commands import Command
 from .state.events import (
     AllocationEnds,

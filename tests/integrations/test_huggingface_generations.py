@@ -1,5 +1,7 @@
 """The generations that TRL's online trainers keep for later steps."""
 
+import pickle
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -70,3 +72,10 @@ def test_a_checkpoint_without_generations_or_of_a_later_format(logged):
 def test_an_inexact_resume_of_trl_is_logged(logged, step, epoch, text):
     warn_of_own_resume(trainer(step, epoch=epoch), is_whole=True)
     assert [text in line for line in logged] == [True] * bool(text)
+
+
+def test_format_1_is_restored():
+    resumed = trainer(2)
+    restore_generations(resumed, pickle.loads((Path(__file__).parents[1] / "stored/generations-1.pickle").read_bytes()))
+    torch.testing.assert_close(resumed._buffered_inputs, BATCHES)
+    assert resumed._step == 8

@@ -3,8 +3,8 @@
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import LastCommitLateEvent
 from ....protocol.messages.controller_agent import Stage
-from ..policies import stopping
-from ..saves import missed_saves, moving, orders, outcomes, shard_replication
+from ..policies import moving, stopping
+from ..saves import missed_saves, orders, outcomes, shard_replication
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer

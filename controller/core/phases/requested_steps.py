@@ -13,8 +13,8 @@ from ....protocol.config.changeable import AT_ONE_STEP, INTERVALS
 from ....protocol.control.operator_request import Action
 from ....protocol.control.rank_orders import StepAnswer, StepOrder, StepQuestion
 from ....protocol.settings import SAVE
-from ..policies import operator_settings
-from ..saves import moving, outcomes, progress, retention
+from ..policies import moving, operator_settings
+from ..saves import outcomes, progress, retention
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest

@@ -97,7 +97,7 @@ def _completed(job: JobState, asked: Mapping[str, Value]) -> dict[str, Any]:
 
 
 def apply(job: JobState, asked: Mapping[str, Value]) -> str:
-    """Change settings that `refusal` accepts, and describe the changes. `saves/moving.py` stores a new `save`."""
+    """Change settings that `refusal` accepts, and describe the changes. `policies/moving.py` stores a new `save`."""
     before, values = job.settings, _completed(job, asked)
     job.settings = _with(before, values)
     job.sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
@@ -136,7 +136,8 @@ def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, s
     if not job.incarnation:
         state.launched, state.stored = event.settings, _inherited(job, event)
         state.values = {name: each.value for name, each in state.stored.items()}
-        state.values |= derived_timeouts(_with(event.settings, state.values), {*event.sources, *state.values})
+        if state.values:
+            state.values |= derived_timeouts(_with(event.settings, state.values), {*event.sources, *state.values})
     if state.stored or event.changed:
         job.commands.append(KeepSettings(dict(state.stored)))
     own = {*state.stored, *(name for name, source in job.sources.items() if source == OPERATOR)}

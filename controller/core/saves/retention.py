@@ -10,7 +10,7 @@ On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) t
 There are thus more than two only while replication is in progress.
 
 A checkpoint that was saved at a fault (`rescue.py`) is kept in addition to these, until there is a newer one. Those of
-`perdure checkpoint --keep`, and those in a directory that the job has left (`moving.py`), are kept for good.
+`perdure checkpoint --keep`, and those in a directory that the job has left (`policies/moving.py`), always stay.
 """
 
 from ....protocol.checkpoints import SaveId, SaveReport, Tier

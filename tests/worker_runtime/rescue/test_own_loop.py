@@ -50,7 +50,9 @@ class Trainer:
         enter = Mock(rank=0, world_size=1, epoch=7, round=int(bool(saved)), function=0)
         enter.resume, enter.settings = saved and Resume(SaveId(4, 7, 0), 1), Settings(save=str(folder), **settings)
         self.warn = Mock()
-        self.loop = OwnLoop(enter, Mock(world_size=1), Trainer.run.__code__, self.warn)
+        self.loop = OwnLoop(
+            enter, Mock(world_size=1, directory_of=lambda step: enter.settings.save), Trainer.run.__code__, self.warn
+        )
         self.loop.note_restore(self.state)
 
     def step(self):

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import SaveId
 from ....protocol.log_events.job import SettingsEvent
 from ....protocol.settings import SAVE
-from ..policies import operator_settings
+from ..saves import outcomes
 from ..state.job_state import JobState
 from ..state.operator import DirectoryMove
-from . import outcomes
+from . import operator_settings
 
 
 def is_own(job: JobState, directory: str) -> bool:
