@@ -12,7 +12,6 @@ from perdure.bin.main import main
 from perdure.controller.core.job import Job
 from perdure.controller.core.state.events import Opened
 from perdure.controller.journal.run_directory import RunDirectory
-from perdure.protocol.messages.controller_agent import Done
 from perdure.protocol.settings import Settings
 
 from ..controller.synthetic_history import Past, running
@@ -34,7 +33,7 @@ def asked(monkeypatch):
 
     async def ask(where, message):
         requests.append((where, message.target))
-        return Done()
+        return ""
 
     monkeypatch.setattr(live_job, "ask", ask)
     return requests
