@@ -49,7 +49,8 @@ def job_metrics(model: JobModel) -> Iterator[Metric]:
     # Also a gauge, because the kind of an incident may be corrected.
     yield metric("incidents_by_kind", "The number of incidents, by the kind of their root cause.", kinds, "kind")
     lost = sum(each.from_step - each.to_step for each in model.rollbacks)
-    is_known = not model.incidents or model.goodput.ratio is not None or lost > 0
+    has_steps = model.goodput.ratio is not None
+    is_known = lost > 0 or all(e.lost_steps is not None or (has_steps and e.step is None) for e in model.incidents)
     yield metric("lost_steps_total", "The number of steps that were rolled back.", lost if is_known else None)
     yield metric("controller_failovers_total", "How often a new controller has taken over.", len(model.failovers))
     yield metric("repeatedly_failing_nodes", "The nodes that caused several incidents.", len(model.repeated_nodes))

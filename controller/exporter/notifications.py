@@ -22,6 +22,8 @@ DEGRADED_S = 10.0
 
 MAX_EVENTS, MAX_TEXT = 10, 300
 """A message lists at most this many events, and quotes at most this many characters of a cause."""
+MAX_ACTION = 5000
+"""An action may end with a command, which must keep its whole path."""
 
 _FINE = (HealthState.HEALTHY, HealthState.RUNNING)
 _PROBLEMS = (HealthState.DEGRADED, HealthState.STALLED, HealthState.UNRESPONSIVE)
@@ -107,8 +109,10 @@ def _incident_event(incident: Incident) -> JobEvent:
     if incident.step is not None:
         text += f", after step {incident.step}"
     if incident.restart_s is not None:
-        text += f"; the restart took {duration(incident.restart_s)}"
-    return JobEvent("incident", incident.detected, f"{text}. Action: {shortened(incident.action, MAX_TEXT)}")
+        # The restart alone would pass for the cost, although the lost steps may take hours.
+        lost = "an unknown number of steps" if incident.lost_steps is None else counted(incident.lost_steps, "step")
+        text += f"; the restart took {duration(incident.restart_s)}, and the job lost {lost}"
+    return JobEvent("incident", incident.detected, f"{text}. Action: {shortened(incident.action, MAX_ACTION)}")
 
 
 class UnsentEvents:
@@ -145,7 +149,8 @@ def message(model: JobModel, events: list[JobEvent], omitted: int) -> dict[str, 
     """Return the JSON object of a notification. Its keys are a released interface. Each `text` is plain text."""
     step = "" if model.step is None else f" at step {model.step}"
     lines = [f"perdure job {model.job}: {model.health.state.value}{step}"]
-    lines += [f"- {counted(omitted, 'earlier event')}; see perdure inspect"] if omitted else []
+    if omitted:
+        lines.append(f"- {counted(omitted, 'earlier event')}; see perdure inspect {model.quoted_run_dir}")
     lines += (f"- {each.event}: {each.text}" for each in events)
     return {
         "text": "\n".join(map(one_line, lines)),

@@ -5,7 +5,8 @@ from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
 from ...protocol.host.text import shell_word
-from ..history.attempt import AttemptHistory
+from ..history.attempt import AttemptHistory, RoundHistory
+from .abandoned import SAVE_TIERS, AbandonedSteps, saving_round
 from .failed_saves import failed_saves
 from .health import health_of
 from .incidents import describe_incidents
@@ -21,11 +22,12 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     current = attempts[-1]
     round = current.rounds[-1] if current.rounds else None
     live = current.live if current.end is None else None
-    timeline = Timeline(attempts)
+    abandoned = AbandonedSteps(attempts)
+    timeline = Timeline(attempts, abandoned)
     folder = current.path.absolute()
     run_dir = shell_word(str(folder.parent if re.fullmatch(r"attempt-\d+", folder.name) else folder))
     incidents, repeated_nodes = describe_incidents(timeline.setbacks, run_dir if current.end is None else "")
-    checkpoints, newest = _checkpoints(attempts)
+    checkpoints, newest = _checkpoints(attempts, abandoned)
     ping = timeline.points[-1][-1] if timeline.points else None
     steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
     header, pings = current.header, current.pings(round) if round else []
@@ -39,7 +41,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         until=current.alive_at,
         now=now,
         end=current.end,
-        health=health_of(current, now, failed.values(), incidents),
+        health=health_of(current, now, failed.values(), incidents, run_dir),
         failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
         step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
@@ -87,36 +89,43 @@ def _thinned(rounds: list[list[StepPoint]]) -> Iterator[StepPoint]:
         yield from dict.fromkeys((*points[::every], points[-1]))
 
 
-def _checkpoints(attempts: Sequence[AttemptHistory]) -> tuple[tuple[SavedStep, ...], dict[str, SavedStep]]:
+def _checkpoints(
+    attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps
+) -> tuple[tuple[SavedStep, ...], dict[str, SavedStep]]:
     """Return all checkpoints that the job completed, and the newest usable one on each tier."""
     saved: list[SavedStep] = []
     usable: dict[str, dict[int, SavedStep]] = {"local": {}, "durable": {}}
+    latest: dict[tuple[int, str], SavedStep] = {}
     for attempt, round in ((each, round) for each in attempts for round in (each.forming, *each.rounds)):
-        number, resume = attempt.header.attempt, round.resume
-        if resume is not None:
-            for tier in (tier for tier in usable if getattr(resume, tier)):
-                usable[tier].setdefault(resume.step, SavedStep(None, resume.step, tier, number))
+        number, last_kept = attempt.header.attempt, abandoned.last_kept(round)
+        for step, tier in _resumed_from(round, last_kept):
+            usable[tier].setdefault(step, latest.get((step, tier), SavedStep(None, step, tier, number)))
         for line in round.lines:
             fields = line.fields
             if line.event == "framework_checkpoint":  # any later one is damaged, or was rolled back from
                 found = SavedStep(None, fields["step"], "durable", number)
                 usable["durable"] = {found.step: usable["durable"].get(found.step, found)}
-            if line.event in ("checkpoint", "local_save"):
-                tier = "durable" if line.event == "checkpoint" else "local"
-                saved.append(
-                    SavedStep(line.at, fields["step"], tier, number, fields.get("nbytes"), fields.get("durable_s"))
-                )
-                usable[tier].pop(fields["step"], None)
-                usable[tier][fields["step"]] = saved[-1]
+            if tier := SAVE_TIERS.get(line.event):
+                found = SavedStep(line.at, fields["step"], tier, number, fields.get("nbytes"), fields.get("durable_s"))
+                saved.append(found)
+                if found.step <= abandoned.last_kept(saving_round(attempt, round, line)):
+                    usable[tier].pop(found.step, None)
+                    usable[tier][found.step] = latest[found.step, tier] = found
             for tier in fields.get("tiers", [fields.get("tier", "local")]) if line.event in _UNUSABLE_EVENTS else ():
                 usable[tier].pop(fields["step"], None)
-            for tier in fields["tiers"] if line.event == "quarantine_lifted" else ():
-                step = fields["step"]
-                known = (each for each in reversed(saved) if (each.step, each.tier) == (step, tier))
-                usable[tier] = dict(
-                    sorted({**usable[tier], step: next(known, SavedStep(None, step, tier, number))}.items())
-                )
+            for tier in fields["tiers"] if line.event == "quarantine_lifted" and fields["step"] <= last_kept else ():
+                found = latest.get((fields["step"], tier), SavedStep(None, fields["step"], tier, number))
+                usable[tier] = dict(sorted({**usable[tier], found.step: found}.items()))
+        if round in abandoned.rolled_back_to:  # the local tier keeps few steps; the next round shows what is left
+            usable["local"].clear()
     return tuple(saved), {tier: next(reversed(steps.values())) for tier, steps in usable.items() if steps}
+
+
+def _resumed_from(round: RoundHistory, last_kept: float) -> list[tuple[int, str]]:
+    """Return the step and each tier of the checkpoint that `round` resumed from, unless that is abandoned."""
+    if (resume := round.resume) is None or resume.step > last_kept:
+        return []
+    return [(resume.step, tier) for tier in SAVE_TIERS.values() if getattr(resume, tier)]
 
 
 def _heat_map(attempts: Sequence[AttemptHistory]) -> Iterator[HeatColumn]:

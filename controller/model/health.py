@@ -29,13 +29,18 @@ _ON_REQUEST = frozenset({ExitCode.REQUEUE, ExitCode.HANGUP, ExitCode.INTERRUPTED
 _FINE = frozenset({HealthState.STARTING, HealthState.RUNNING, HealthState.HEALTHY})
 _SAVE_FAILED = "the latest checkpoint failed: "
 _SAVE_SKIPPED = "the latest checkpoint was skipped, because earlier ones are still being written: "
+SEE_INSPECT = "; see perdure inspect "
+"""Ends a reason, together with the run directory."""
 
 
 def health_of(
-    attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves] = (), incidents: Sequence[Incident] = ()
+    attempt: AttemptHistory, now: float, failed: Iterable[FailedSaves], incidents: Sequence[Incident], run_dir: str
 ) -> Health:
-    """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`."""
-    health = _apart_from_saves(attempt, now, incidents)
+    """Return the health of the job whose latest attempt is `attempt`, at the Unix time `now`.
+
+    `run_dir` is a shell word, for the commands that a reason recommends.
+    """
+    health = _apart_from_saves(attempt, now, incidents, run_dir)
     reasons = (each.reason for each in failed if each.is_failing)
     failing = tuple((_SAVE_SKIPPED if is_skip(reason) else _SAVE_FAILED) + reason for reason in reasons)
     if failing and health.state in _FINE:
@@ -44,11 +49,12 @@ def health_of(
 
 
 def shown_reason(reason: str, width: int) -> str:
-    """Shorten a reason for display. A checkpoint's error and a suspected rank stay whole, because of their paths."""
-    return reason if reason.startswith((_SAVE_FAILED, _SAVE_SKIPPED, "rank ", "ranks ")) else shortened(reason, width)
+    """Shorten a reason for display. A checkpoint's error, a suspected rank and a command keep their whole paths."""
+    has_path = reason.startswith((_SAVE_FAILED, _SAVE_SKIPPED, "rank ", "ranks ")) or SEE_INSPECT in reason
+    return reason if has_path else shortened(reason, width)
 
 
-def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[Incident]) -> Health:
+def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[Incident], run_dir: str) -> Health:
     if attempt.end is not None:
         return _after_the_end(attempt.end)
     live = attempt.live
@@ -73,7 +79,7 @@ def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[I
         return Health(HealthState.STALLED, (f"stopped by a signal such as SIGSTOP: {slots}",))
     if not live.waiting_for and any((round.fault or 0.0) > live.at for round in attempt.rounds[-2:]):
         return Health(HealthState.RECOVERING, ("a fault has just ended the round",))  # newer than the live status
-    health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live, incidents)
+    health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live, incidents, run_dir)
     if live.stall:  # before the first step, ranks often wait for one that prepares the data
         return Health(HealthState.STALLED if live.progress else health.state, (live.stall, *health.reasons))
     return health
@@ -97,8 +103,8 @@ def _while_waiting(attempt: AttemptHistory, live: LiveStatus) -> Health:
     return Health(HealthState.STARTING if live.progress is None else HealthState.HEALTHY, (reason,))
 
 
-def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident]) -> Health:
-    problems, notes = dict(_problems(attempt, live, incidents)), list[str]()
+def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident], run_dir: str) -> Health:
+    problems, notes = dict(_problems(attempt, live, incidents, run_dir)), list[str]()
     state = HealthState.HEALTHY
     if live.phase == "released":
         notes.append("the training function has returned; the script or its last checkpoint is still finishing")
@@ -127,7 +133,9 @@ def _ping_interval_s(attempt: AttemptHistory, live: LiveStatus) -> float:
     return 0.0 if entered is None else live.progress.first_at - entered
 
 
-def _problems(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident]) -> Iterator[tuple[str, str]]:
+def _problems(
+    attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Incident], run_dir: str
+) -> Iterator[tuple[str, str]]:
     """Yield the kind and the description of each problem of a job that trains."""
     if live.disconnected_agents:
         yield "agents", f"{counted(live.disconnected_agents, 'agent')} disconnected"
@@ -137,7 +145,7 @@ def _problems(attempt: AttemptHistory, live: LiveStatus, incidents: Sequence[Inc
         return
     if _fails_frequently(incidents, live.at):
         recent = [each.detected for each in incidents if each.detected >= incidents[-1].detected - FREQUENT_WITHIN_S]
-        yield "faults", f"{len(recent)} faults in the last {lasting(live.at - recent[0])}; see perdure inspect"
+        yield "faults", f"{len(recent)} faults in the last {lasting(live.at - recent[0])}{SEE_INSPECT}{run_dir}"
     # A size that the trainer has refused is not one that the job has lost.
     accepted = (each for each in attempt.rounds if not each.failure or each.failure.cause.error != WORLD_SIZE_MISMATCH)
     largest = max((each.world_size for each in accepted), default=0)

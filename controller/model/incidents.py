@@ -119,7 +119,7 @@ def _incident(setback: IncidentCost, action: str) -> Incident:
         action=action,
         restart_s=None if setback.entered is None else max(setback.entered - setback.detected, 0.0),
         lost_steps=setback.lost_steps,
-        cost_s=None if setback.until is None else setback.until - setback.began,
+        cost_s=setback.cost_s,
         is_open=setback.is_open,
     )
     if round is None or round.failure is None:

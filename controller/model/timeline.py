@@ -5,7 +5,11 @@ records are missing and however the clocks of two controllers disagree.
 
 The first run of a step is productive, and each further run is recomputed. The steps come from the trainer's own pings,
 so this also holds for a trainer that keeps its own checkpoints. A ping marks the end of a step, so training starts one
-usual ping interval before a round's first ping. Between two samples, steps are taken to be equally long.
+usual ping interval before a round's first ping. Between two samples, steps are taken to be equally long. Steps that a
+rollback has abandoned count as recomputed, and those of the new branch as productive.
+
+An incident costs the time until training is back at its step. If another incident occurs before that, the later one is
+charged until training is back at *its* step, and then the earlier one again. So no second counts twice.
 """
 
 from collections.abc import Sequence
@@ -20,6 +24,7 @@ from ...protocol.faults import FaultKind
 from ..history.attempt import AttemptHistory, RoundHistory, failures_of
 from ..history.progress import stall_limit_s
 from ..history.records import ALIVE_INTERVAL_S, STATUS_INTERVAL_S, ProgressSample
+from .abandoned import AbandonedSteps
 from .types import Goodput, Part, Rollback, Span, StepPoint
 
 _SILENT = frozenset(
@@ -43,15 +48,17 @@ class IncidentCost:
     began: float
     detected: float
     entered: float | None = None
-    until: float | None = None
+    cost_s: float | None = None
     is_open: bool = False
+    back_at: tuple[int, int] = (-1, -1)
+    """The function and step that training must reach again."""
     lost_steps: int | None = None
 
 
 class Timeline:
     """The goodput, progress, rollbacks and setbacks of `attempts`."""
 
-    def __init__(self, attempts: Sequence[AttemptHistory]) -> None:
+    def __init__(self, attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> None:
         self.points: list[list[StepPoint]] = []
         """The pings of each round that has any."""
         self.rollbacks: list[Rollback] = []
@@ -68,14 +75,16 @@ class Timeline:
         """The function and step at which training last was."""
         self._unresumed: IncidentCost | None = None
         """The setback that ended the training at `_position`, until the next round's first step is known."""
+        self._open: list[IncidentCost] = []
+        """The setbacks whose steps have not all run again. The last one is being charged."""
+        self._charged_until = self._began
+        self._abandoned = abandoned
         self._has_pings = any(each.pings(round) for each in attempts for round in each.rounds)
         for attempt, following in zip(attempts, [*attempts[1:], None], strict=True):
             self._walk_attempt(attempt, attempt.alive_at)
             if following is not None:
                 self._walk_between(attempt, following)
-        if self._has_pings and self.setbacks and self.setbacks[-1].until is None:
-            self.setbacks[-1].is_open = True
-            self._end_setback(self._until)
+        self._charge(self._until)
 
     @property
     def goodput(self) -> Goodput:
@@ -106,6 +115,7 @@ class Timeline:
         if attempt.rounds:  # agents join again if a controller has lost the journal
             joined = [at for at in joined if at <= attempt.rounds[0].began]
         self._book(max(joined, default=attempt.began if attempt.rounds else last), Part.WAITING)
+        self._roll_back(attempt.forming)
         between, index = Part.SETUP, -1
         for round, following in zip(attempt.rounds, [*attempt.rounds[1:], None], strict=False):
             assert round.index is not None
@@ -117,6 +127,7 @@ class Timeline:
             if round.entered is not None and self.setbacks and self.setbacks[-1].entered is None:
                 self.setbacks[-1].entered = round.entered
             self._walk_round(attempt, round, end)
+            self._roll_back(round)
             is_final = round.completed is not None or (following is None and bool(attempt.ending))
             between = Part.SETUP if is_final and not round.fault else Part.RESTART
             between, index = between if round.fault or round.left else Part.UNKNOWN, round.index
@@ -146,7 +157,10 @@ class Timeline:
         self._book(end, Part.DETECTION)
         if (reached := max(round.step, samples[-1].step if samples else -1)) >= 0:
             self._position, self._unresumed = (round.function, reached), None
-            self._highest[round.function] = max(self._highest.get(round.function, -1), reached)
+            kept = int(min(reached, self._abandoned.last_kept(round)))
+            self._highest[round.function] = max(self._highest.get(round.function, -1), kept)
+            while self._is_back_at(round.function, reached):
+                self._end_setback(began)
         if failure is not None:
             self._begin_setback(IncidentCost(attempt, round, min(began, failure.at), failure.at))
 
@@ -165,27 +179,35 @@ class Timeline:
         self._book(start, Part.SETUP)
         self._resume(attempt, round, base, start, is_certain=True)
         highest = self._highest.get(round.function, base)
-        if base >= highest:
-            self._end_setback(start)
         origin = msgspec.structs.replace(samples[0], at=start, step=base)
         pings = [origin, *samples]
         for (old, new), losses in zip(pairwise(pings), _losses(pings), strict=True):
             if new.step < old.step and old is not origin:  # the trainer counts each epoch's steps from the start
                 highest = self._highest[round.function] = new.step
-            self._walk_steps(old, new, highest if new.step >= old.step else old.step - 1, losses)
+                while self._open:
+                    self._end_setback(new.at)
+            self._walk_steps(round, old, new, highest if new.step >= old.step else old.step - 1, losses)
         number = attempt.header.attempt
         self.points.append([StepPoint(each.at, each.step, number, round.index) for each in samples])
 
-    def _walk_steps(self, old: ProgressSample, new: ProgressSample, highest: int, losses: dict[Part, float]) -> None:
+    def _walk_steps(
+        self, round: RoundHistory, old: ProgressSample, new: ProgressSample, highest: int, losses: dict[Part, float]
+    ) -> None:
         """Book the time between two samples. Steps up to `highest` have run before."""
         took_s = new.at - old.at
         shares = [(part, seconds / took_s) for part, seconds in losses.items() if seconds > 0 and took_s > 0]
-        if old.step < highest:
-            repeated = (highest - old.step) / (new.step - old.step) if new.step > highest else 1.0
-            self._book(old.at + repeated * took_s, Part.RECOMPUTED, shares)
-        if new.step >= highest:
-            self._end_setback(self._cursor)
-        self._book(new.at, Part.PRODUCTIVE, shares)
+
+        def time_of(step: float) -> float:
+            if old.step < step < new.step:
+                return old.at + (step - old.step) / (new.step - old.step) * took_s
+            return old.at if step <= old.step else new.at
+
+        while self._is_back_at(round.function, new.step):
+            function, step = self._open[-1].back_at
+            self._end_setback(time_of(step) if function == round.function else old.at)
+        self._book(time_of(highest), Part.RECOMPUTED, shares)
+        self._book(time_of(self._abandoned.last_kept(round)), Part.PRODUCTIVE, shares)
+        self._book(new.at, Part.RECOMPUTED, shares)
 
     def _walk_after_last_ping(self, last: ProgressSample, round: RoundHistory, end: float) -> float:
         """Book the time from a round's last ping until its fault occurred, or else its end. Return that time."""
@@ -201,24 +223,42 @@ class Timeline:
         is_running = failure is None and round.left is None
         limit_s = 2 * ping_interval_s + REPORT_DELAY_S if is_running else stall_limit_s(ping_interval_s)
         is_stalled = began - self._cursor > limit_s
-        is_behind = bool(self.setbacks) and self.setbacks[-1].until is None
-        self._book(began, Part.UNKNOWN if is_stalled else Part.RECOMPUTED if is_behind else Part.PRODUCTIVE)
+        is_wasted = bool(self._open) or last.step >= self._abandoned.last_kept(round)
+        self._book(began, Part.UNKNOWN if is_stalled else Part.RECOMPUTED if is_wasted else Part.PRODUCTIVE)
         return began
 
     # ---- setbacks ---------------------------------------------------------------------------------------------
 
     def _begin_setback(self, setback: IncidentCost) -> None:
         if self._has_pings:
-            self._end_setback(setback.began)
+            self._charge(setback.began)
+            setback.cost_s, setback.is_open = 0.0, True
+            self._open.append(setback)
         if self._unresumed is None:
-            self._unresumed = setback
+            self._unresumed, setback.back_at = setback, self._position or setback.back_at
         elif self._position is not None:
             setback.lost_steps = 0  # no step has run since the previous setback
         self.setbacks.append(setback)
 
+    def _charge(self, until: float) -> None:
+        """Add the time since the previous charge to the cost of the latest open setback."""
+        if self._open:
+            self._open[-1].cost_s = (self._open[-1].cost_s or 0.0) + max(until - self._charged_until, 0.0)
+        self._charged_until = max(self._charged_until, until)
+
+    def _is_back_at(self, function: int, step: int) -> bool:
+        """Whether reaching `step` ends the latest open setback."""
+        return bool(self._open) and self._open[-1].back_at <= (function, step)
+
     def _end_setback(self, at: float) -> None:
-        if self.setbacks and self.setbacks[-1].until is None:
-            self.setbacks[-1].until = max(at, self.setbacks[-1].detected)
+        self._charge(max(at, self._open[-1].detected))
+        self._open.pop().is_open = False
+
+    def _roll_back(self, round: RoundHistory) -> None:
+        """If a rollback follows `round`, the cost of the setbacks whose steps it abandons stays unknown."""
+        if (step := self._abandoned.rolled_back_to.get(round)) is not None:
+            self._charge(self._cursor)
+            self._open = [each for each in self._open if each.back_at <= (round.function, step)]
 
     def _resume(
         self, attempt: AttemptHistory, round: RoundHistory, step: int | None, at: float, *, is_certain: bool

@@ -128,9 +128,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     """From the detection until all ranks were back in the training function."""
     lost_steps: int | None = None
     cost_s: float | None = None
-    """From `began` until training was back at its highest step, the next incident began, or the history ends."""
+    """From `began` until training was back at `step`, without the cost of later incidents in that time."""
     is_open: bool = False
-    """Whether the history ends before training was back at its highest step."""
+    """Whether `cost_s` is only a lower bound, because the lost steps have not all run again."""
 
 
 class SavedStep(msgspec.Struct, frozen=True, gc=False):
@@ -240,7 +240,7 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """The number of incidents of each node that was the root cause of several, most first."""
     checkpoints: tuple[SavedStep, ...]
     newest_checkpoints: dict[str, SavedStep]
-    """By tier, the newest checkpoint that has not been found unusable."""
+    """By tier, the newest checkpoint that has been neither found unusable nor abandoned by a rollback."""
     goodput: Goodput
     heat_map: tuple[HeatColumn, ...]
     gaps: tuple[RecordsLost, ...]

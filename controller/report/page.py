@@ -71,7 +71,7 @@ def render_page(model: JobModel, version: str, *, all_frames: bool = False) -> s
         causes=_groups(model.incidents, lambda each: shortened(each.summary, 200)),
         nodes=_groups(model.incidents, lambda each: each.node),
         max_groups=MAX_GROUPS,
-        stacks=[list(_stacks(each, limit, all_frames=all_frames)) for each in model.incidents],
+        stacks=[list(_stacks(each, limit, model.quoted_run_dir, all_frames=all_frames)) for each in model.incidents],
         incident_cost=incident_cost,
         counted=counted,
         shortened=shortened,
@@ -100,7 +100,7 @@ def _groups(incidents: Sequence[Incident], key: Callable[[Incident], str]) -> li
     return sorted(groups, key=lambda group: (-group.count, -(group.cost_s or 0.0)))
 
 
-def _stacks(incident: Incident, limit: int, *, all_frames: bool) -> Iterator[tuple[str, str]]:
+def _stacks(incident: Incident, limit: int, run_dir: str, *, all_frames: bool) -> Iterator[tuple[str, str]]:
     """Yield the title and text of each stack. Ranks with the same stack share one, and the root cause's is first."""
 
     def shown(stack: str) -> str:
@@ -114,5 +114,5 @@ def _stacks(incident: Incident, limit: int, *, all_frames: bool) -> Iterator[tup
     for stack, ranks in list(ranks_at.items())[:MAX_STACKS]:
         yield f"Stack of {wording.ranks(sorted(ranks))}", shown(stack)
     if len(ranks_at) > MAX_STACKS:
-        command = f"perdure inspect --attempt {incident.attempt} --round {incident.round}"
+        command = f"perdure inspect {run_dir} --attempt {incident.attempt} --round {incident.round}"
         yield f"{counted(len(ranks_at) - MAX_STACKS, 'more stack')}; to see all, run", command

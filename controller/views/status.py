@@ -8,9 +8,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from ...protocol.host.text import counted, shortened
-from ..model.health import shown_reason
+from ..model.health import SEE_INSPECT, shown_reason
 from ..model.types import PART_LABELS, SEVERITY, HealthState, JobModel, Part, SavedStep
-from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table
+from .terminal import incident_cause, incident_cost, incident_time, labelled, plain, state_style, table, unwrapped
 from .words import duration
 
 RECENT_INCIDENTS = 3
@@ -34,11 +34,14 @@ def status_screen(model: JobModel) -> RenderableType:
     if recent := model.incidents[-RECENT_INCIDENTS:]:
         rows = ((incident_time(model, e), shortened(e.node, 20), incident_cost(e), incident_cause(e)) for e in recent)
         parts += ["", table(("incident at", "node", "cost", "root cause"), rows, is_cut=True)]
+    if model.gaps or "faults" in model.health.problems:
+        parts += ["", unwrapped(f"for details: perdure inspect {model.quoted_run_dir}")]
     return Group(*parts)
 
 
 def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
-    yield from (("why", shown_reason(reason, REASON_WIDTH)) for reason in model.health.reasons[:REASONS])
+    for reason in model.health.reasons[:REASONS]:  # a table would break the command into several lines
+        yield "why", shown_reason(reason.removesuffix(SEE_INSPECT + model.quoted_run_dir), REASON_WIDTH)
     yield "step", _step(model)
     yield "ranks", f"{model.world_size}, and {counted(model.spares, 'hot spare')}"
     if len(model.slowest) > 1:
@@ -53,7 +56,7 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
     nodes = [f"{node} ({count} times)" for node, count in list(model.repeated_nodes.items())[:NODES]]
     yield "incidents", str(len(model.incidents)) + (f"; repeatedly on {', '.join(nodes)}" if nodes else "")
     if model.gaps:
-        yield "history", f"{counted(len(model.gaps), 'gap')}; see perdure inspect {model.quoted_run_dir}"
+        yield "history", counted(len(model.gaps), "gap")
 
 
 def _step(model: JobModel) -> str:

@@ -40,12 +40,17 @@ def console_for(stream: TextIO) -> Console:
 def render(console: Console, content: RenderableType) -> list[str]:
     """Return the lines that `console` would print, without the spaces that pad a table's last column."""
     with console.capture() as capture:
-        console.print(content)
+        console.print(content, crop=False)
     return [line.rstrip() for line in capture.get().splitlines()]
 
 
 def plain(text: str, style: str = "") -> Text:
     return Text(one_line(text), style=style)
+
+
+def unwrapped(text: str) -> Text:
+    """Return a line that only the terminal wraps, so that a command in it can be copied."""
+    return Text(one_line(text), no_wrap=True, overflow="ignore")
 
 
 def state_style(state: HealthState) -> str:

@@ -252,13 +252,13 @@ def test_progress_clears_the_used_restart_budget(job):
     assert status_record(job.model())["budget"]["num_in_job_restarts"]["used"] == 0
 
 
-def test_a_job_that_advances_between_frequent_faults_is_degraded_until_they_stop(job):
+def test_a_job_that_advances_between_frequent_faults_is_degraded_until_they_stop(job, tmp_path):
     for round in range(6):
         job.trained(round, range(5 * round + 1, 5 * round + 6))
         assert job.health()[0] == ("healthy" if round < 3 else "degraded")
         job.recover(round, step=5 * round + 5)
     job.trained(6, range(31, 81))
-    assert job.health() == ("degraded", "6 faults in the last 80 s; see perdure inspect")
+    assert job.health() == ("degraded", f"6 faults in the last 80 s; see perdure inspect {tmp_path}")
     job.trained(6, range(81, 101))
     assert job.health()[0] == "healthy"
 

@@ -27,7 +27,7 @@ def test_an_incident_is_reported_once_when_the_ranks_are_back_and_the_end_follow
     first, second = message(past.model(), [incident], 0)["text"].splitlines()
     assert first.startswith("perdure job llama: ")
     assert second.startswith("- incident: rank 1 on n0: ValueError: boom\\x1b[2J")
-    assert "after step 7; the restart took 0.010 s. Action: read the traceback" in second
+    assert "after step 7; the restart took 0.010 s, and the job lost an unknown number of steps. Action: read" in second
     past.complete(1)
     assert (names(finder.news(past.model())), finder.news(past.model())) == (["completed"], [])
 

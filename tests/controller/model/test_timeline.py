@@ -85,7 +85,8 @@ def test_overlapping_incidents_count_no_second_and_no_step_twice(past):
     past.trained(3, range(11, 26))
     incidents = past.model().incidents
     assert [each.lost_steps for each in incidents] == [10, 0, 4]
-    assert [each.cost_s for each in incidents] == pytest.approx([2.0, 4.0, 11.0], abs=0.05)
+    assert [each.cost_s for each in incidents] == pytest.approx([2.0 + 10.0, 0.0, 1.0 + 4.0], abs=0.05)
+    assert not any(each.is_open for each in incidents)
 
 
 def test_without_pings_the_training_time_is_unknown(past):

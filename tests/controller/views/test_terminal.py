@@ -1,10 +1,12 @@
 """The cost of an incident is shown only if it is known."""
 
 from perdure.controller.exporter.metrics import job_metrics
+from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.report.page import render_page
+from perdure.controller.views.status import status_record
 from perdure.controller.views.terminal import incident_cost
 
-from ..synthetic_history import running
+from ..synthetic_history import START, running
 
 
 def test_the_restart_is_not_given_as_the_cost_of_a_job_without_steps(tmp_path):
@@ -28,3 +30,35 @@ def test_the_cost_is_unknown_until_the_lost_steps_have_run_again(tmp_path):
     assert incident_cost(past.model().incidents[0]) == "9 min 10 s, 550 steps"
     past.recover(1, step=560)
     assert "</b>cost: 9 min 10 s, and 1 unknown</dd>" in render_page(past.model(), "1")
+
+
+def test_a_second_fault_does_not_end_the_cost_of_the_first(tmp_path):
+    past, finder = running(tmp_path), NotificationFinder(START, is_first=False)
+    past.trained(0, range(1, 551))
+    past.recover(0, step=550, after=0.0)
+    past.tick(0.25)
+    assert [each.samples for each in job_metrics(past.model()) if each.name == "perdure_lost_steps"] == [[]]
+    past.trained(1, range(1, 11))
+    past.recover(1, step=10, after=0.0, place="other.py:1")
+    assert [incident_cost(each) for each in past.model().incidents] == ["unknown, 550 steps", "unknown"]
+    assert "and the job lost 550 steps. " in finder.news(past.model())[0].text
+    past.trained(2, range(1, 21))
+    assert [incident_cost(each) for each in past.model().incidents] == ["unknown, 550 steps", "10.0 s, 10 steps"]
+    assert "</b>cost: 10.0 s, and 1 unknown</dd>" in render_page(past.model(), "1")
+    past.trained(2, range(21, 561))
+    assert [incident_cost(each) for each in past.model().incidents] == ["9 min 10 s, 550 steps", "10.0 s, 10 steps"]
+
+
+def test_the_cost_stays_unknown_if_the_job_ends_before_the_lost_steps_have_run_again(tmp_path):
+    past = running(tmp_path, num_in_job_restarts=1)
+    past.trained(0, range(1, 551))
+    past.recover(0, step=550)
+    past.trained(1, range(1, 2), 0.25)
+    past.failed(1, 1, step=1, after=0.0)
+    past.gathered(1, 0, 1, 2)
+    for index in range(3):
+        past.died(1, index, code=-15)
+    model = past.model()
+    assert model.end is not None
+    assert [incident_cost(each) for each in model.incidents] == ["unknown, 550 steps", "unknown"]
+    assert [each["is_open"] for each in status_record(model)["incidents"]] == [True, True]
