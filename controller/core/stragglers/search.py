@@ -262,12 +262,16 @@ class StragglerDetector:
 
 
 def _noise_level(estimates: Iterable[float]) -> float:
-    """Return the second largest recent noise estimate, because a rank that slows down causes one spike.
+    """Return the largest recent noise estimate, apart from the spike that a rank causes when it slows down.
 
-    Until there are more than `WARMUP_SAMPLES` estimates, return the largest.
+    A slowdown begins between two samples, so its spike covers two consecutive estimates. At least `WARMUP_SAMPLES`
+    estimates always count.
     """
-    known = sorted(estimates)
-    return known[-2 if len(known) > WARMUP_SAMPLES else -1] if known else 0.0
+    known = list(estimates)
+    width = min(len(known) - WARMUP_SAMPLES, 2)
+    if width <= 0:
+        return max(known, default=0.0)
+    return min(max(known[:first] + known[first + width :]) for first in range(len(known) - width + 1))
 
 
 def _measure(track: Track) -> None:

@@ -209,3 +209,14 @@ def test_large_job_is_sampled_less_often_and_still_detects_a_straggler(monkeypat
     job.train(15, {3: 1.5})
     assert job.stragglers() == [3]
     assert len(job.train(12, {3: 1.5})) == 4
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("first", [1.2, 1.45, 1.8])
+def test_a_slowdown_that_begins_between_two_samples_is_not_taken_for_noise(ranks: int, first: float) -> None:
+    job = TrainingRanks(ranks, noise=0.0)
+    job.train(10)
+    job.train(1, {1: first})
+    job.train(3, {1: 2.2})
+    assert job.stragglers() == [1]
+    assert job.search.lost_s(0) == pytest.approx(STEPS * (first - 1 + 3 * 1.2))
