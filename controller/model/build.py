@@ -29,8 +29,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     incidents, repeated_nodes = describe_incidents(timeline.setbacks, run_dir if current.end is None else "")
     checkpoints, newest = _checkpoints(attempts, abandoned)
     ping = timeline.points[-1][-1] if timeline.points else None
-    steps = [each.reached for attempt in attempts for each in attempt.rounds if each.reached >= 0]
-    header, pings = current.header, current.pings(round) if round else []
+    header = current.header
     failed = failed_saves(attempts)
     return JobModel(
         job=header.job,
@@ -44,7 +43,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         health=health_of(current, now, failed.values(), incidents, run_dir),
         failed_saves=failed,
         waiting_for=live.waiting_for if live is not None else "",
-        step=max(pings[-1].step, round.step) if round and pings else steps[-1] if steps else None,
+        step=_step(attempts, abandoned),
         progress_at=(live and live.counted_at) or (ping and ping.at),
         step_s=(live and live.step_s) or timeline.step_s,
         world_size=round.world_size if round else 0,
@@ -68,6 +67,16 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
+
+
+def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int | None:
+    """Return the latest step that training has reached, or that it was rolled back to."""
+    for attempt in reversed(attempts):
+        for round in (*reversed(attempt.rounds), attempt.forming):
+            reached = max([round.step, *(each.step for each in attempt.pings(round)[-1:])])
+            if (step := abandoned.rolled_back_to.get(round, reached)) >= 0:
+                return step
+    return None
 
 
 def _requests(attempts: Sequence[AttemptHistory]) -> Iterator[tuple[float, str]]:

@@ -73,6 +73,7 @@ def job():
 def test_a_rollback_abandons_checkpoints_and_steps_at_once(job):
     job.log("rollback", step=20)
     assert job.shown() == ({"durable": 20}, 20, 35)
+    assert job.model().step == 20
     job.train(20, 23)
     job.log("checkpoint", step=55, save_round=0)  # a commit of the abandoned branch that was under way
     assert job.shown() == ({"local": 20, "durable": 20}, 23, 35)
