@@ -49,8 +49,10 @@ from ...protocol.progress import LONGEST_S, REPORTS_PER_LIMIT
 from ...protocol.training import TrainingRecord, TrainingScan, training_id_of
 from ..directory.catalog import (
     BAD,
+    KEEP,
     FoundKind,
     FoundSave,
+    committed_folder,
     is_unsure,
     mark_certified,
     mark_to_keep,
@@ -382,7 +384,8 @@ def _publish(
     started, root = time.monotonic(), _folder(order.directory or begin.save, "save")
     if order.keeps:
         mark_to_keep(root, order.save)
-    manifest = publish(root, order, created=time.time(), on_report=on_report, warn=warn, guard=guard)
+    # The controller may have forgotten the checkpoint that has this name, and decides which of the two to delete.
+    manifest = publish(root, order, created=time.time(), on_report=on_report, warn=warn, guard=guard, discards=False)
     save = manifest.save
     published = SaveReport(
         save,
@@ -395,6 +398,8 @@ def _publish(
     )
     if save == order.save:
         return (published,)
+    is_kept = (committed_folder(root, save) / KEEP).exists()
+    published = msgspec.structs.replace(published, function=manifest.function or 0, is_kept=is_kept)
     return (published, *failures((order,), begin.node, f"{save} was committed first"))
 
 

@@ -45,6 +45,7 @@ def commit(
     overwrite: bool = False,
     on_report: Callable[[tuple[str, ...]], None] = ignore,
     guard: Callable[[], None] = unguarded,
+    discards: bool = True,
 ) -> Manifest:
     """Commit the checkpoint whose shards are in `data_folder(name, order.save)`. See `publish` for the rest.
 
@@ -58,7 +59,7 @@ def commit(
         if there is not None and there.usable and there.save != order.over and not overwrite:
             if there.save == order.save:
                 _restore_index(name, record)
-            else:
+            elif discards:
                 guard()
                 _delete_folder(ours)
             return read_manifest(there.path)

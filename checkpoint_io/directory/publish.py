@@ -60,6 +60,7 @@ def publish(
     on_report: Callable[[tuple[str, ...]], None] = ignore,
     warn: Callable[[str], None] = ignore,
     guard: Callable[[], None] = unguarded,
+    discards: bool = True,
 ) -> Manifest:
     """Commit a checkpoint whose shards are all written.
 
@@ -67,16 +68,17 @@ def publish(
     on_report: called with the names whose contents differ between ranks, if there are any.
     warn: called if the tracker file could not be updated. The checkpoint is committed regardless.
     guard: called immediately before each change, which it prevents by raising; see `fence.py`.
+    discards: delete the shards if another checkpoint has the name. Otherwise a second order can still replace that one.
 
     Returns the manifest of the step, which is that of another checkpoint if that one was committed first. Raises
     CommitFailed if a retry would not help, and OSError for file system errors.
     """
     if isinstance(save_dir, ObjectPath):
         name = save_dir / committed_name(order.save.step)
-        manifest = commit(name, order, created=created, on_report=on_report, guard=guard)
+        manifest = commit(name, order, created=created, on_report=on_report, guard=guard, discards=discards)
     else:
         ours, final = save_dir / saving_name(order.save), save_dir / committed_name(order.save.step)
-        manifest = _rename_into_place(_Committing(order, ours, final, created, on_report, guard))
+        manifest = _rename_into_place(_Committing(order, ours, final, created, on_report, guard, discards))
     try:
         point_tracker(save_dir, good=manifest.save, guard=guard)
     except OSError as error:
@@ -105,7 +107,7 @@ class _Committing(NamedTuple):
     """The arguments of one `publish` call.
 
     ours, final: the checkpoint's directory before and after the commit.
-    created, on_report, guard: see `publish`.
+    created, on_report, guard, discards: see `publish`.
     """
 
     order: CommitOrder
@@ -114,6 +116,7 @@ class _Committing(NamedTuple):
     created: float
     on_report: Callable[[tuple[str, ...]], None]
     guard: Callable[[], None]
+    discards: bool
 
 
 def _publish(publishing: _Committing) -> Manifest | None:
@@ -124,8 +127,9 @@ def _publish(publishing: _Committing) -> Manifest | None:
     if there is not None:
         _check_replaceable(there, order.save)
         if there.usable and there.save != order.over:
-            publishing.guard()
-            delete_tree(ours)
+            if publishing.discards or there.save == order.save:
+                publishing.guard()
+                delete_tree(ours)
             return read_manifest(final)
     if not written:
         what = f"{final} is unusable ({there.why})" if there is not None else f"{final} does not exist either"

@@ -45,7 +45,7 @@ def _was_cut_off(job: JobState, record: SlotRecord) -> bool:
 
 def _awaits_last_checkpoints(job: JobState) -> bool:
     """Whether the last checkpoints are still being committed or replicated, within `save_timeout`."""
-    if not orders.is_committing(job) and not shard_replication.are_awaited(job):
+    if not (orders.is_committing(job) or shard_replication.are_awaited(job) or moving.is_writing(job)):
         return False
     limit = job.settings.save_timeout
     if Timer.PUBLISH not in job.timers:
@@ -64,9 +64,10 @@ def start_next_function(job: JobState) -> bool:
         return False
     if job.stop.request is not None:
         return stopping.end(job)
-    if moving.is_awaited(job):
+    if moving.is_awaited(job) or (job.saves.moves.home and _awaits_last_checkpoints(job)):
         return False
     moving.undo(job)
+    job.timers.pop(Timer.PUBLISH, None)
     job.timers.pop(Timer.REGATHER, None)
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
@@ -75,7 +76,8 @@ def start_next_function(job: JobState) -> bool:
 
 def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
-    if job.saves.carried or moving.is_awaited(job) or not _is_another_called(job):
+    is_moving = job.saves.moves.home and not job.roster.has_any(_is_elsewhere, job.completed)
+    if job.saves.carried or is_moving or not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
         return False
     if Timer.REGATHER not in job.timers:

@@ -116,6 +116,8 @@ def _collect_answers(job: JobState, pending: PendingRequest, question: StepQuest
         if answer.objection:
             where = f"rank {rank} on {seats[rank].node}"
             return job.conclude(pending, f"{where} cannot save to {question.directory}: {answer.objection}")
+    if question.directory in job.saves.moves.left or answers[0].real_path in job.saves.moves.left_paths:
+        return job.conclude(pending, f"the training has left {question.directory}: choose a new directory beside it")
     pending.real_path = answers[0].real_path
     return True
 
@@ -166,7 +168,8 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest, first: SaveId) ->
     if stored is not None and _conclude_stored(job, pending, pending.kept or SaveId(stored, first.epoch, first.round)):
         return True
     is_over = first.round != job.round.index
-    if stored is None and not is_over and failed is not None and not job.round.faults.findings:
+    is_committing = any(save.round == first.round and save.step >= first.step for save in job.saves.publications)
+    if stored is None and failed is not None and not (is_over or is_committing or job.round.faults.findings):
         return _fail(job, pending, f"the checkpoint of step {failed} has failed: {known.why}")
     if job.phase is JobPhase.RELEASED and pending.changes and _last_step(job) < first.step:
         return _fail(job, pending, f"the training function has completed before step {first.step}")

@@ -10,7 +10,8 @@ Rules:
 5. Earlier requests and planned restarts finish first, so `perdure checkpoint --keep` can precede a rollback.
 6. The next round begins only when all ranks have left the abandoned one, or have been killed after `barrier_timeout`.
 7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
-   attempts do not look into a former directory, so a rollback to one takes effect with a checkpoint of the next step.
+   attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
+   only with the commit of the next step.
 """
 
 from msgspec.structs import replace
@@ -57,6 +58,8 @@ def _obstacle(job: JobState, pending: PendingRequest) -> str:
     is_training = job.phase in IN_THE_FUNCTION
     if Timer.ATTACH in job.timers or job.phase is JobPhase.ABORTING or (is_training and job.round.faults.findings):
         return "the job's recovery"
+    if any(save.step == pending.request.step for save in job.saves.publications):  # it may replace the base
+        return f"the commit of step {pending.request.step}"
     if (oldest := job.operator.pending[0]) is not pending:
         return oldest.title
     return job.stop.planned if is_training else ""
@@ -103,6 +106,10 @@ def _search(job: JobState, pending: PendingRequest, usable: list[CheckpointRecor
         return job.now >= pending.until and job.conclude(pending, _late_scan(job, pending))
     steps = sorted({each.step for each in usable}, key=lambda each: (abs(each - step), each))[: wording.LIST_LIMIT]
     others = f"the nearest are {wording.listing(sorted(steps))}" if steps else "the job has none"
+    if left := job.saves.moves.left:
+        others += (
+            f"; an older one in {wording.listing(left)} needs `perdure checkpoints copy` and a job with --ckpt-step"
+        )
     return job.conclude(pending, f"no usable checkpoint of step {step}; {others}; see {job.recommended('checkpoints')}")
 
 
@@ -114,7 +121,8 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     job.epoch = new_epoch(training.record.id, int(job.began_wall + job.now - job.began), job.epoch)
     made = Rollback(base.step, base.epoch, job.epoch, launched_with=(settings.ckpt_step, settings.rollback_id))
     record = replace(training.record, epochs=(*training.record.epochs, job.epoch), revision=0, pending=made)
-    in_effect, pending.saves = rollback.take_effect(record), bool(job.former_directory(base))
+    is_in_home = saves.records[base].durable_is_good and not job.former_directory(base)
+    in_effect, pending.saves = rollback.take_effect(record), settings.save is not None and not is_in_home
     training.record = record if pending.saves else in_effect
     training.rollbacks, training.is_rollback_done = in_effect.rollbacks, True
     for each in saves.records.values():

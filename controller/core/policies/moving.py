@@ -46,6 +46,7 @@ def confirm(job: JobState) -> bool:
         return False
     if moves.home != job.settings.save:
         moves.left += (moves.home,)
+        moves.left_paths += (training.record.directory,) if training.record else ()
     moves.home, training.home = "", job.settings.save
     if (record := training.record) is not None:
         training.record = replace(record, directory=moves.real_path, revision=record.revision + 1)
@@ -57,6 +58,16 @@ def confirm(job: JobState) -> bool:
 def is_awaited(job: JobState) -> bool:
     """Whether an operator waits for the first checkpoint in a new directory."""
     return any(each.begins is not None and SAVE in each.request.values for each in job.operator.pending)
+
+
+def is_writing(job: JobState) -> bool:
+    """Whether the first checkpoint in a new directory has begun, and its outcome is not known yet."""
+    moves = job.saves.moves
+    if not moves.home:
+        return False
+    first = moves.made[-1].first
+    known = outcomes.of(job, first)
+    return known.begun >= (first.round, first.step) and known.begun > max(known.stored, known.failed, known.skipped)
 
 
 def undo(job: JobState) -> None:

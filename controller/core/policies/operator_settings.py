@@ -152,7 +152,9 @@ def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
     kept = {name: each for name, each in event.changed.items() if is_current(name)}
     settings = _with(event.settings, {name: each.value for name, each in kept.items()})
     settings = _with(settings, derived_timeouts(settings, {*event.sources, *kept}))
-    conflicting = {name for each in order_violations(settings) for name in each.knobs}
+    # A conflict with a default is none, because the script's settings are still to come.
+    broken = (each.knobs for each in order_violations(settings))
+    conflicting = {name for knobs in broken if event.sources.keys() & knobs for name in knobs}
     if conflicting & kept.keys():  # leaving out only those could cause other conflicts
         kept = {name: each for name, each in kept.items() if name not in _ORDERED}
     if dropped := [name for name in event.changed if name not in kept]:

@@ -88,7 +88,7 @@ def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
         return
     if any(each.event is SaveEvent.PUBLISHED and each.save.epoch == job.epoch for each in reports):
         record = replace(rollback.take_effect(record), has_committed=True)
-    elif job.saves.last_local is not None and job.saves.last_local.ours:
+    elif job.saves.last_local is not None and job.saves.last_local.ours and not job.training.first_epoch:
         record = rollback.take_effect(record)
     if record is not before:
         job.training.record = replace(record, revision=record.revision + 1)

@@ -79,6 +79,8 @@ class Moves:
     made: list[DirectoryMove] = field(default_factory=list[DirectoryMove])
     left: tuple[str, ...] = ()
     """The directories that the training has left for good."""
+    left_paths: tuple[str, ...] = ()
+    """Their real paths. The ledger and the daemons cannot take one back, even if it has been emptied."""
     home: str = ""
     """While the current directory has no committed checkpoint: the one from which a later attempt would resume."""
     real_path: str = ""

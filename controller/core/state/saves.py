@@ -219,7 +219,7 @@ class CheckpointRecord:
 
     def lose_name_to(self, other: "CheckpointRecord") -> None:
         """Record that `other` has the final name of this step."""
-        if self.durable_is_good and (self.is_kept or self.function != other.function):
+        if (self.is_kept and self.published) or (self.durable_is_good and self.function != other.function):
             self.set_aside = True
         else:
             self.durable.lose_name()

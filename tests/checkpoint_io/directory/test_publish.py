@@ -8,10 +8,12 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from perdure.checkpoint_io.daemon.orders import carry_out
 from perdure.checkpoint_io.directory import catalog
 from perdure.checkpoint_io.directory.catalog import inspect_committed, mark_bad, scan_durable
 from perdure.checkpoint_io.directory.prune import sweep
@@ -19,7 +21,7 @@ from perdure.checkpoint_io.directory.publish import CommitFailed, point_tracker,
 from perdure.checkpoint_io.directory.verify import verify_save
 from perdure.checkpoint_io.format.names import bad_name, committed_name, saving_name
 from perdure.checkpoint_io.format.sidecar import BadFormat, decode_manifest, encode_manifest
-from perdure.protocol.checkpoints import CommitOrder, SaveId, checkpoint_digest
+from perdure.protocol.checkpoints import CommitOrder, SaveEvent, SaveId, checkpoint_digest
 
 from ..sample_checkpoints import chunk, small_shard, write_shard, written_save
 
@@ -233,8 +235,9 @@ def test_the_tracker_names_the_newest_good_one(tmp_path: Path) -> None:
 DRIVER = '''
 import os, shutil, signal, sys
 from pathlib import Path
+from types import SimpleNamespace
 from perdure.checkpoint_io.directory.publish import publish
-from perdure.protocol.checkpoints import CommitOrder, SaveId
+from perdure.protocol.checkpoints import CommitOrder, SaveEvent, SaveId
 
 root, orders, processes = Path(sys.argv[1]), eval(sys.argv[2]), int(sys.argv[3])
 CHANGES = ("open", "os.rename", "os.remove", "os.rmdir", "os.listdir", "os.scandir")
@@ -412,3 +415,14 @@ def test_the_tracker_follows_a_rollback(tmp_path: Path) -> None:
     late = msgspec.structs.replace(A, step=260)  # the older job had no time to commit it
     publish(tmp_path, written_save(tmp_path, late), created=1.0)
     assert read_tracker(tmp_path) == 250
+
+
+def test_the_daemon_keeps_the_shards_until_the_controller_has_learned_who_has_the_name(tmp_path):
+    """The ledger holds only the newest checkpoints, so the first order after a long rollback names no rival."""
+    begin = SimpleNamespace(save=str(tmp_path), node="n0")
+    carry_out(msgspec.structs.replace(written_save(tmp_path, A), keeps=True), begin, print, print)
+    order = written_save(tmp_path, B)
+    found, failed = carry_out(order, begin, print, print)
+    assert (found.save, found.is_kept, failed.save, failed.event) == (A, True, B, SaveEvent.UNPUBLISHED)
+    (committed,) = carry_out(msgspec.structs.replace(order, over=A), begin, print, print)
+    assert (committed.save, problems(tmp_path / "iter_0000100")) == (B, [])

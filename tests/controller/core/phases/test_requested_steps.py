@@ -140,3 +140,11 @@ def test_an_interval_that_the_trainer_would_ignore_is_refused():
     core.reply(6, 6, ignores_due=True)
     assert core.outcome().startswith("ERROR the trainer calls neither")
     assert core.state.settings == core.settings
+
+
+def test_the_failure_of_a_later_checkpoint_is_not_the_outcome():
+    core = saving()
+    save = core.written(8, Tier.DURABLE)
+    fail(core, 9)
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
+    assert core.outcome() == "step 8 is committed in /old"

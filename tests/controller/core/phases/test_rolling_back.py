@@ -223,3 +223,42 @@ def test_a_directory_without_a_checkpoint_cannot_record_a_rollback():
     fail(core, 40)
     core.ask(Action.ROLLBACK, step=10)
     assert core.outcome().startswith("ERROR /new has no checkpoint yet")
+
+
+def test_a_rollback_to_the_local_tier_takes_effect_with_a_durable_checkpoint():
+    core = trained(non_persistent_local_ckpt_dir="/local")
+    core.written(25, Tier.LOCAL)
+    core.ask(Action.ROLLBACK, step=25)
+    come_back(core)
+    core.reply(-1, -1)
+    core.written(26, Tier.LOCAL)
+    assert (core.resumed, core.outcome(), core.orders("n0").training.rollbacks) == ((25, "local"), None, ())
+    core.published(26)
+    assert core.outcome().endswith("step 26 is committed in /old")
+    assert next_attempt(core).resumed == (26, "durable")
+
+
+def test_a_commit_of_the_requested_step_finishes_first():
+    core = trained()
+    roll_back(core, 10)
+    save = core.written(30, Tier.DURABLE)
+    core.ask(Action.ROLLBACK, step=30)
+    assert core.phase is JobPhase.RUNNING
+    core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
+    come_back(core)
+    assert core.resume().save == save
+
+
+def test_a_kept_checkpoint_outlasts_its_quarantine():
+    core = trained(most_recent_k=2, num_in_job_restarts=10)
+    core.ask(Action.CHECKPOINT, keeps=True)
+    core.reply(35, 35)
+    kept = core.published(36)
+    core.restart()
+    while core.resumed[0] == 36:
+        core.again(error="ValueError")
+    for step in (36, 40, 50, 60):
+        core.report("n0/0", step=step)
+        core.published(step)
+    assert core.pruned("n0", Tier.DURABLE)
+    assert kept not in core.state.saves.durable_prunes

@@ -1,5 +1,7 @@
 """`perdure set save=...` never leaves a job, or its next attempt, without the newest checkpoint."""
 
+import pytest
+
 from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.messages.controller_agent import Stage
 
@@ -112,3 +114,27 @@ def test_the_next_function_waits_for_the_first_checkpoint_in_the_new_directory()
     assert core.index == 0
     core.report_saves("n0", core.save_report(save, SaveEvent.PUBLISHED, Tier.DURABLE))
     assert (core.index, core.inherited) == (1, {"save": "/new"})
+
+
+@pytest.mark.parametrize("written", [[0], [0, 1]])
+def test_the_next_function_also_waits_for_a_checkpoint_that_the_trainer_has_chosen(written):
+    core = OperatedHarness().open()
+    core.set(save="/new")
+    core.reply(7, 7, real_path="/new")
+    core.reply(7, 7, ignores_due=True)
+    core.written(9, Tier.DURABLE, written)
+    core.returns(*core.seats)
+    for slot in core.seats:
+        core.report(slot, stage=Stage.GATE, functions=1)
+    assert core.index == 0
+    core.published(9)
+    assert (core.index, core.inherited) == (1, {"save": "/new"})
+
+
+@pytest.mark.parametrize("name", ["/old", "/link"])
+def test_a_directory_that_the_training_has_left_is_refused(name):
+    core = moving()
+    core.published(8)
+    core.set(save=name)
+    core.reply(9, 9, real_path="/old")
+    assert core.outcome().startswith(f"ERROR the training has left {name}")

@@ -96,3 +96,14 @@ def test_the_next_attempt_inherits_a_value_unless_its_launcher_has_changed(launc
     assert (settings.soft_timeout, settings.exit_timeout) == (soft_s, 7)
     assert settings.soft_timeout < settings.hard_timeout
     assert [each.changed.keys() for each in commands if isinstance(each, KeepSettings)] == [inherited]
+
+
+def test_a_value_that_is_valid_with_the_scripts_settings_is_inherited():
+    job = Job()
+    job.on(Opened("job", 2, 1, 2, Settings(), changed={"hard_timeout": ChangedSetting(40.0, 90.0)}), 0.0)
+    job.on(ScriptConfigured({"soft_timeout": 10.0}), 1.0)
+    assert (job.state.settings.soft_timeout, job.state.settings.hard_timeout, job.state.code) == (
+        10,
+        40,
+        Job().state.code,
+    )
