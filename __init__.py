@@ -56,6 +56,7 @@ __all__ = [
     "register_reset",
     "configure",
     "declare_own_checkpoints",
+    "limit_commands",
     "exclude_node",
     "forbid_restart",
     "report_checkpoint",
@@ -101,6 +102,7 @@ _MODULES = {
     "register_reset": "worker_runtime.rank.process_hooks",
     "configure": "worker_runtime.trainers.job_requests",
     "declare_own_checkpoints": "worker_runtime.trainers.job_requests",
+    "limit_commands": "worker_runtime.trainers.job_requests",
     "exclude_node": "worker_runtime.trainers.job_requests",
     "forbid_restart": "worker_runtime.trainers.job_requests",
     "report_checkpoint": "worker_runtime.trainers.job_requests",
@@ -149,6 +151,7 @@ if TYPE_CHECKING:
         declare_own_checkpoints,
         exclude_node,
         forbid_restart,
+        limit_commands,
         report_checkpoint,
     )
     from perdure.worker_runtime.trainers.step_checker import StepChecker

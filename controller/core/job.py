@@ -107,6 +107,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
     framework.OwnCheckpointsDeclared: framework.on_declared,
+    framework.CommandLimits: framework.on_limits,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: starting_over.on_span,

@@ -40,6 +40,16 @@ class OwnCheckpointsDeclared(msgspec.Struct, frozen=True, tag="own_checkpoints")
     new_processes: bool
 
 
+class CommandLimits(msgspec.Struct, frozen=True, tag="command_limits"):
+    """Which of an operator's commands the trainer cannot obey from `round` on; see `perdure.limit_commands`."""
+
+    round: int = -1
+    refusals: dict[str, str] = {}
+    saves_itself: bool = False
+    needs_numbers: bool = False
+    unloadable: tuple[tuple[int, int], ...] = ()
+
+
 class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint"):
     """The script's framework has committed or loaded a durable checkpoint that perdure did not write.
 

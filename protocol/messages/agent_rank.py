@@ -9,7 +9,13 @@ import msgspec
 from ..checkpoints import NO_FAULTS, FaultRate, Resume, SaveId, SaveReports
 from ..control.chaos import PlannedFault, StepFaultReport
 from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
-from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
+from ..control.script_requests import (
+    CommandLimits,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ..faults import Fault
 from ..names import NO_ROUND
 from ..reports.checked_step import CheckedStep
@@ -362,6 +368,7 @@ FromRank = (
     | RestartRequest
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | CommandLimits
     | CanRescue
     | RescueOffer
     | Unwinding

@@ -31,7 +31,13 @@ from ..config.section_limits import LearnedLimits, SeenTime
 from ..control.chaos import ChaosPlan, PlannedFault, StepFaultReport
 from ..control.operator_request import OperatorRequest
 from ..control.rank_orders import NcclTimeout, RankOrders, StepAnswer
-from ..control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared, RestartRequest, ScriptSettings
+from ..control.script_requests import (
+    CommandLimits,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    RestartRequest,
+    ScriptSettings,
+)
 from ..faults import Fault
 from ..host.process_id import ProcessId
 from ..names import NO_ROUND, AgentName, Slot
@@ -521,6 +527,7 @@ Delivered = (
     | RestartRequest
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | CommandLimits
     | NcclTimeout
     | Observation
 )

@@ -12,6 +12,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.control.chaos import StepFaultReport
 from ...protocol.control.rank_orders import NcclTimeout
 from ...protocol.control.script_requests import (
+    CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
     RestartRequest,
@@ -345,6 +346,7 @@ class RankSupervisor:
                 | ScriptSettings()
                 | FrameworkCheckpoint()
                 | OwnCheckpointsDeclared()
+                | CommandLimits()
                 | ResumeEvidence()
                 | NcclTimeout()
             ):

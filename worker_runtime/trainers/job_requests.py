@@ -2,7 +2,7 @@
 
 import os
 import select
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from operator import index
 
@@ -11,6 +11,7 @@ from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
 from ...protocol.control.script_requests import (
     OPTIONAL_SAVE,
+    CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
     RestartRequest,
@@ -135,7 +136,41 @@ def declare_own_checkpoints(*, new_processes: bool = False) -> None:
         _send(OwnCheckpointsDeclared(int(os.environ.get("PERDURE_ROUND", 0)), new_processes))
 
 
-def _send(message: ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared) -> None:
+def limit_commands(
+    refusals: Mapping[str, str],
+    *,
+    saves_itself: bool = False,
+    needs_numbers: bool = False,
+    unloadable: Iterable[tuple[int, int]] = (),
+) -> None:
+    """Make the job refuse those of an operator's commands that the trainer would not obey. Call this on one rank.
+
+    The limits last until the next call, or until the resilient function has completed. Without `perdure run`, the call
+    has no effect.
+
+    Args:
+        refusals: The reason and the fix, by `"checkpoint"`, `"rollback"` or the name of a setting of `perdure set`.
+        saves_itself: The trainer writes the durable checkpoints, also when `round.must_save` returns True, and calls
+            `report_checkpoint`. `perdure checkpoint` then waits for that report, and `--keep` is refused.
+        needs_numbers: The save intervals and `most_recent_k` can be changed only to numbers.
+        unloadable: The first and the last step of each range in which the trainer would not resume from a checkpoint
+            of an earlier round. A rollback to such a checkpoint is refused.
+
+    Example:
+        ```python
+        if round.rank == 0:
+            perdure.limit_commands({"save": "the exporter reads the former directory: restart the job"})
+        ```
+    """
+    texts = {name: shortened(text, USER_TEXT_LIMIT) for name, text in refusals.items()}
+    round, ranges = int(os.environ.get("PERDURE_ROUND", 0)), tuple((index(a), index(b)) for a, b in unloadable)
+    with suppress(NotSupervised):
+        _send(CommandLimits(round, texts, bool(saves_itself), bool(needs_numbers), ranges))
+
+
+def _send(
+    message: ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits,
+) -> None:
     """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
     descriptor = supervision().socket_fd
     waiter = select.poll()

@@ -32,9 +32,12 @@ def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
     """Return why the job cannot save a checkpoint on request, or an empty string."""
     if job.round.is_plain:
         return "the script calls no resilient function, so only the script itself can save its state"
-    if job.round.seats and not job.keeps_saves and job.script.own_saves_round < job.budget.first_round:
+    if why := job.command_limits.refusals.get("checkpoint"):
+        return why
+    saves_itself = job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round
+    if job.round.seats and not job.keeps_saves and not saves_itself:
         return "the job has no checkpoint directory: start it with --save"
-    if keeps and job.script.own_saves_round >= job.budget.first_round:
+    if keeps and saves_itself:
         return (
             "--keep has no effect on the checkpoints that the framework writes: leave it out, and copy the checkpoint"
         )
@@ -159,6 +162,8 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest, first: SaveId) ->
         step if round == first.round and step >= first.step else None
         for round, step in (known.stored, known.failed, known.skipped)
     )
+    if stored is not None and job.command_limits.saves_itself:  # a local checkpoint may precede the framework's
+        stored = job.script.framework_step if first.step <= job.script.framework_step <= stored else None
     if stored is not None and _conclude_stored(job, pending, pending.kept or SaveId(stored, first.epoch, first.round)):
         return True
     is_over = first.round != job.round.index

@@ -39,11 +39,22 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
     usable = _usable(job)
     if not (same_step := [each for each in usable if each.step == step]):
         return _search(job, pending, usable)
+    base = max(same_step, key=lambda each: (not job.training.abandons(each), each.age)).save
+    if _is_unloadable(job, base):
+        why = "that checkpoint has other load options or another layout, or the framework has written a later one"
+        fix = "stop the job, and start it with the framework's own option for the checkpoint"
+        return job.conclude(pending, f"the trainer would not resume from step {step}, because {why}: {fix}")
     if job.phase in IN_THE_FUNCTION:
         job.stop.planned = ", ".join(filter(None, (job.stop.planned, pending.title)))
         reconfiguring.leave_round(job)
-    _roll_back(job, pending, max(same_step, key=lambda each: (not job.training.abandons(each), each.age)).save)
+    _roll_back(job, pending, base)
     return True
+
+
+def _is_unloadable(job: JobState, save: SaveId) -> bool:
+    limits = job.command_limits
+    is_newer = save.epoch == job.epoch and save.round >= limits.round
+    return not is_newer and any(first <= save.step <= last for first, last in limits.unloadable)
 
 
 def _has_failed(job: JobState) -> bool:
@@ -54,7 +65,7 @@ def _refusal(job: JobState, step: int) -> str:
     script = job.script
     if not job.round.seats:
         return f"the job has not begun: try again, or start it with --ckpt-step {step}"
-    if why := reconfiguring.why_no_round(job):
+    if why := reconfiguring.why_no_round(job) or job.command_limits.refusals.get("rollback"):
         return why
     if job.round.is_plain or script.own_saves_round >= 0 or script.framework_step > step:
         fix = "stop the job, and start it with the script's own option for the checkpoint"

@@ -38,13 +38,20 @@ def refusal(job: JobState, asked: Mapping[str, Value]) -> str:
     """Return why the job cannot take the values `asked`, or an empty string."""
     if unchangeable := "; ".join(filter(None, map(refusal_of, asked))):
         return unchangeable
+    limits = job.command_limits
+    if name := next((name for name in asked if name in limits.refusals), None):
+        return f"{name} cannot be changed, because {limits.refusals[name]}"
+    numeric = (name for name in asked if limits.needs_numbers and name in OF_CHECKPOINTS and name != SAVE)
+    if name := next((name for name in numeric if not isinstance(asked[name], int)), None):
+        return f"{name} = {show(asked[name])}: the trainer's framework needs a number; instead of off, set a large one"
     try:
         values = _completed(job, asked)
         settings = msgspec.convert(msgspec.structs.asdict(job.settings) | values, Settings)
     except (msgspec.ValidationError, ValueError) as error:
         return f"invalid settings: {error}"
     sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
-    broken = (each for each in violations(settings, sources) if values.keys() & each.knobs)
+    stand_in = {SAVE: settings.save or settings.trainer_save_dir} if limits.saves_itself else {}
+    broken = (each for each in violations(_with(settings, stand_in), sources) if values.keys() & each.knobs)
     wrong = "; ".join("{}: {}; {}".format(*each.parts) for each in broken)
     return _checkpoint_refusal(job, asked) or wrong or _timeout_refusal(job, settings)
 

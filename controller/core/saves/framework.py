@@ -4,7 +4,7 @@ The controller neither chooses nor deletes them. It needs their steps to report 
 """
 
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from ....protocol.control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared
+from ....protocol.control.script_requests import CommandLimits, FrameworkCheckpoint, OwnCheckpointsDeclared
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
@@ -29,6 +29,11 @@ def on_declared(job: JobState, event: OwnCheckpointsDeclared) -> None:
     job.script.own_saves_round = max(job.script.own_saves_round, event.round)
     if event.new_processes and job.settings.respawn:
         job.budget.recovery.renew_after(event.round)
+
+
+def on_limits(job: JobState, event: CommandLimits) -> None:
+    if event.round >= job.script.limits.round:
+        job.script.limits = event
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:

@@ -9,6 +9,7 @@ from ....protocol.control.chaos import ChaosPlan, StepFaultReport
 from ....protocol.control.operator_request import OperatorRequest
 from ....protocol.control.rank_orders import NcclTimeout
 from ....protocol.control.script_requests import (
+    CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
     RestartRequest,
@@ -255,6 +256,7 @@ Event = (
     | RestartRestricted
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
+    | CommandLimits
     | NcclTimeout
     | Observation
     | Tick
@@ -307,7 +309,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | NcclTimeout | Observation):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | NcclTimeout | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from ....protocol.checkpoints import NO_FAULTS, FaultRate, SaveId
+from ....protocol.control.script_requests import CommandLimits
 from ....protocol.exit_codes import POLICY_CODES, ExitCode
 from ....protocol.faults import Fault
 from ....protocol.log_events.base import LogEvent
@@ -254,6 +255,12 @@ class JobState:
     def keeps_saves(self) -> bool:
         """Whether a checkpoint directory is configured on either tier."""
         return self.settings.save is not None or self.settings.non_persistent_local_ckpt_dir is not None
+
+    @property
+    def command_limits(self) -> CommandLimits:
+        """The commands that the current resilient function cannot obey."""
+        limits = self.script.limits
+        return limits if limits.round >= self.budget.first_round else CommandLimits()
 
     @property
     def _reached(self) -> tuple[int, int]:
