@@ -21,6 +21,7 @@ from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .bridge_checkpoints import BridgeCheckpoints
+from .commands import SAVE_NOW, LoopCommands
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
@@ -34,7 +35,7 @@ BRIDGE = Internals(
     "Megatron Bridge",
     {
         f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
-        f"{TRAINING}.train": ("checkpoint_and_decide_exit",),
+        f"{TRAINING}.train": ("checkpoint_and_decide_exit", SAVE_NOW),
         f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER,
     },
     ADVICE,
@@ -128,13 +129,14 @@ def _run_resiliently(
     @resilient(finalize=[forget_round])
     def pretrain(round: Round) -> None:
         nonlocal latest
+        commands = LoopCommands(round, config.checkpoint)
         adopt_job_settings(blocks, round)
         _warn_of_overruled_variables(config, round)
         latest = type(state)()
         callbacks = _callbacks_before(given.get("callback_manager"))
         progress = LoopProgress(round, lambda: latest.train_state.step, uses_sections=is_enabled(blocks, "ft"))
         with progress, Patches() as patches:
-            _follow_loop(patches, progress, latest, callbacks)
+            _follow_loop(patches, progress, commands, latest, callbacks)
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
             latest.cfg, latest.start_time = config, state.start_time
@@ -167,15 +169,17 @@ def _callbacks_before(scripts: Any) -> Any:
     return base() if scripts is None else RoundCallbacks()
 
 
-def _follow_loop(patches: Patches, progress: LoopProgress, state: Any, callbacks: Any) -> None:
-    """Report Bridge's steps, evaluations and saves to `progress`, and let it stop the loop."""
+def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommands, state: Any, callbacks: Any) -> None:
+    """Report Bridge's steps, evaluations and saves to `progress`, and let the job stop the loop or save."""
 
     def on(event: str, action: Callable[[], None]) -> None:
         callbacks.register(event, lambda context: action())  # pyright: ignore[reportUnknownLambdaType]
 
-    def finish_step() -> None:
-        if progress.finish_step(state.train_state.step):
+    def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        if progress.finish_step(step := state.train_state.step):
             state.cfg.train.exit_signal_handler = True
+        save = getattr(_module("train"), SAVE_NOW) if progress.must_save else None
+        return commands.decide_exit(original, args, kwargs, step, save)
 
     on("on_train_step_start", progress.on_training_step_start)
     on("on_train_step_end", progress.on_training_step_end)
@@ -187,7 +191,7 @@ def _follow_loop(patches: Patches, progress: LoopProgress, state: Any, callbacks
             on(f"on_{kind}_step_start", progress.on_eval_step_start)
             on(f"on_{kind}_step_end", progress.on_eval_step_end)
     progress.connect(patches, fault_tolerance, hooks, _module("utils.sig_utils").DistributedSignalHandler)
-    patches.before(_module("train"), "checkpoint_and_decide_exit", finish_step)
+    patches.wrap(_module("train"), "checkpoint_and_decide_exit", decide_exit)
 
 
 def _serve_features(patches: Patches, config: Any, state: Any) -> None:

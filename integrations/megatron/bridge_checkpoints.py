@@ -15,11 +15,19 @@ from ... import Round
 from ...protocol.patching.internals import Internals, parts_of
 from ...protocol.patching.patches import Patches
 from .checkpoint_loads import BridgeLoad
-from .checkpoint_option import AS_DEFAULT, CHECKPOINTING, MANAGER, RoundManager, objection_to_default
+from .checkpoint_option import (
+    AS_DEFAULT,
+    CHECKPOINTING,
+    MANAGER,
+    RoundManager,
+    has_foreign_manager,
+    objection_to_default,
+)
 from .checkpoint_origin import Origin, is_evaluation, is_same_directory, origin_of
 from .checkpoint_saves import BridgeSaves
 from .checkpoint_search import omitted_state
 from .checkpoint_writer import SETUP, WRITER_INTERNALS, PerdureWriter, log_delegation
+from .commands import OWN_ROLLBACK, declare_limits
 from .settings import is_url, warn_once
 
 TRAIN = "megatron.bridge.training.train"
@@ -103,6 +111,8 @@ class BridgeCheckpoints:
             if checkpoint.save or checkpoint.non_persistent_ckpt_type == "local":
                 CHECKPOINT_INTERNALS.require()
                 self._attach(round, state, callbacks, patches)
+            else:
+                declare_limits(round, checkpoint, {}, saves_itself=True)
             yield
 
     def _attach(self, round: Round, state: Any, callbacks: Any, patches: Patches) -> None:
@@ -115,6 +125,7 @@ class BridgeCheckpoints:
                 importers = () if name.startswith("get_") else ("megatron", "__main__")
                 patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
         writer = self._writer(round, state, origin, saves, patches) if self._is_asked_for or self._is_default else None
+        self._declare_limits(round, has_writer=writer is not None, is_restart=is_restart)
         for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
             text = "no exact resume is possible, so a fault after the first save ends the job"
             warn_once(round, f"checkpoint.save_{part} = False: {text}; set it to True, or use local checkpoints")
@@ -126,11 +137,23 @@ class BridgeCheckpoints:
             ):
                 saves.saved_step = chosen.step
             if writer is not None:
-                writer.on_train_start(context, callbacks)
+                writer.on_train_start(context, callbacks, chosen)
                 if chosen is not None:
                     writer.repeat_lost_save()
 
         callbacks.register("on_train_start", on_train_start)
+
+    def _declare_limits(self, round: Round, *, has_writer: bool, is_restart: bool) -> None:
+        """Declare the limits that are known before Bridge's setup. perdure's writer replaces them when it starts."""
+        checkpoint, refusals = self._checkpoint, dict[str, str]()
+        if has_writer:
+            refusals["rollback"] = f"Bridge has not begun to train: try again, or {OWN_ROLLBACK}"
+        if has_foreign_manager(checkpoint):
+            why = f"perdure cannot follow what {checkpoint.custom_manager_class} saves and deletes"
+            refusals["checkpoint"] = f"{why}: use `perdure stop`, or change save_interval"
+            refusals["most_recent_k"] = f"{why}: stop the job, and change the script's options"
+        if not (has_writer and is_restart):
+            declare_limits(round, checkpoint, refusals, saves_itself=not has_writer)
 
     def _writer(
         self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, patches: Patches

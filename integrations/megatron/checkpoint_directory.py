@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ...checkpoint_io.directory.catalog import inspect_committed, read_manifest
+from ...checkpoint_io.directory.catalog import KEEP, inspect_committed, read_manifest
 from ...checkpoint_io.directory.publish import copy_train_state, read_tracker
 from ...checkpoint_io.directory.verify import verify_shard
 from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
@@ -69,6 +69,11 @@ def point_trackers(root: Path, step: int) -> None:
 
 def is_perdures(checkpoint: Path) -> bool:
     return (checkpoint / MANIFEST).exists()
+
+
+def is_kept(checkpoint: Path) -> bool:
+    """Whether `perdure checkpoint --keep` has exempted the checkpoint from retention."""
+    return (checkpoint / KEEP).exists()
 
 
 def read_origin(checkpoint: Path) -> Origin | None:
@@ -159,9 +164,11 @@ def _is_intact_archive(content: bytes) -> bool:
 def beyond_most_recent(root: Path, step: int, keep: int, every: int = 1) -> list[Path]:
     """Return the checkpoints that are older than the newest `keep` complete ones up to `step`.
 
+    Kept checkpoints are neither returned nor counted.
+
     every: `save_interval`. perdure's earlier checkpoints of other steps may be rescues, which do not count.
     """
-    paths = {each: root / committed_name(each) for each in steps_in(root)}
+    paths = {each: path for each in steps_in(root) if not is_kept(path := root / committed_name(each))}
     complete = [each for each, path in paths.items() if each <= step and (path / RUN_CONFIG).exists()]
     complete = [each for each in complete if each == step or each % every == 0 or not is_perdures(paths[each])]
     return [path for each, path in paths.items() if each < complete[keep - 1]] if 0 < keep <= len(complete) else []

@@ -21,7 +21,16 @@ from typing import Any
 from ... import Round, report_checkpoint
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
-from .checkpoint_directory import RUN_CONFIG, beyond_most_recent, delete_checkpoints, is_perdures, size_of, tracked_step
+from .checkpoint_directory import (
+    RUN_CONFIG,
+    beyond_most_recent,
+    delete_checkpoints,
+    is_kept,
+    is_perdures,
+    set_aside,
+    size_of,
+    tracked_step,
+)
 from .checkpoint_origin import ORIGIN_FILE, Origin
 from .checkpoint_ranks import distributed, fire_saved
 from .checkpoint_search import non_persistent_root, omitted_state
@@ -124,7 +133,9 @@ class BridgeSaves:
         if self._round.rank == 0 and save.root is not None:
             (save.root / (TRACKER + UNCOMMITTED)).unlink(missing_ok=True)
             checkpoint = save.root / committed_name(save.step)
-            if is_perdures(checkpoint):
+            if is_kept(checkpoint):
+                self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(save.root, save.step)}")
+            elif is_perdures(checkpoint):
                 delete_checkpoints([checkpoint])
             for name in (RUN_CONFIG, ORIGIN_FILE):
                 (checkpoint / name).unlink(missing_ok=True)
@@ -176,7 +187,8 @@ class BridgeSaves:
             (root / (name + UNCOMMITTED)).replace(root / name)
         _sync(root)
         old = beyond_most_recent(root, save.step, self._keep.get(root, 0))
-        if save.retain_interval and 0 < previous < save.step and previous % save.retain_interval:
+        is_passing = save.retain_interval and 0 < previous < save.step and previous % save.retain_interval
+        if is_passing and not is_kept(root / committed_name(previous)):
             old.append(root / committed_name(previous))
         if old and in_background:
             threading.Thread(target=delete_checkpoints, args=(old,)).start()

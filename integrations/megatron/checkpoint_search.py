@@ -5,8 +5,11 @@ directory that Bridge writes to. They do not depend on which writer the round us
 """
 
 import os
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -62,6 +65,38 @@ def non_persistent_root(checkpoint: Any) -> str:
 def omitted_state(checkpoint: Any) -> tuple[str, ...]:
     """Return `Origin.lacks` for the durable checkpoints of this `CheckpointConfig`."""
     return tuple(part for part in ("optim", "rng") if not getattr(checkpoint, f"save_{part}"))
+
+
+def unloadable_steps(
+    root: Path, origin: Origin, layout: str, others: Mapping[int, Origin | None]
+) -> list[tuple[int, int]]:
+    """Return the ranges of steps in which the search would not follow the controller's choice after a rollback.
+
+    A checkpoint with other first-load options is not this training's, and one that Bridge has written wins over the
+    earlier ones. Each range begins after a loadable checkpoint, so that it covers the local checkpoints in between.
+
+    others: the origins of local checkpoints, by step.
+    """
+    paths = {step: root / committed_name(step) for step in steps_in(root)}
+    bridges = [step for step, path in paths.items() if not is_perdures(path)]
+    if tracked_step(root) in bridges:
+        return [(0, max([*paths, *others]))]
+    origins, newest = dict(others), max(bridges, default=-1)
+    for step in (each for each in paths if each > newest and each not in others):
+        origins[step] = None
+        with suppress(OSError, ValueError):
+            origins[step] = read_origin(paths[step])
+
+    def is_loadable(step: int) -> bool:
+        saved = origins.get(step) if step > newest else None
+        return saved is not None and saved.layout == layout and is_own(ResumeCandidate(step, saved), origin.options)
+
+    ranges, first = list[tuple[int, int]](), 0
+    for loadable, steps in groupby(sorted({*paths, *others}), is_loadable):
+        last = max(steps)
+        ranges += [] if loadable else [(first, last)]
+        first = last + 1
+    return ranges
 
 
 class ResumeSearch:

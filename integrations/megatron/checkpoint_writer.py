@@ -33,10 +33,12 @@ from .checkpoint_directory import (
     tracked_step,
 )
 from .checkpoint_option import CHECKPOINTING, uncovered_field
-from .checkpoint_origin import Origin
+from .checkpoint_origin import Origin, ResumeCandidate
 from .checkpoint_ranks import distributed, fire_saved, first_of_any_rank, from_rank_zero, gathered
 from .checkpoint_saves import BridgeSaves
-from .checkpoint_state import STATE_SEAMS, BridgeState
+from .checkpoint_search import unloadable_steps
+from .checkpoint_state import STATE_SEAMS, BridgeState, layout_of
+from .commands import declare_limits
 from .settings import warn_once
 
 SETUP = "megatron.bridge.training.setup"
@@ -102,7 +104,7 @@ class PerdureWriter:
     def create_checkpoint_manager(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> "PerdureWriter":
         return self.around(original(*args, **kwargs))
 
-    def on_train_start(self, context: Any, callbacks: Any) -> None:
+    def on_train_start(self, context: Any, callbacks: Any, chosen: ResumeCandidate | None) -> None:
         source = uncovered_field(self._state.cfg) or self._state_or_objection(context)
         if isinstance(source, str):
             self._delegate(source)
@@ -110,11 +112,17 @@ class PerdureWriter:
         self._source, self._context, self._callbacks = source, context, callbacks
         self._round.resumed_after(self._state.train_state.step)
         self._mark_updates(context.optimizer, source)
+        if self._round.rank == 0:
+            resume = self._round.resume
+            local = {} if resume is None else {resume.step: chosen.origin if chosen and not chosen.root else None}
+            steps = unloadable_steps(Path(self._config.save), self._origin, layout_of(self._state.cfg), local)
+            declare_limits(self._round, self._config, {}, saves_itself=False, unloadable=steps)
 
     def _delegate(self, why: str) -> None:
         self._source = None
         self._updates.abandon()
         log_delegation(self._round, why)
+        declare_limits(self._round, self._config, {}, saves_itself=True)
         self._state.initialize_async_checkpoint_worker()
 
     def _state_or_objection(self, context: Any) -> BridgeState | str:

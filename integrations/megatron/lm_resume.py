@@ -10,9 +10,10 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from time import monotonic
 from typing import Any, cast
 
-from ... import Round
+from ... import Round, report_checkpoint
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
 from ...protocol.host.files import write_atomic
@@ -86,8 +87,21 @@ class MegatronResume:
         return LabelledCheckpoints(self._round, self._labels)
 
     def _save(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        name = committed_name(argument(original, "iteration", args, kwargs))
+        step, began, checkpoint = argument(original, "iteration", args, kwargs), monotonic(), self._checkpoint
+        name, checkpointing = committed_name(step), import_module(f"{TRAINING}.checkpointing")
         origin = self._labels[ORIGIN] = self._origin.stamped()
+        is_whole = self._round.rank == 0 and argument(original, "optimizer", args, kwargs) is not None
+        is_local = checkpoint.non_persistent_ckpt_type == "local" and argument(
+            original, "non_persistent_ckpt", args, kwargs
+        )
+        is_reported = is_whole and not is_local and not getattr(checkpoint, "freeze_all_layers", False)
+
+        def report() -> None:
+            report_checkpoint(step, seconds=monotonic() - began)
+
+        def report_when_done(schedule: Callable[[Any], None], request: Any) -> None:
+            request.add_finalize_fn(report)  # after the one that writes the tracker file
+            schedule(request)
 
         def record_origin(tracker_of: Callable[[str], str], root: str) -> str:
             """Megatron asks for the tracker file's name after it has created the checkpoint, and before the commit."""
@@ -96,11 +110,14 @@ class MegatronResume:
             return tracker_of(root)
 
         with Patches() as patches:
-            if self._round.rank == 0 and argument(original, "optimizer", args, kwargs) is not None:
-                patches.wrap(
-                    import_module(f"{TRAINING}.checkpointing"), "get_checkpoint_tracker_filename", record_origin
-                )
-            return tracking_workers(original, *args, **kwargs)
+            if is_whole:
+                patches.wrap(checkpointing, "get_checkpoint_tracker_filename", record_origin)
+            if is_reported and checkpoint.async_save:
+                patches.wrap(checkpointing, "schedule_async_save", report_when_done)
+            result = tracking_workers(original, *args, **kwargs)
+        if is_reported and not checkpoint.async_save:
+            report()
+        return result
 
     def _set_up(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         checkpoint, chosen = self._checkpoint, self._choose()
@@ -121,6 +138,8 @@ class MegatronResume:
                 f"rank {self._round.rank} is at step {step} after Megatron-LM's load, but the round resumes from step "
                 f"{chosen.step}; check that this checkpoint's directory has not been renamed"
             )
+        if chosen is not None and chosen.root and self._round.rank == 0:
+            report_checkpoint(step)
         return result
 
     def _options_for(self, chosen: ResumeCandidate | None) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from typing import Any
 from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Patches, argument, fields_of, ignored
+from .commands import SAVE_NOW, LoopCommands, declare_limits
 from .lm_options import TRAINING, MegatronOptions, global_variable
 from .lm_resume import MegatronResume
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
@@ -33,10 +34,11 @@ MEGATRON_LM = Internals(
         f"{TRAINING}.training": (
             "pretrain",
             "checkpoint_and_decide_exit(iteration)",
-            "save_checkpoint(iteration, optimizer)",
+            "save_checkpoint(iteration, optimizer, non_persistent_ckpt)",
+            SAVE_NOW,
             "setup_model_and_optimizer",
         ),
-        f"{TRAINING}.checkpointing": ("get_checkpoint_tracker_filename",),
+        f"{TRAINING}.checkpointing": ("get_checkpoint_tracker_filename", "schedule_async_save"),
         f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER"),
         f"{TRAINING}.async_utils": ("_async_calls_queue",),
         f"{TRAINING}.ft_integration": HOOKS,
@@ -141,12 +143,16 @@ def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patche
     handler = _module("dist_signal_handler").DistributedSignalHandler
 
     def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        if progress.finish_step(argument(original, "iteration", args, kwargs)):
+        if progress.finish_step(step := argument(original, "iteration", args, kwargs)):
             blocks["train"].exit_signal_handler = True
             patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
-        return original(*args, **kwargs)
+        saves = progress.must_save and step != blocks["train"].train_iters  # Megatron saves the last step anyway
+        return commands.decide_exit(original, args, kwargs, step, getattr(training, SAVE_NOW) if saves else None)
 
+    commands = LoopCommands(round, blocks["checkpoint"])
     adopt_job_settings(blocks, round)
+    refusals = {"most_recent_k": "Megatron-LM keeps checkpoints only by --save-retain-interval: delete them by hand"}
+    declare_limits(round, blocks["checkpoint"], refusals, saves_itself=True)
     progress.connect(patches, fault_tolerance, (*HOOKS, "shutdown"), handler)
     patches.wrap(training, "checkpoint_and_decide_exit", decide_exit)
     install_reruns(patches, blocks["rerun_state_machine"].rerun_mode)

@@ -36,6 +36,8 @@ class LoopProgress:
         settings = round.settings
         self.stops = False
         """Whether all ranks stop after the latest step."""
+        self.must_save = False
+        """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
         self._round, self._finished_steps = round, finished_steps
         is_asked_for = settings.calc_ft_timeouts or settings.rank_section_timeouts != DEFAULT_SECTIONS
         self._uses_sections = uses_sections or is_asked_for
@@ -91,6 +93,7 @@ class LoopProgress:
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""
         self._report_step(step)
+        self.must_save = self._round.must_save(step)
         self.stops = self._round.should_stop(step)
         return self.stops
 

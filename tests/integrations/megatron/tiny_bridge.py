@@ -142,6 +142,8 @@ class Faults(Callback):
     def on_train_step_start(self, context):
         step = context.state.train_state.step + 1
         time.sleep(self.step_s * (3 if torch.distributed.get_rank() == self.slow_rank else 1))
+        if self.is_due("hold", step):
+            wait_for(Path(f"release:{step}").exists)
         if self.is_due("raise", step):
             raise RuntimeError("on purpose")
         if self.is_due("kill", step):

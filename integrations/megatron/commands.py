@@ -1,0 +1,81 @@
+"""Lets Megatron obey `perdure checkpoint` and `perdure set`, and declares the commands that it cannot obey.
+
+Megatron decides after each step whether to save, from its live configuration. So changed settings are written there
+before that decision, and a requested checkpoint is saved with Megatron's own function after it.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from inspect import signature
+from typing import Any
+
+from ... import Round, limit_commands
+from ...protocol.patching.patches import Patches
+
+LIVE_SETTINGS = ("save_interval", "non_persistent_save_interval", "most_recent_k")
+SAVE_NOW = "save_checkpoint_and_time"
+OWN_ROLLBACK = "stop the job, and start it with --ckpt-step STEP"
+
+
+class LoopCommands:
+    """The commands of one round. Create this before Megatron's block `checkpoint` adopts the job's settings."""
+
+    def __init__(self, round: Round, checkpoint: Any) -> None:
+        self._round, self._checkpoint, self._adopted = round, checkpoint, round.settings
+
+    def decide_exit(
+        self,
+        original: Callable[..., bool],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        step: int,
+        save: Callable[..., None] | None,
+    ) -> bool:
+        """Call Megatron's `checkpoint_and_decide_exit`, and return whether the loop ends.
+
+        save: Megatron's `SAVE_NOW` if `step` has to be saved, and otherwise None.
+        """
+        checkpoint = self._checkpoint
+        self._adopt_changes()
+        if save is None or not checkpoint.save or (checkpoint.save_interval and step % checkpoint.save_interval == 0):
+            return original(*args, **kwargs)
+        with Patches() as patches:  # perdure would store a local checkpoint of this step in `save` too
+            patches.callback(
+                setattr, checkpoint, "non_persistent_save_interval", checkpoint.non_persistent_save_interval
+            )
+            checkpoint.non_persistent_save_interval = None
+            exits = original(*args, **kwargs)
+        if not exits:  # Megatron has saved before an exit
+            given = signature(original).bind(*args, **kwargs).arguments
+            save(**{name: value for name, value in given.items() if name in signature(save).parameters})
+        return exits
+
+    def _adopt_changes(self) -> None:
+        before, self._adopted = self._adopted, self._round.settings
+        for name in LIVE_SETTINGS if before is not self._adopted else ():
+            if (value := getattr(self._adopted, name)) != getattr(before, name):
+                setattr(self._checkpoint, name, value)
+
+
+def declare_limits(
+    round: Round,
+    checkpoint: Any,
+    refusals: Mapping[str, str],
+    *,
+    saves_itself: bool,
+    unloadable: Iterable[tuple[int, int]] = (),
+) -> None:
+    """On rank 0, declare the commands that this configuration cannot obey, in addition to `refusals`."""
+    if round.rank != 0:
+        return
+    fix = "free some space, or stop the job, copy the directory, and start the job with the copy"
+    own = {"save": f"Megatron reads and writes that directory by itself: {fix}"}
+    if saves_itself:
+        own["rollback"] = f"Megatron writes and loads this job's checkpoints by itself: {OWN_ROLLBACK}"
+    if interval := getattr(checkpoint, "save_retain_interval", None):
+        why = f"Megatron ties it to save_retain_interval = {interval}: stop the job, and change the script's options"
+        own |= dict.fromkeys(("save_interval", "most_recent_k"), why)
+    own |= refusals
+    if not checkpoint.save:
+        why = "Megatron has no directory to save to: start the job with --save"
+        own |= dict.fromkeys(("checkpoint", "rollback", *LIVE_SETTINGS), why)
+    limit_commands(own, saves_itself=saves_itself, needs_numbers=True, unloadable=unloadable)

@@ -1,0 +1,107 @@
+"""How Megatron follows an operator's commands, without Megatron. test_operating.py has the real jobs."""
+
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from perdure.checkpoint_io.directory.catalog import KEEP
+from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from perdure.checkpoint_io.format.names import MANIFEST, TRACKER, committed_name
+from perdure.integrations.megatron import checkpoint_saves, commands
+from perdure.integrations.megatron.checkpoint_directory import RUN_CONFIG, SUPERSEDED, beyond_most_recent, steps_in
+from perdure.integrations.megatron.checkpoint_origin import ORIGIN_FILE, Origin
+from perdure.integrations.megatron.checkpoint_search import unloadable_steps
+from perdure.protocol.settings import Settings
+
+OWN, OTHER = Origin({"finetune": True}, layout="1x1"), Origin({"ckpt_step": 2}, layout="1x1")
+
+
+def block(**fields):
+    return SimpleNamespace(**{"save": "run", "save_interval": 4, "non_persistent_save_interval": 3, **fields})
+
+
+@pytest.mark.parametrize(
+    ("step", "exits", "expected"),
+    [(5, False, ["requested"]), (6, False, ["requested"]), (8, False, ["periodic"]), (5, True, [])],
+)
+def test_a_requested_step_is_saved_once(step, exits, expected):
+    checkpoint, saves = block(), []
+
+    def decide(model, unused=None):
+        if step % checkpoint.save_interval == 0:
+            saves.append("periodic")
+        elif (every := checkpoint.non_persistent_save_interval) and step % every == 0:
+            saves.append("local")
+        return exits
+
+    loop = commands.LoopCommands(SimpleNamespace(settings=Settings()), checkpoint)
+    assert loop.decide_exit(decide, ("requested", 0), {}, step, lambda model: saves.append(model)) is exits
+    assert (saves, checkpoint) == (expected, block())
+
+
+def test_only_changed_settings_replace_megatrons():
+    round, checkpoint = SimpleNamespace(settings=Settings(save_interval=8)), block()
+    loop = commands.LoopCommands(round, checkpoint)
+    round.settings = Settings(save_interval=8, most_recent_k=2)
+    loop.decide_exit(lambda: False, (), {}, 1, None)
+    assert checkpoint == block(most_recent_k=2)
+
+
+@pytest.mark.parametrize(
+    ("fields", "refused"),
+    [
+        ({}, set()),
+        ({"save_retain_interval": 8}, {"save_interval", "most_recent_k"}),
+        ({"save": None}, {"checkpoint", "rollback", *commands.LIVE_SETTINGS}),
+    ],
+)
+def test_settings_that_megatron_would_reject_or_ignore_are_refused(monkeypatch, fields, refused):
+    monkeypatch.setattr(commands, "limit_commands", sent := MagicMock())
+    commands.declare_limits(SimpleNamespace(rank=0), block(**fields), {}, saves_itself=False)
+    assert sent.call_args.args[0].keys() == {"save", *refused}
+
+
+def write(root, step, origin=None, *, kept=False):
+    """Write perdure's checkpoint with `origin`, or else one of Bridge."""
+    (path := root / committed_name(step)).mkdir()
+    for name in (RUN_CONFIG, *([MANIFEST] if origin else []), *([KEEP] if kept else [])):
+        (path / name).touch()
+    (path / ORIGIN_FILE).write_text((origin or Origin()).stamped())
+    (root / TRACKER).write_text(str(step))
+
+
+@pytest.mark.parametrize(
+    ("written", "local", "ranges"),
+    [
+        ({4: OWN, 8: OWN}, {9: OWN}, []),
+        ({4: OWN, 8: None, 12: OWN}, {}, [(0, 8)]),
+        ({12: OWN, 8: None}, {}, [(0, 12)]),
+        ({4: OWN, 8: OTHER, 12: OTHER, 16: OWN}, {18: None}, [(5, 12), (17, 18)]),
+        ({4: Origin(OWN.options, layout="2x1"), 8: OWN}, {}, [(0, 4)]),
+    ],
+)
+def test_the_steps_that_bridge_would_not_resume_from(tmp_path, written, local, ranges):
+    for step, origin in written.items():
+        write(tmp_path, step, origin)
+    assert unloadable_steps(tmp_path, OWN, "1x1", local) == ranges
+
+
+def test_a_kept_checkpoint_is_neither_deleted_nor_counted(tmp_path):
+    for step in (2, 4, 6, 8, 10):
+        write(tmp_path, step, OWN, kept=step in (2, 8))
+    assert beyond_most_recent(tmp_path, 10, 2) == [tmp_path / committed_name(4)]
+
+
+def test_bridges_writer_spares_a_kept_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint_saves, "distributed", MagicMock())
+    saves = checkpoint_saves.BridgeSaves(MagicMock(rank=0), MagicMock(), Origin())
+    for step in (8, 3):
+        write(tmp_path, step, OWN, kept=True)
+    save = checkpoint_saves._DurableSave(8, True, tmp_path, "{}", 16, print)
+    saves._clear_leftovers(save)
+    (tmp_path / committed_name(8)).mkdir()
+    (tmp_path / (TRAIN_STATE_TRACKER + checkpoint_saves.UNCOMMITTED)).touch()
+    saves._commit(save, tmp_path, in_background=False)
+    assert steps_in(tmp_path) == [8, 3]
+    assert (tmp_path / SUPERSEDED / committed_name(8) / MANIFEST).exists()

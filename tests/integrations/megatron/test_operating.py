@@ -1,0 +1,117 @@
+"""An operator's commands on real jobs of Megatron. The ranks are held, so each command has a known step."""
+
+import pytest
+
+from ...faults.cluster import core_of
+from ...faults.test_operating import ask, begin, outcome, steps_in
+from .jobs import BRIDGES, DEADLINE_S, options, resumed_from, weights
+
+pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
+
+LOCAL = {
+    "non_persistent_ckpt_type": "local",
+    "non_persistent_local_ckpt_dir": "local",
+    "non_persistent_save_interval": 3,
+}
+
+
+def holds(*steps):
+    return [f"hold:{rank}:{step}" for step in steps for rank in (0, 1)]
+
+
+def wait_before(job, step):
+    job.wait_for(lambda: all((job.home / each).exists() for each in holds(step)), f"step {step}", DEADLINE_S)
+
+
+def release(job, step):
+    (job.home / f"release:{step}").touch()
+
+
+def save(job, step, *words):
+    """Return the output of `perdure checkpoint` for ranks that are held before `step`."""
+
+    def is_ordered():
+        order = (core := core_of(job)) and core.state.round.orders.order
+        return command.poll() is not None or (order and order.saves and order.step == step)
+
+    command = begin(job, "checkpoint", *words)
+    job.wait_for(is_ordered, "the order")
+    release(job, step)
+    return outcome(command)
+
+
+def saved(job, event):
+    return [line["step"] for line in job.log(event)]
+
+
+def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(pretrain, undisturbed, tmp_path):
+    root = tmp_path / "home" / "checkpoints"
+    job = pretrain(options("dp", holds(3, 6, 13), checkpoint={"save": None, "load": None, **LOCAL}), save=root)
+    wait_before(job, 3)
+    assert "step 3 is committed" in save(job, 3, "--keep")
+
+    wait_before(job, 6)
+    assert "on_train_step_start" in ask(job, "stacks")
+    assert "Megatron reads and writes that directory" in ask(job, "set", f"save={tmp_path}/new", code=1)
+    assert "needs a number" in ask(job, "set", "save_interval=auto", code=1)
+    assert "from step 6 on" in ask(job, "set", "save_interval=10", "non_persistent_save_interval=7", "most_recent_k=1")
+    release(job, 6)
+
+    wait_before(job, 13)
+    job.wait_for(lambda: steps_in(root) == [3, 10], "the retention")
+    assert "round 1 resumes from step 3" in ask(job, "rollback", 3)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed())
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 4, 10, 10, 20], [3, 20])
+    assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 10, 14, 20}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("has_save", "is_async", "old"), [(True, False, False), (False, True, False), (True, False, True)]
+)
+def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, has_save, is_async, old):
+    root = tmp_path / "home" / "checkpoints"
+    checkpoint = {**({} if old else BRIDGES | LOCAL), "async_save": is_async, "save_interval": 4}
+    job = pretrain(options("dp", holds(3), checkpoint=checkpoint), old=old, **({"save": root} if has_save else {}))
+    wait_before(job, 3)
+    assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
+    assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
+    ask(job, "set", "save_interval=7", "most_recent_k=2")
+    assert "the framework has saved step" in save(job, 3)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert weights(job) == undisturbed(old=old)
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 14, 20], [14, 20])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("arguments", ["", "--async-save --use-persistent-ckpt-worker"])
+def test_megatron_lm_saves_on_request(pretrain, plain, tmp_path, arguments):
+    root, script = tmp_path / "home" / "checkpoints", "tiny_megatron_lm.py"
+    given = {
+        "arguments": f"--save checkpoints --save-interval 4 {arguments}",
+        "faults": [*holds(3), *([] if arguments else ["kill:1:5"])],
+    }
+    job = pretrain(given, script=script)
+    wait_before(job, 3)
+    assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
+    assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
+    assert "--save-retain-interval" in ask(job, "set", "most_recent_k=1", code=1)
+    ask(job, "set", "save_interval=7")
+    assert "the framework has saved step" in save(job, 3)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 12], [3, 7, 12])
+    assert resumed_from(job) == ([0] if arguments else [0, 3])
+    assert weights(job) == weights(plain({"arguments": ""}, script=script))
+
+
+@pytest.mark.release
+def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbed):
+    for until, writer in ((4, {}), (8, BRIDGES), (12, {})):
+        assert pretrain(options(train={"exit_interval": until}, checkpoint=writer)).wait_end(DEADLINE_S) == 0
+    job = pretrain(options("dp", holds(18)))
+    wait_before(job, 18)
+    assert "would not resume from step 4" in ask(job, "rollback", 4, code=1)
+    ask(job, "rollback", 12)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert (resumed_from(job), weights(job)) == ([0, 4, 8, 12, 12], undisturbed())
