@@ -19,6 +19,8 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.worker_runtime.agent.processes.held_port import HeldPort
 
 from ..warm import WITH_TORCH, WarmPopen
+from .cluster import core_of
+from .test_operating import ask, begin, committed_step, outcome, steps_in
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
 
@@ -80,13 +82,16 @@ class Script:
             assert not any(each.wait(DEADLINE_S) for each in ranks), (folder / "output").read_text()[-6000:]
         return self.digests(folder)
 
-    def run_job(self, faults, code=0, *, save=True, **settings):
+    def start_job(self, faults, *, save=True, **settings):
         usual = {"soft_timeout": 60, "hard_timeout": 90, "completion_timeout": 90, "barrier_timeout": 120}
         usual |= {"termination_grace_time": 60}
         usual |= {"save": self.folder / "saved", "save_interval": 3, "async_save": False} if save else {}
         usual |= {"save": save} if isinstance(save, str) else {}
         env = {**self.env, "SCRIPT_FAULTS": json.dumps(faults), "SCRIPT_DIRECTORY": str(self.work)}
-        job = self.launch("", command=self.command, nproc=self.ranks, env=env, torch=True, **usual | settings)
+        return self.launch("", command=self.command, nproc=self.ranks, env=env, torch=True, **usual | settings)
+
+    def run_job(self, faults, code=0, **settings):
+        job = self.start_job(faults, **settings)
         assert job.wait_end(DEADLINE_S) == code, job.output()[-9000:]
         assert {path.name for path in self.work.glob("fault-*")} >= {f"fault-{x.replace(' ', '-')}" for x in faults}
         return job
@@ -147,6 +152,33 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     assert first[3] <= 10, "a step is finished only after its save"
     run.run_job({"end 0": "raise 0"})
     assert run.first_steps() == [stopped + 1], "neither the stop nor the fault after the training repeats a step"
+    assert run.digests() == run.run_alone()
+
+
+@pytest.mark.parametrize("framework", ["huggingface", pytest.param("lightning", marks=pytest.mark.release)])
+def test_an_operators_commands_change_no_bit(script, framework):
+    """The rollback goes back over an evaluation, the end of an epoch and the framework's own checkpoint."""
+    run = script(framework)
+    root, held = run.folder / "saved", (4, 8, 16)
+    job = run.start_job({f"step {step}": "hold 0" for step in held}, save_interval=100)
+
+    def wait_in(step):
+        job.wait_for((run.work / f"fault-step-{step}").exists, f"step {step}", DEADLINE_S)
+
+    wait_in(4)
+    command = begin(job, "checkpoint", "--keep")
+    job.wait_for(lambda: (core := core_of(job)) and core.state.round.orders.order, "the order")
+    (run.work / "release-4").touch()
+    kept = committed_step(outcome(command))
+    wait_in(8)
+    assert "framework_kit.py" in ask(job, "stacks")
+    ask(job, "set", "save_interval=7", "most_recent_k=1")
+    (run.work / "release-8").touch()
+    wait_in(16)
+    job.wait_for(lambda: steps_in(root) == [kept, 14], "the retention")
+    ask(job, "rollback", kept)
+    assert job.wait_end(DEADLINE_S) == 0, job.output()[-9000:]
+    assert (run.first_steps(), steps_in(root)) == ([1, kept + 1], [kept, 20])
     assert run.digests() == run.run_alone()
 
 

@@ -72,6 +72,12 @@ def reach(place, step):
     done.touch()
     if kind == "raise":
         raise ValueError("injected")
+    if kind == "hold":
+        deadline = time.monotonic() + 200
+        while not Path(f"release-{step}").exists():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        return
     if kind in ("hang", "slow"):
         time.sleep(SLOW_S if kind == "slow" else 600)
         return
