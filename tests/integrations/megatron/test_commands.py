@@ -1,4 +1,4 @@
-"""How Megatron follows an operator's commands, without Megatron. test_operating.py has the real jobs."""
+"""How Megatron follows an operator's commands, without Megatron. test_commands_in_jobs.py has the real jobs."""
 
 from types import SimpleNamespace
 from unittest.mock import MagicMock
