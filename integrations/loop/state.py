@@ -86,7 +86,7 @@ class LoopState:
             initial: dict[str, int] = (
                 record.loaded["options"][0] if record.loaded and "options" in record.loaded else {}
             )
-            lines = record.options.keep(initial, same_job=round.resume.save.epoch == round.attempt_id)
+            lines = record.options.keep(initial, same_job=round.resume.save.epoch >= round.attempt_id)
             if lines and round.rank == 0:
                 round.log(f"restore: {'; '.join(lines)}", "warning")
         record.loaded = None

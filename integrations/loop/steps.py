@@ -229,7 +229,7 @@ class TrainingLoop:
                 f"accumulate={count} applies in a world of any size; to let round.steps keep the global batch instead, "
                 "divide the loss by len(batches) in the loop's body"
             )
-        if self._continues and round.resume is not None and round.resume.save.epoch != round.attempt_id:
+        if self._continues and round.resume is not None and round.resume.save.epoch < round.attempt_id:
             progress.was_left = False
         if progress.was_left:
             training.log(

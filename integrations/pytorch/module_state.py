@@ -145,7 +145,7 @@ class ModuleState(OptionalState):
 def _log_flags(layers: list[str]) -> None:
     """A flag that a script sets after the restore looks like a change by training, and a later job may not want it."""
     round = current_round()
-    if layers and round and round.rank == 0 and round.resume and round.resume.save.epoch != round.attempt_id:
+    if layers and round and round.rank == 0 and round.resume and round.resume.save.epoch < round.attempt_id:
         fix = "to train other parameters, set it after the restore"
         round.log(f"restore: {named(layers)}: requires_grad is as the earlier job had changed it; {fix}", "warning")
 

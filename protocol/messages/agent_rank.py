@@ -227,7 +227,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    first_round: See `Directive.first_round`.
+    first_round, first_epoch: See `Directive`.
     """
 
     round: int
@@ -253,6 +253,12 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     overrides: dict[str, str] = {}
     store_secret: str = ""
     first_round: int = 0
+    first_epoch: int = 0
+
+    @property
+    def attempt_id(self) -> int:
+        """The attempt's first epoch. Checkpoints with a lower one are those of earlier jobs."""
+        return self.first_epoch or self.epoch
 
 
 class Interrupt(msgspec.Struct, frozen=True, tag="interrupt"):

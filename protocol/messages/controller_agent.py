@@ -442,6 +442,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """What operators have asked of the ranks; None if they have asked for nothing."""
     first_round: int = 0
     """The first round that has `epoch`. Only `perdure rollback` changes the epoch within an attempt."""
+    first_epoch: int = 0
+    """The epoch with which the attempt began, or 0 if that is `epoch`."""
     save_verdict: tuple[int, bool] | None = None
     """The step and the answer of the latest `SaveVerdict` of `round`."""
     rescue: RescueOrder | None = None

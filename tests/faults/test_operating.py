@@ -48,7 +48,7 @@ def train(round):
     data = torch.arange(120.0).reshape(40, 3).sin()
     loader = DataLoader(data, 2, sampler=DistributedSampler(data))
     loop = round.steps(10**6, model=model, optimizer=optimizer, loader=loader)
-    emit("resumed", round, step=loop.step)
+    emit("resumed", round, step=loop.step, attempt=round.attempt_id)
     for step, batch in loop:
         model(batch).square().mean().backward()
         optimizer.step()
@@ -162,6 +162,7 @@ def test_a_job_on_two_nodes_obeys_all_commands_and_ends_with_the_bits_of_an_undi
     assert json.loads(outcome(listed))
     assert_undisturbed(launch, source, job)
     assert not job.log("fault")
+    assert len({each.more["attempt"] for each in job.events("resumed")}) == 1
     history = ask(job, "inspect")
     assert all(f"perdure {command}" in history for command in ("checkpoint", "stacks", "set", "rollback")), history
 

@@ -192,8 +192,8 @@ class Checkpoints:
         return not only_local and not any(save.step == step for save in tuple(self._cancelled))
 
     @property
-    def epoch(self) -> int:
-        return 0 if self._enter is None else self._enter.epoch
+    def attempt_id(self) -> int:
+        return 0 if self._enter is None else self._enter.attempt_id
 
     @property
     def keeps(self) -> bool:

@@ -215,7 +215,7 @@ class Round:
             is_from_this_attempt = metadata["attempt"] == round.attempt_id
             ```
         """
-        return self._checkpoints.epoch
+        return self._checkpoints.attempt_id
 
     def __repr__(self) -> str:
         return f"Round(index={self.index}, rank={self.rank}, world_size={self.world_size})"

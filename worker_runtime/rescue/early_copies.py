@@ -159,7 +159,7 @@ class EarlyCopies:
         enter, resume = self._enter, self._enter.resume
         if resume is None or not self._resumed:
             return
-        is_same_job = resume.save.epoch == enter.epoch
+        is_same_job = resume.save.epoch >= enter.attempt_id
         if has_returned:  # another job may only evaluate the checkpoint, and no step draws random numbers any more
             self._resumed = [each for each in self._resumed if is_same_job and each.kind == "tensor"]
         # Another launch may have other options. With a loader, it is known to run the code after its inner loop.

@@ -135,6 +135,7 @@ def _shared(job: JobState) -> Directive:
         called_off=round.checkpoints.called_off,
         orders=_rank_orders(job, round),
         first_round=job.training.first_round,
+        first_epoch=job.training.first_epoch,
         save_verdict=round.checkpoints.verdict,
         exits=phase is Phase.RELEASE and len(round.exited) == round.size,
         locate=phase is Phase.RUN and round.hang.to_locate is not None,
