@@ -11,6 +11,7 @@ import itertools
 import os
 import shlex
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -30,15 +31,16 @@ from ..protocol.config.rules import (
 )
 from ..protocol.config.values import PathContext
 from ..protocol.host.directory_trial import TRIAL_S, check_writable, within
-from ..protocol.host.text import USER_TEXT_LIMIT, excerpt
+from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.host.urls import is_store_url
 from ..protocol.messages.controller_agent import ExplicitSetting
-from ..protocol.settings import KNOBS, Settings
+from ..protocol.settings import KNOBS, SAVE, Settings
 from .options import nearest
 
 FILE_NAME = "perdure.toml"
 FILE_VARIABLE = "PERDURE_CONFIG"
 PREFIX = "PERDURE_"
+MARKER_S = 2.0
 
 RESERVED = frozenset(
     {
@@ -338,9 +340,24 @@ def try_folders(chosen: Configuration, names: Iterable[str]) -> None:
         why = within(TRIAL_S, trial, f"{folder} has not answered for {TRIAL_S:g} s")
         if why:
             given = f"{name} = {folder} ({chosen.sources[name]})"
-            wrong.append(Violation((name,), f"{rule}: {why}", f"{fix} with {name}, or leave it out", given))
+            moved = _new_home(folder) if name == SAVE else ""
+            fix = f"{fix} with {name}, or leave it out"
+            fix = f"`perdure set` has moved the training, so pass --save {shell_word(moved)}" if moved else fix
+            wrong.append(Violation((name,), f"{rule}: {why}", fix, given))
     if wrong:
         raise ConfigurationError(wrong)
+
+
+def _new_home(folder: str) -> str:
+    """Return the directory to which the training in the unusable `folder` has moved, or an empty string."""
+    from ..checkpoint_io.directory.training_file import read_moved  # a successful start does without its imports
+
+    def read() -> str:
+        with suppress(OSError, ValueError):
+            return clean(read_moved(location_of(folder)))
+        return ""
+
+    return within(MARKER_S, read, "")
 
 
 def advice_for_line(context: PathContext, key: str, value: str) -> str:

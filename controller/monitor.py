@@ -14,7 +14,7 @@ from statistics import median
 import trio
 
 from ..protocol.host.process_id import this_process
-from ..protocol.host.text import lasting
+from ..protocol.host.text import USER_TEXT_LIMIT, lasting, shortened
 from ..protocol.log_events.base import LogEvent
 from ..protocol.log_events.job import StillWaitingEvent
 from ..protocol.log_events.processes import HistoryEvent
@@ -192,6 +192,7 @@ class JobMonitor:
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
             restarts=job.budget.restarts_at(progress.step if progress and not job.round.is_plain else -1, worked_s),
+            stopping=shortened(job.stop.request.reason, USER_TEXT_LIMIT) if job.stop.request else "",
             waiting_for=waiting,
             waiting_since=self._waiting_since,
             progress=progress,

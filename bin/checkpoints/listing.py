@@ -259,7 +259,8 @@ def cells_of(row: Row) -> tuple[str, ...]:
 
 def completeness(row: Row) -> str:
     if row.complete and (row.is_foreign or row.is_abandoned):
-        return f"yes, but {'of another training' if row.is_foreign else 'abandoned by a rollback'}"
+        but = "of another training" if row.is_foreign else "abandoned by a rollback"
+        return f"yes{', kept' if row.is_kept else ''}, but {but}"
     if row.complete:
         return f"yes, but {row.why}" if row.why else "yes, kept" if row.is_kept else "yes"
     return f"{'BAD' if row.damaged else 'no'}: {row.why}"

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,9 @@ from .. import job_selection
 from ..launch import joining
 from .killed_job import is_killed
 
+UNKNOWN_OUTCOME = ". The job had accepted the request, and may have carried it out or still do so: see its log"
+QUIET_S = 10.0
+"""After this long, a command reports that it is waiting even if its output is no terminal."""
 REACH_S = 60.0
 """Seconds to wait for a controller to appear and reply."""
 RESEND_S, ATTEMPTS = 1.0, 3
@@ -141,29 +145,33 @@ async def ask(where: Path | RemoteJob, message: ChaosPlan | OperatorRequest) -> 
 
     Raises one of UNREACHABLE.
     """
-    announced = False
+    announced, accepted_at = False, inf
 
     def on_progress() -> None:
-        nonlocal announced
+        nonlocal announced, accepted_at
+        accepted_at = min(accepted_at, trio.current_time())
         reach.deadline = trio.current_time() + REACH_S  # the controller limits the wait
         is_brief = isinstance(message, OperatorRequest) and message.action is Action.STACKS
-        if not announced and not is_brief and sys.stderr.isatty():
-            print("waiting for the outcome; Ctrl-C ends only this wait", file=sys.stderr)
-        announced = True
+        if not announced and not is_brief and (sys.stderr.isatty() or trio.current_time() > accepted_at + QUIET_S):
+            print("waiting for the outcome; Ctrl-C ends only this wait, not the request", file=sys.stderr)
+            announced = True
 
     with trio.move_on_after(REACH_S) as reach:
         while True:
-            found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
+            try:
+                found = _read_endpoint(where) if isinstance(where, Path) else _given_endpoint(where)
+            except NotAccepted as error:
+                raise NotAccepted(f"{error}{UNKNOWN_OUTCOME if accepted_at < inf else ''}") from None
             if found is not None and (outcome := await _offer(*found, message, on_progress)) is not None:
                 return outcome
             if not announced:
                 print(f"waiting for the controller of {where}, at most {REACH_S:g} s", file=sys.stderr)
                 announced = True
             await trio.sleep(POLL_S)
-    fix = "name the run directory of a live job"
+    fix, unknown = "name the run directory of a live job", UNKNOWN_OUTCOME if accepted_at < inf else ""
     if isinstance(where, RemoteJob):
         fix = "check the address; after a failover to another node, use --run-dir instead"
-    raise NotAccepted(f"no controller of {where} has answered for {REACH_S:g} s: {fix}")
+    raise NotAccepted(f"no controller of {where} has answered for {REACH_S:g} s: {fix}{unknown}")
 
 
 def _given_endpoint(remote: RemoteJob) -> tuple[Endpoint, JobKeys]:

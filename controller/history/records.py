@@ -311,3 +311,5 @@ class LiveStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The first few slots whose ranks a signal has stopped."""
     stall: str = ""
     """The suspected rank of an unmodified script that makes no progress, and its position."""
+    stopping: str = ""
+    """Why the job stops once its ranks have saved their last step."""

@@ -80,6 +80,9 @@ def _apart_from_saves(attempt: AttemptHistory, now: float, incidents: Sequence[I
     if not live.waiting_for and any((round.fault or 0.0) > live.at for round in attempt.rounds[-2:]):
         return Health(HealthState.RECOVERING, ("a fault has just ended the round",))  # newer than the live status
     health = _while_waiting(attempt, live) if live.waiting_for else _while_training(attempt, live, incidents, run_dir)
+    if live.stopping:
+        note = f"stopping once the last step is saved: {live.stopping}"
+        health = Health(health.state, (*health.reasons, note), health.problems)
     if live.stall:  # before the first step, ranks often wait for one that prepares the data
         return Health(HealthState.STALLED if live.progress else health.state, (live.stall, *health.reasons))
     return health

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from perdure.bin.main import main
-from perdure.controller.core.state.events import InventoryReceived, SavesReported
+from perdure.controller.core.state.events import InventoryReceived, SavesReported, StopAsked
 from perdure.controller.core.state.phase import Timer
 from perdure.controller.exporter.notifications import NotificationFinder
 from perdure.controller.history.reader import HistoryReader
@@ -389,3 +389,9 @@ def test_a_terminal_gets_colour_unless_no_color_is_set(tmp_path, no_color):
         shown = terminal.read(65536)
     assert b"COMPLETED" in shown
     assert (b"\x1b[" in shown) is not bool(no_color)
+
+
+def test_a_stop_that_waits_for_its_checkpoint_is_shown(job):
+    job.trained(0, range(1, 51), 1.0)
+    job.write(StopAsked(143, "SIGTERM to agent n0"))
+    assert "stopping once the last step is saved: SIGTERM to agent n0" in job.health()[1]

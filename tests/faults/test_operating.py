@@ -200,7 +200,8 @@ def test_a_job_leaves_a_full_disk_without_losing_a_step_and_stays_away_after_a_r
     assert "completion_timeout = 420 s" in requeued.wait_log("settings", "earlier attempt")["text"]
     assert_undisturbed(launch, source, requeued)
 
-    (small_disk / "ballast").unlink()
-    resubmitted = launch(source, nproc=2, save=old)
-    assert resubmitted.wait_end() == 78
-    assert f"pass --save {new}" in resubmitted.reason()
+    for free_space in (fill, (small_disk / "ballast").unlink):
+        free_space()
+        resubmitted = launch(source, nproc=2, save=old)
+        assert resubmitted.wait_end() == 78
+        assert f"pass --save {new}" in resubmitted.output()

@@ -18,7 +18,7 @@ from ..saves import outcomes, progress, retention
 from ..state import wording
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest
-from ..state.phase import IN_THE_FUNCTION, JobPhase
+from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase
 from ..state.roster import SlotRecord
 from .reconfiguring import why_over
 
@@ -62,10 +62,14 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
         return _follow_checkpoint(job, pending, pending.begins)
     if question is not None and question.number == pending.question:
         return _collect_answers(job, pending, question)
-    if why := why_over(job) or _refusal(job, pending):
+    is_set = pending.request.action is Action.SET
+    if why := (why_over(job) if job.phase in ENDING else "") or _refusal(job, pending):
         return _fail(job, pending, why)
-    if pending.request.action is Action.SET and change_at_once(job, pending):
+    if is_set and change_at_once(job, pending):  # also during a stop, which may wait for space on the disk
         return True
+    if why := why_over(job):
+        fix = f"; if the disk is full, free some space, for example with {job.recommended('set most_recent_k=1')}"
+        return _fail(job, pending, why + fix * (SAVE in pending.request.values))
     if question is None and job.phase is JobPhase.RUNNING and job.round.times.entered is not None:
         return _ask(job, pending)
     return is_late and _fail(job, pending, f"no round has run for {pending.limit_s:g} s (save_timeout); try again")

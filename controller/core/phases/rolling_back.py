@@ -142,6 +142,8 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     saves.suspicions, saves.doubted = Suspicions(), False
     saves.furthest_offer = saves.forgotten_commit = saves.unlisted_local = -1, -1
     job.outcomes.clear()
+    for tally in saves.tallies.values():
+        tally.abandon(base.step)
     job.budget.go_back(base.step, round)
     job.retries.go_back()
     pending.begins = SaveId(base.step, job.epoch, round)

@@ -340,6 +340,12 @@ class StepTally:
         if len(self.recent) > RECENT:
             del self.recent[next(iter(self.recent))]
 
+    def abandon(self, after: int) -> None:
+        """Forget the steps after `after`. Those that were not saved are no longer missing."""
+        for key in [key for key in self.recent if key[1] > after]:
+            tried, saved = self.recent.pop(key)
+            self.tried_count -= tried and not saved
+
     @property
     def missing_last_step(self) -> int | None:
         """The newest step that was tried, if it was not saved."""

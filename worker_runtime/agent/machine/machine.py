@@ -226,10 +226,7 @@ class AgentMachine:
         settings: the job's settings, which replace the agent's
         objection: why this node cannot run ranks with these settings; empty if it can
         """
-        shortest_s = self.job.limits.shortest_s
         self._outbox.add(*self.job.accept_controller(incarnation, settings))
-        for local in self.slots.values() if self.job.limits.shortest_s < shortest_s else ():
-            local.check_at = local.check_at and 0.0  # a rank that already hangs must not wait for the former timeout
         self._controller.stop_waiting()
         self._shutdown.controller_connected(objection)
         return self._outbox.flush()
@@ -264,6 +261,8 @@ class AgentMachine:
         for local in self.slots.values():
             table.reconcile(local, now)
             self._outbox.add(*self._watchdog.check_recovery(local, now))  # the timeout may be shorter now
+            if local.check_at is not None and local.check_at > now + job.limits.shortest_s:
+                local.check_at = now  # a rank that already hangs must not wait for the former timeout
         shutdown.leave_if_over()
         shutdown.leave_if_drained(now)
         return self._outbox.flush()

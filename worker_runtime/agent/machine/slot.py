@@ -72,7 +72,7 @@ class LocalSlot:
     """The stack traces collected for that request."""
     spills: SpillSaves | None = None
     orders: RankOrders | None = None
-    """The latest such order that the rank has received."""
+    """The latest orders of these kinds that the rank has received."""
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""
     rescued: int = NO_ROUND

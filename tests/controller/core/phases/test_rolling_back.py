@@ -262,3 +262,12 @@ def test_a_kept_checkpoint_outlasts_its_quarantine():
         core.published(step)
     assert core.pruned("n0", Tier.DURABLE)
     assert kept not in core.state.saves.durable_prunes
+
+
+def test_an_abandoned_checkpoint_is_not_missing_in_the_summary():
+    core = trained()
+    core.written(40, Tier.DURABLE, [0])
+    roll_back(core, 10)
+    core.published(15)
+    tally = core.state.saves.tallies[Tier.DURABLE]
+    assert (tally.missing_last_step, tally.saved_count, tally.tried_count) == (None, 4, 4)

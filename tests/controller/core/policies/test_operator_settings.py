@@ -107,3 +107,14 @@ def test_a_value_that_is_valid_with_the_scripts_settings_is_inherited():
         40,
         Job().state.code,
     )
+
+
+def test_a_job_that_is_stopping_can_still_free_its_disk():
+    core = OperatedHarness().open()
+    for step in (1, 2):
+        core.published(step)
+    core.stop()
+    core.set(save="/new")
+    assert core.outcome().endswith("free some space, for example with `perdure set most_recent_k=1`")
+    core.set(most_recent_k=1)
+    assert core.pruned("n0", Tier.DURABLE) == [1]

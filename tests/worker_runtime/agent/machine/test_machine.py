@@ -675,3 +675,11 @@ def test_exit_timeout_with_observe_only_and_after_a_suspension() -> None:
     frozen.rank_message(S0, 1, Exiting(0), 7, 10.0)
     assert not [each for each in frozen.tick({}, 500.0) if isinstance(each, KillProcess)]
     assert [at for at, each in lines(frozen, 900.0) if isinstance(each, KillProcess)] == [550.0]
+
+
+def test_a_shorter_timeout_is_checked_at_once_and_is_no_suspension():
+    agent = running()
+    agent.welcomed(1, msgspec.structs.replace(SETTINGS, soft_timeout=5.0))
+    agent.directed(1, agent.directive, 30.0)
+    assert agent.deadline() == 30.0
+    assert not [each for each in agent.tick({}, 30.0) if isinstance(each, LogLine)]
