@@ -6,6 +6,7 @@ The reference is the same script without perdure's launcher.
 import json
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from contextlib import ExitStack, closing
@@ -79,7 +80,11 @@ class Script:
                     stack.enter_context(WarmPopen(self.command, env=own, cwd=folder, stdout=output, stderr=output))
                 )
                 stack.callback(ranks[-1].kill)
-            assert not any(each.wait(DEADLINE_S) for each in ranks), (folder / "output").read_text()[-6000:]
+            codes, text = {each.wait(DEADLINE_S) for each in ranks}, (folder / "output").read_text()
+        # Without a launcher, a thread of gloo may still release its tensors while the interpreter exits. That aborts
+        # the process after the script's last statement, which has written the digest.
+        is_late_abort = "terminate called without an active exception" in text and "Traceback" not in text
+        assert codes <= ({0, -signal.SIGABRT} if is_late_abort else {0}), text[-6000:]
         return self.digests(folder)
 
     def start_job(self, faults, *, save=True, **settings):
