@@ -118,9 +118,7 @@ def _search(job: JobState, pending: PendingRequest, usable: list[CheckpointRecor
     steps = sorted({each.step for each in usable}, key=lambda each: (abs(each - step), each))[: wording.LIST_LIMIT]
     others = f"the nearest are {wording.listing(sorted(steps))}" if steps else "the job has none"
     if left := job.saves.moves.left:
-        others += (
-            f"; an older one in {wording.listing(left)} needs `perdure checkpoints copy` and a job with --ckpt-step"
-        )
+        others += f"; older ones in {wording.listing(left)} are not searched, and must be copied from there"
     return job.conclude(pending, f"no usable checkpoint of step {step}; {others}; see {job.recommended('checkpoints')}")
 
 

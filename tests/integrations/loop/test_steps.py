@@ -45,7 +45,7 @@ class Run:
         @perdure.resilient
         def call(round):
             round.settings = Settings(save="/unused", save_interval=1)
-            round.resume = step and SimpleNamespace(step=step, save=SimpleNamespace(epoch=1))
+            round.resume = step and SimpleNamespace(step=step, save=SimpleNamespace(epoch=round.attempt_id - 1))
             torch.manual_seed(0)
             return train(round)
 
