@@ -160,7 +160,7 @@ def test_faults_and_a_preemption_change_no_bit(script, framework, ranks):
     assert run.digests() == run.run_alone()
 
 
-@pytest.mark.parametrize("framework", ["huggingface", pytest.param("lightning", marks=pytest.mark.release)])
+@pytest.mark.parametrize("framework", ["huggingface", "lightning", "torchtitan"])
 def test_an_operators_commands_change_no_bit(script, framework):
     """The rollback goes back over an evaluation, the end of an epoch and the framework's own checkpoint."""
     run = script(framework)

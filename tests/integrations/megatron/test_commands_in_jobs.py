@@ -66,7 +66,6 @@ def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(
     assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 10, 14, 20}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("has_save", "is_async", "old"), [(True, False, False), (False, True, False), (True, False, True)]
 )
@@ -84,7 +83,6 @@ def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, ha
     assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 14, 20], [14, 20])
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("arguments", ["", "--async-save --use-persistent-ckpt-worker"])
 def test_megatron_lm_saves_on_request(pretrain, plain, tmp_path, arguments):
     root, script = tmp_path / "home" / "checkpoints", "tiny_megatron_lm.py"
@@ -105,7 +103,6 @@ def test_megatron_lm_saves_on_request(pretrain, plain, tmp_path, arguments):
     assert weights(job) == weights(plain({"arguments": ""}, script=script))
 
 
-@pytest.mark.release
 def test_a_rollback_that_bridge_would_not_follow_is_refused(pretrain, undisturbed):
     for until, writer in ((4, {}), (8, BRIDGES), (12, {})):
         assert pretrain(options(train={"exit_interval": until}, checkpoint=writer)).wait_end(DEADLINE_S) == 0
