@@ -205,3 +205,23 @@ def test_a_job_leaves_a_full_disk_without_losing_a_step_and_stays_away_after_a_r
         resubmitted = launch(source, nproc=2, save=old)
         assert resubmitted.wait_end() == 78
         assert f"pass --save {new}" in resubmitted.output()
+
+
+def test_a_job_moves_to_a_bucket_and_rolls_back_there(s3, launch, tmp_path):
+    source, url = HEAD + STEPS, f"{s3.url}/run"
+    options = {"nproc": 2, "save": tmp_path / "old", "save_interval": 10**5, "run_dir": tmp_path / "run"}
+    options["env"] = {"PERDURE_SIGNING_KEY": "the signing key of this test"}
+    job = launch(source, **options)
+    job.wait_event("step")
+    ask(job, "checkpoint")
+    moved = committed_step(ask(job, "set", f"save={url}"))
+    kept = committed_step(ask(job, "checkpoint", "--keep"))
+    assert [key for key in s3.keys(f"run/iter_{kept:07d}/") if key.endswith("/KEEP")]
+    assert f"round 1 resumes from step {moved}" in ask(job, "rollback", moved)
+    job.wait_event("step", round=1)
+    ask(job, "stop", "--requeue")
+    assert job.wait_end() == 75
+
+    requeued = launch(source, **options)
+    assert requeued.wait_event("resumed").more["step"] == max(each.more["step"] for each in job.events("step", round=1))
+    assert_undisturbed(launch, source, requeued)
