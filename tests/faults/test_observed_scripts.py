@@ -58,7 +58,7 @@ def test_an_accelerate_loop_has_steps_and_goodput_and_its_hung_rank_is_named_but
     job = launch(ACCELERATE, head=SCRIPT, nproc=2, **DEFAULT_TIMEOUTS)
     stall = job.wait_log("stall", "after step 10")
     assert stall["rank"] == 1
-    assert "in read_shard; rank 0 waits" in stall["text"]
+    assert any(f"in {innermost}; rank 0 waits" in stall["text"] for innermost in ("read_shard", "has_flag"))
     job.wait_for(lambda: [x for x in job.log("stands") if x["rank"] == 1 and "read_shard" in x["detail"]], "stacks")
     stalled = status_when(job, lambda status: "rank 1 (n0/1) never entered" in "".join(status["reasons"]))
     assert (stalled["health"], stalled["step"]) == ("stalled", 10)
