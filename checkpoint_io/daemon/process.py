@@ -111,6 +111,17 @@ class CheckpointDaemon:
             nursery.start_soon(self._send_all)
             await self._start_server(begin, nursery)
             ownership = Ownership(begin, lambda conflict: self._send(DirectoryProblems((conflict,))), self._log)
+            await self._use_directories(begin, ownership)
+            async with trio.open_nursery() as leaving:
+                leaving.start_soon(self._settle_marker)
+                leaving.start_soon(ownership.release)
+            with trio.move_on_after(FLUSH_S):
+                await self._flushed.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _use_directories(self, begin: Begin, ownership: Ownership) -> None:
+        """Run every task that needs a claim, until the job ends. None is left to fail when the claims are released."""
+        async with trio.open_nursery() as nursery:
             nursery.start_soon(ownership.keep)
             keeper = TrainingKeeper(begin, nursery, ownership.check, self._log)
             work = Work(begin, nursery, self._done, self._log, keeper.before_change, ownership.check_term)
@@ -118,12 +129,9 @@ class CheckpointDaemon:
             with trio.move_on_after(within_s):
                 await work.finish()
                 await keeper.finish()
-            async with trio.open_nursery() as leaving:
-                leaving.start_soon(self._settle_marker)
-                leaving.start_soon(ownership.release)
-            with trio.move_on_after(FLUSH_S):
-                await self._flushed.wait()
-                await self._tried.wait()  # otherwise the test file would stay until the next job
+                with trio.move_on_after(FLUSH_S):
+                    while not self._tried.is_set():
+                        await self._tried.wait()  # otherwise the test file would stay until the next job
             nursery.cancel_scope.cancel()
 
     async def _start_server(self, begin: Begin, nursery: trio.Nursery) -> None:

@@ -2,11 +2,14 @@
 
 import os
 
+import pytest
+
 from perdure.checkpoint_io.directory.claim import CLAIM, EVICTED
 from perdure.checkpoint_io.format.names import saving_name
 from perdure.protocol.checkpoints import DaemonOrders, JobIdentity, Prune, SaveEvent, SaveId, Sweep, Tier
 from perdure.protocol.messages.agent_daemon import DirectoryProblems, FoundSaves
 from perdure.protocol.messages.log_line import LogLine
+from perdure.protocol.training import TrainingRecord
 
 from ..daemons import DaemonProcess
 from ..sample_checkpoints import written_save
@@ -51,3 +54,16 @@ def test_the_wait_for_a_claim_to_expire_is_logged(tmp_path):
         assert "waiting up to 20 s until the claim of another job" in depot.wait_for_message(LogLine, 60).text
         stale.unlink(missing_ok=True)
         depot.wait_for_message(FoundSaves)
+
+
+def test_work_that_outlasts_the_job_is_not_logged_as_a_failure(tmp_path):
+    record = TrainingRecord(7, directory=str(tmp_path))
+    commit = written_save(tmp_path, SaveId(10, 7, 0), 2)
+    (tmp_path / f"{CLAIM}other-0").touch()  # the scan, the record and the commit all wait for this claim to expire
+    with DaemonProcess("n0", None, save=tmp_path, job=JOB) as depot:
+        depot.order(DaemonOrders((commit,), training=record))
+        waiting = depot.wait_for_message(LogLine, 60).text
+        assert depot.finish(0.0) == 0
+        with pytest.raises(EOFError):
+            depot.wait_for_message(FoundSaves)
+    assert depot.lines == [waiting]
