@@ -11,9 +11,9 @@ from .rescue_results import assert_same_bits, lost_steps
 pytestmark = pytest.mark.fault
 
 TRAINER = """
-import math, time, torch, rescue_kit
+import math, threading, time, torch, rescue_kit
 from trainer_kit import emit
-from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
+from perdure.checkpoint_io.saving import cadence, interval, overlap, saver, writer_client
 
 overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: True
 cadence.Cost = lambda step_s, held_s, write_s: interval.Cost(step_s + 1000, held_s, write_s)
@@ -28,8 +28,41 @@ def after_long_step(self):
         time.sleep(0.005)
 
 saver.Saver.before_update = after_long_step
+{timing}
 rescue_kit.run({kind!r}, {plans!r}, device={device!r})
 """
+
+# A background thread announces a shard to the agent, and then sends it to the writer. A death between the two loses
+# that checkpoint.
+OUTSIDE_HAND_OVER = """
+def exclusive(function, lock=threading.Lock()):
+    def call(*arguments):
+        with lock:
+            function(*arguments)
+    return call
+
+writer_client.Writer.write, rescue_kit.strike = exclusive(writer_client.Writer.write), exclusive(rescue_kit.strike)
+"""
+DURING_HAND_OVER = """
+def encode(order, encode=writer_client.encode):
+    if isinstance(order, writer_client.WriteSave) and order.save.round == order.rank == 0 and order.save.step >= 4:
+        rescue_kit.strike(None, "kill")
+    return encode(order)
+
+writer_client.encode = encode
+"""
+
+
+def start(launch, tmp_path, kind, device, faults, timing):
+    return launch(
+        TRAINER.format(kind=kind, plans=[[each] for each in faults], device=device, timing=timing),
+        nproc=2,
+        env=Machine(tmp_path / "gpus", gpus=2).environment() if device == "cuda" else {},
+        save=tmp_path / "save",
+        save_interval=8,
+        non_persistent_local_ckpt_dir=tmp_path / "local",
+        non_persistent_save_interval="auto",
+    )
 
 
 @pytest.mark.parametrize(
@@ -40,22 +73,18 @@ rescue_kit.run({kind!r}, {plans!r}, device={device!r})
     ],
 )
 def test_a_dead_process_costs_at_most_one_finished_step(launch, tmp_path, kind, device, faults):
-    job = launch(
-        TRAINER.format(kind=kind, plans=[[each] for each in faults], device=device),
-        nproc=2,
-        env=Machine(tmp_path / "gpus", gpus=2).environment() if device == "cuda" else {},
-        save=tmp_path / "save",
-        save_interval=8,
-        non_persistent_local_ckpt_dir=tmp_path / "local",
-        non_persistent_save_interval="auto",
-    )
+    job = start(launch, tmp_path, kind, device, faults, OUTSIDE_HAND_OVER)
     assert_same_bits(job)
     assert max(lost_steps(job)) <= 1
-    # Rarely, the killed rank has announced its shard, which is then given up. No rescue can complete that checkpoint.
-    is_given_up = faults[-1][1] == "kill" and any("failed to write" in each["text"] for each in job.log("no_rescue"))
-    assert lost_steps(job)[-1] == 0 or is_given_up, "the rescue completes the checkpoint whose copy was under way"
+    assert lost_steps(job)[-1] == 0, "the rescue completes the checkpoint whose copy was under way"
     assert job.events("overlapped")
     assert 8 in [each["step"] for each in job.log("checkpoint")]
+
+
+def test_an_announced_shard_that_never_reaches_the_writer_costs_at_most_one_step(launch, tmp_path):
+    job = start(launch, tmp_path, "ddp", "cpu", [], DURING_HAND_OVER)
+    assert_same_bits(job)
+    assert lost_steps(job) in ([0], [1])
 
 
 STANDBY = """
