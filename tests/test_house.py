@@ -421,6 +421,11 @@ def test_no_file_contains_machine_paths_or_work_markers() -> None:
     assert wrong == []
 
 
+def test_file_names_are_portable() -> None:
+    """This also finds what a test has written to a path made from a mock."""
+    assert [name for path in tracked_files() if re.search(r"[\s<>:|?*'\"]", name := name_of(path))] == []
+
+
 def test_constraints_pin_every_direct_dependency() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [*project["dependencies"], *project["optional-dependencies"]["dev"]]
