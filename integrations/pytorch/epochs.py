@@ -12,6 +12,7 @@ that are drawn while it is read (`replay.py`). A resume repeats both, and then p
 
 import copy
 import pickle
+import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -49,7 +50,7 @@ class EpochReader:
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
-        self.parts = LoaderParts(loader)
+        self.parts = self._sampling_parts = LoaderParts(loader)
         self.readers: int | None = getattr(loader, "dp_world_size", None)
         self._selection = self.parts.selection()
         self._seeking, self._recorder = SeekingLoader(loader), Recorder(self.parts, Recording())
@@ -235,7 +236,10 @@ class EpochReader:
                 recorder.items = dealt() if dealt else iter(sampler)
                 return recorder
 
-            recorder.parts = self.parts.for_sampling(samplers_of(self._loader))
+            # torchdata's loader holds its iterator, which holds the recorder. A strong reference back to the loader
+            # would leave the workers to a garbage collection, which waits 5 s for each.
+            self._sampling_parts = self.parts.for_sampling(samplers_of(self._loader))
+            recorder.parts = weakref.proxy(self._sampling_parts)
             start = at.position - (at.deal.first if at.deal else 0)
             recorder.skip = start - (discarded := seeking.discarded(start))
             self._batches = seeking.open(indices, discarded, is_first_epoch=not at.epoch)

@@ -198,7 +198,7 @@ class ResumableLoader(Generic[T]):
         self._peeked, self._continues = [], False
 
     def close(self) -> None:
-        """End the workers now instead of at the next garbage collection."""
+        """End the workers now. A StatefulDataLoader keeps its workers until it is deleted."""
         self._reader.close()
 
     def state_dict(self, unused: int = 0) -> dict[str, Any]:

@@ -1,5 +1,7 @@
 """`ResumableLoader`: after a restore at any batch, data and random numbers are those of the unwrapped loader."""
 
+import gc
+import multiprocessing
 import pickle
 import random
 from itertools import islice
@@ -191,6 +193,26 @@ def test_a_resume_at_any_point_continues_exactly(kind):
 @pytest.mark.parametrize("kind", WITH_WORKERS)
 def test_workers_continue_with_their_random_numbers(kind):
     check_resumes(WITH_WORKERS[kind], (0, 2, 5, 9))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [*WITH_WORKERS.values(), lambda: stateful(Augmented(), 2, num_workers=2)],
+    ids=[*WITH_WORKERS, "stateful without persistent workers"],
+)
+def test_workers_end_with_their_loader_without_a_garbage_collection(make, request):
+    """A collection waits 5 s for each worker, at a random point of the training."""
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    earlier = set(multiprocessing.active_children())
+    loader, resumed = perdure.ResumableLoader(make()), perdure.ResumableLoader(make())
+    next(iter(loader))
+    resumed.load_state_dict(loader.state_dict())
+    next(iter(resumed))
+    assert set(multiprocessing.active_children()) - earlier
+    del loader, resumed
+    assert set(multiprocessing.active_children()) <= earlier
 
 
 def test_a_map_style_dataset_is_not_loaded_again():
