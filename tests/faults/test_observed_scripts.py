@@ -189,6 +189,7 @@ for step in range(int(first), 21):
     weight.sum().backward()
     optimizer.step()
     if step % 5 == 0:
+        time.sleep(0.02)  # a file from the first 10 ms of the training may be from the setup
         torch.save(step, "other.pt" if RANK else "last.pt")
     dist.barrier()
     if (RESTART, RANK, step) == (0, 1, 10):
