@@ -14,7 +14,15 @@ class ScriptState:
     """The script's requests."""
 
     asked: dict[str, Value] = field(default_factory=dict[str, Value])
-    """The latest settings that a rank has sent."""
+    """The latest settings that the job has accepted from a rank."""
+    open_function: int = 0
+    """The first resilient function whose settings a process may still send before it calls that function."""
+    seen: list[dict[str, Value]] = field(default_factory=list[dict[str, Value]])
+    """The last few different settings that processes have sent before a resilient function."""
+    training_fields: str = ""
+    """The JSON of the fields that determine the training, if an integration has sent them with `asked`."""
+    first_world: tuple[int, int] | None = None
+    """The numbers of ranks and of nodes with which the first processes were started."""
     changed: dict[str, Value] = field(default_factory=dict[str, Value])
     """The current value of each setting that the script has ever changed. Every directive carries this dict, so it is
     replaced rather than modified."""
@@ -28,6 +36,8 @@ class ScriptState:
     """The step of the durable checkpoint that the script's framework has last committed or loaded by itself."""
     framework_function: int = -1
     """The index of the resilient function that `framework_step` belongs to."""
+    framework_size: int = 0
+    """The world size of the latest round in which the framework has committed a checkpoint, or 0."""
     own_saves_round: int = -1
     """The latest round whose trainer has declared that it saves by itself at a stop."""
     limits: CommandLimits = field(default_factory=CommandLimits)
