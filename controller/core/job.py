@@ -50,6 +50,7 @@ from .policies import (
     script_requests,
     stalls,
     stop_deadline,
+    stop_rescue,
     stopping,
     stragglers,
 )
@@ -185,7 +186,8 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(running.note_all_entered),
         Rule(running.on_entry_timeout, on_timer=Timer.ENTRY),
         Rule(running.start_completing),
-        Rule(running.abort_for_rescue, on_timer=Timer.RESCUE),
+        Rule(stop_rescue.on_timer, on_timer=Timer.RESCUE),
+        Rule(running.abort_for_rescue, when=lambda job: job.round.rescue.is_asked),
         Rule(planned_restart.restart_after_checkpoint),
         Rule(planned_restart.on_stop_timeout, on_timer=Timer.GRACE),
         Rule(output_timeout.check_output),

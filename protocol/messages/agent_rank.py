@@ -22,7 +22,7 @@ from ..reports.checked_step import CheckedStep
 from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHashes
 from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
-from ..reports.rescue import CanRescue, RescueOffer, RescueOrder
+from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
 from .log_line import LogLine
@@ -376,6 +376,7 @@ FromRank = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | CanRescue
+    | Rescuable
     | RescueOffer
     | Unwinding
     | ResumeEvidence
@@ -394,6 +395,7 @@ ToRank = (
     | CancelSaves
     | SpillSaves
     | InjectInRank
+    | AskRescuable
     | RescueOrder
     | Finish
 )

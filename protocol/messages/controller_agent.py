@@ -138,6 +138,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     rescue: What the rank can save after the fault that ended `round`, until it reaches the restart barrier.
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
+    rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
     """
 
     slot: Slot
@@ -171,6 +172,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     awaits_repeat: int = -1
     before_restore: bool = False
     answer: StepAnswer | None = None
+    rescuable: int | None = None
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -464,6 +466,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """When an unmodified script trained in earlier rounds."""
     may_overwrite: bool = False
     """The ranks of `round` may overwrite the checkpoints from those times."""
+    asks_rescuable: bool = False
+    """The ranks of `round` must report which step they could save; see `AskRescuable`."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -16,6 +16,24 @@ class CanRescue(msgspec.Struct, frozen=True, tag="can_rescue"):
     round: int
 
 
+class AskRescuable(msgspec.Struct, frozen=True, tag="ask_rescuable"):
+    """A stop is running out of time: send `Rescuable` now, and whenever the answer changes in `round`."""
+
+    round: int
+
+
+class Rescuable(msgspec.Struct, frozen=True, tag="rescuable"):
+    """The finished step that a rank could save if it were interrupted now; -1 if there is none."""
+
+    round: int
+    step: int
+
+
+def answer_time_s(lead_s: float) -> float:
+    """Return how long the controller and the ranks wait for each other after `AskRescuable`; see `Settings.lead_s`."""
+    return min(lead_s / 10, 10.0)
+
+
 class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults=True):
     """What one rank can save after a fault in `round`.
 

@@ -236,7 +236,7 @@ class InferredBoundary:
         stop = self._call.stop
         if loop is None or not _is_main_thread():
             return False
-        if stop.step is not None and self._is_deferring:
+        if stop.step is not None and self.is_deferring:
             loop.skip_unplanned_meeting(step)
         is_prompt = stop.signalled or stop.own_handlers or stop.is_repeated
         may_delay = stop.late_step is None and not is_prompt
@@ -252,12 +252,13 @@ class InferredBoundary:
         return False
 
     @property
-    def _is_deferring(self) -> bool:
-        return self._steps is not None and self._steps.is_deferring
+    def is_deferring(self) -> bool:
+        steps = self._steps
+        return steps is not None and steps.is_deferring
 
     def _ensure_saved(self, step: int) -> bool:
         """Save the stop step for a trainer that saves only once `should_stop` is True. Return False if that fails."""
-        if self._checkpoints.has_saved(step) or self._is_deferring:
+        if self._checkpoints.has_saved(step) or self.is_deferring:
             return True
         if self._steps is None:
             return False

@@ -159,7 +159,8 @@ class InferredSteps:
 
     @property
     def is_deferring(self) -> bool:
-        return self._own.deferred is not None and self._own.deferred.is_pending
+        deferred = self._own.deferred  # read once, because the runtime thread asks too
+        return deferred is not None and deferred.is_pending
 
     @property
     def has_swapped_weights(self) -> bool:

@@ -48,7 +48,7 @@ from ...protocol.messages.agent_rank import (
 from ...protocol.messages.log_line import LogLine
 from ...protocol.names import RESERVE
 from ...protocol.reports.model_hash import RequestParameterHashes
-from ...protocol.reports.rescue import RescueOrder
+from ...protocol.reports.rescue import AskRescuable, RescueOrder
 from ...protocol.reports.stacks import DumpStacks
 from ...protocol.settings import Settings
 from ..collectives.operations import Operations, operations
@@ -78,6 +78,7 @@ RuntimeOrder = (
     | TrainOn
     | SaveVerdict
     | RankOrders
+    | AskRescuable
     | RescueOrder
     | CancelSaves
     | SpillSaves

@@ -20,13 +20,14 @@ import msgspec
 from ...protocol.checkpoints import Tier
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, shortened
 from ...protocol.messages.agent_rank import Enter
-from ...protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
+from ...protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ..collectives.deadlines import StepDeadlines
 from ..own_loop.inferred_boundary import InferredBoundary, is_last_round
 from ..rescue.assembled import is_assembled
 from ..shared.beat_page import W_SHIELDED
 from .checkpoints import Checkpoints
 from .interrupt import FunctionCall, RoundInterrupted
+from .rescue_readiness import RescueReadiness
 from .step_boundary import StepBoundary
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class RescueServices:
         undeferred_rounds: The rounds that have ended without a deferred save, so that deferring has cost them nothing.
     """
 
-    send: Callable[[CanRescue | RescueOffer], None]
+    send: Callable[[CanRescue | Rescuable | RescueOffer], None]
     note: Callable[[str, str], None]
     warn_once: Callable[[str], None]
     checkpoints: Checkpoints
@@ -115,6 +116,7 @@ class Rescuing:
             warn=self.warn,
             undeferred_rounds=services.undeferred_rounds,
         )
+        self.readiness = RescueReadiness(enter, call, self._rescuable_step, services.send)
         self._enter = enter
         self._services = services
         self._deadlines = deadlines
@@ -207,11 +209,32 @@ class Rescuing:
         self.call.shield(DOUBTED_UPDATE_S, even_if_wanted=True)
         return True
 
+    # ---- in a stop that is running out of time --------------------------------------------------------------------
+
+    def _rescuable_step(self) -> int:
+        """Return the step that an interrupt would save, or -1. For any thread."""
+        updates = self._updates
+        if updates is None:
+            return -1
+        step = updates.intact_step(is_cut_short=self.boundary.is_deferring)
+        if step is None:
+            return -1
+        # An integration saves as soon as it has reached the stop step, and a hand-written loop may take its time.
+        saves_by_itself = not step.is_inferred or self._services.checkpoints.has_saved(step.number)
+        if self.call.stop.left and saves_by_itself:
+            return -1
+        return step.number
+
     # ---- after a fault --------------------------------------------------------------------------------------------
 
-    def obey(self, order: RescueOrder) -> None:
-        if order.round == self._enter.round:
+    def obey(self, order: AskRescuable | RescueOrder) -> None:
+        if order.round != self._enter.round:
+            return
+        if isinstance(order, RescueOrder):
             self._orders.put(order)
+        else:
+            self.readiness.is_asked = True
+            self.readiness.report()
 
     def save(self, *, has_raised: bool) -> None:
         """Offer this rank's state, and write the shards that the controller orders. Call this after the abort.

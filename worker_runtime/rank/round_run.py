@@ -47,7 +47,7 @@ from ...protocol.messages.agent_rank import (
 )
 from ...protocol.names import NO_ROUND
 from ...protocol.reports.model_hash import RequestParameterHashes
-from ...protocol.reports.rescue import RescueOrder
+from ...protocol.reports.rescue import AskRescuable, RescueOrder
 from ..collectives import deepspeed_state, leaks, peer_aborts
 from ..collectives.abort import RoundAbort
 from ..collectives.compatibility import Compatibility
@@ -237,6 +237,7 @@ class RankRuntime:
         self.hooks.health.note_progress(self.pinged_step(), monotonic())
         if self._latest_run is not None:
             self._latest_run.stop_orders.signal_trainer()
+            self._latest_run.rescuing.readiness.report()
         self.results.poll(self.pinged_step())
 
 
@@ -281,12 +282,12 @@ class RoundRun:
     def _is_forked_child(self) -> bool:
         return os.getpid() != self._runtime.pid
 
-    def obey(self, order: RankOrders | RescueOrder | HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
+    def obey(self, order: RankOrders | AskRescuable | RescueOrder | HoldSteps | StopAt | TrainOn | SaveVerdict) -> None:
         """Handle a message from the agent about this round, in the runtime thread."""
         match order:
             case RankOrders():
                 self.orders.obey(order)
-            case RescueOrder():
+            case AskRescuable() | RescueOrder():
                 self.rescuing.obey(order)
             case _:
                 self.stop_orders.obey(order)

@@ -29,6 +29,11 @@ class StepBoundary(TrainerCalls, Protocol):
     def after_update(self) -> None:
         """Find the boundary of the step whose block has ended, and finish the step there."""
 
+    @property
+    def is_deferring(self) -> bool:
+        """Whether a save waits for the boundary. For any thread."""
+        ...
+
     def copy_deferred(self) -> None:
         """Complete a save that waits for the boundary, if there is one."""
 

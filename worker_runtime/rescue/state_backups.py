@@ -36,12 +36,14 @@ class UpdateBarrierResult(NamedTuple):
     first, last: the lowest and the highest step of any rank.
     outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
     refused: a rank has found that a rescue would not be exact.
+    is_asked: a stop has asked a rank which step it could save.
     """
 
     first: int
     last: int
     outdated: bool
     refused: bool
+    is_asked: bool = False
 
 
 def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
@@ -101,10 +103,10 @@ class BackupExchange:
         self._links = BackupLinks(self._own.rank, "")
         self.replicas = [self._own]
 
-    def pass_gate(self, step: int, *, outdated: bool, refused: bool) -> UpdateBarrierResult:
+    def pass_gate(self, step: int, *, outdated: bool, refused: bool, is_asked: bool) -> UpdateBarrierResult:
         """Wait for all ranks. This is a collective call."""
         outdated = outdated or self.has_diverged or self._links.is_broken
-        first, last, *flags = maximum([-step, step, outdated, refused], self._device)
+        first, last, *flags = maximum([-step, step, outdated, refused, is_asked], self._device)
         self._check()
         return UpdateBarrierResult(-first, last, *map(bool, flags))
 

@@ -64,6 +64,15 @@ class InterruptControl(Protocol):
     def raise_if_wanted(self) -> None: ...
 
 
+class Readiness(Protocol):
+    """The part of `RescueReadiness` that holds an update back for the interrupt of a stop."""
+
+    is_asked: bool
+
+    def must_wait(self, *, is_any_rank_asked: bool) -> bool: ...
+    def await_interrupt(self) -> None: ...
+
+
 class RoundHooks(Protocol):
     """What the updates need from the round; see `rank/rescuing.py`."""
 
@@ -75,6 +84,8 @@ class RoundHooks(Protocol):
 
     @property
     def call(self) -> InterruptControl: ...
+    @property
+    def readiness(self) -> Readiness: ...
     @property
     def refusal(self) -> str:
         """Why no rescue would be exact, as in `RescueOffer`; empty if none is known."""
@@ -114,7 +125,7 @@ class Step:
 
 
 class Updates:
-    """The updates of one round. All methods are for the main thread. Call `close` afterwards.
+    """The updates of one round. All methods but `intact_step` are for the main thread. Call `close` afterwards.
 
     Attributes:
         step: None before the first update, and once `is_off`.
@@ -180,6 +191,10 @@ class Updates:
         if gate is not None and (gate.refused or gate.first != gate.last):
             self._turn_off(step, gate)
             return
+        if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
+            self._unshield()
+            self.hooks.readiness.await_interrupt()
+            self._shield()
         self.step = Step(step, state, monotonic(), f"did not finish the update of step {step}")
         self.count += 1
         self._modes.note_update(self.surveyed)
@@ -258,8 +273,11 @@ class Updates:
             if self._searches > SEARCHES:  # the replicas were given up in the last period
                 outdated = True
             self._searches = 0
-        gate = exchange.pass_gate(step, outdated=outdated, refused=bool(self.hooks.refusal))
-        if gate.outdated and self.hooks.world_size > 1:
+        hooks = self.hooks
+        gate = exchange.pass_gate(
+            step, outdated=outdated, refused=bool(hooks.refusal), is_asked=hooks.readiness.is_asked
+        )
+        if gate.outdated and hooks.world_size > 1:
             self._search_replicas(exchange, state)
         return gate
 
@@ -362,6 +380,19 @@ class Updates:
         self._gate_error = None
         if error is not None:
             raise error
+
+    def intact_step(self, *, is_cut_short: bool) -> Step | None:
+        """Return the last step, unless an `objection` is known without reading a tensor.
+
+        is_cut_short: the state of a deferred save may stand for that of the step's boundary.
+        """
+        step = self.step
+        if step is None or self.hooks.refusal or (step.obstacle and not is_cut_short):
+            return None
+        recorded = step.recorded
+        if recorded is None or recorded.watch.was_written() or self._modes.may_change(self.surveyed):
+            return None
+        return step
 
     # ---- after a fault --------------------------------------------------------------------------------------------
 

@@ -40,6 +40,10 @@ class TensorWatch:
         self._optimized = [[id(each) for each in group["params"]] for group in _parameter_groups(snapshot)]
         self.fingerprint = xxh3_64_intdigest(sample([*parts, *_readable(_large_buffers(snapshot).values())]))
 
+    def was_written(self) -> bool:
+        """Return whether a version counter has changed. Unlike `changed`, this never waits for a device."""
+        return versions(self._tensors) != self._versions
+
     def changed(self, snapshot: Snapshot) -> str:
         """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
         now = TensorWatch(snapshot)

@@ -193,6 +193,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         inquiry=round.stall.inquiry,
         logs_stacks=round.stall.shown,
         spans=job.script.spans,
+        asks_rescuable=round.rescue.is_asked,
     )
 
 

@@ -176,7 +176,7 @@ def _pass_barriers(round: RoundState, record: SlotRecord) -> None:
 
 
 def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
-    """Record whether a rank that is asked to stop has its own signal handler or blocks in `should_stop`."""
+    """Record whether a rank that is asked to stop has its own signal handler, blocks, or could save a step."""
     stop = job.stop
     state = record.state
     if state.passed is None or record.rank is None or state.round != job.round.index:
@@ -190,6 +190,8 @@ def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
         stop.own_handlers = True
     if state.parked > stop.repeats:
         stop.parked.add(record.rank)
+    if state.rescuable is not None:
+        job.round.rescue.note_answer(record.rank, state.rescuable)
 
 
 def _record_repeated_save(job: JobState, record: SlotRecord) -> None:

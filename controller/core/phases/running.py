@@ -7,7 +7,7 @@ from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import CompleteEvent, StopLateEvent, TerminatedEvent, WaitingEvent
 from ....protocol.messages.controller_agent import Activity
 from ..agents import intake
-from ..policies import hangs, output_timeout, overwrite_guard, round_summary, stopping, stragglers
+from ..policies import hangs, output_timeout, overwrite_guard, round_summary, stop_rescue, stopping, stragglers
 from ..saves import outcomes
 from ..state import wording
 from ..state.job_state import JobState
@@ -37,7 +37,7 @@ def abort_on_fault(job: JobState) -> bool:
 
 def abort_for_rescue(job: JobState) -> bool:
     """Interrupt ranks that are too slow to stop by themselves, while there is time to save their last finished step."""
-    if not stopping.may_rescue(job) or stopping.has_begun_last_save(job):
+    if not stop_rescue.is_time_to_interrupt(job):
         return False
     text = "the ranks have not stopped by themselves: interrupting them, to save the last finished step in time"
     job.log(StopLateEvent(text, level="warning"))

@@ -16,7 +16,8 @@ Rules:
 4. Requests from several sources count as one, because a scheduler signals all processes within moments, and some of
    them twice. A request to end the job for good overrides a request to requeue it.
 5. If the trainer marks its updates, a fault does not end the job before the survivors have saved the last finished step
-   (`saves/after_fault/`). Ranks that have not begun their last checkpoint after half the time are interrupted for that.
+   (`saves/after_fault/`). Ranks that have not begun their last checkpoint after half the time are interrupted for that,
+   as soon as it can succeed (`stop_rescue.py`).
 """
 
 from ....protocol.exit_codes import POLICY_CODES, ExitCode

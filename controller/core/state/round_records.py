@@ -222,6 +222,24 @@ class RoundRescue:
     """Whether the rescue takes the place of a periodic checkpoint."""
     is_checked: bool = False
     """Whether all ranks have left the round, so that no further health check can put the rescue in doubt."""
+    is_asked: bool = False
+    """Whether a stop has asked the ranks which step they could save; see `policies/stop_rescue.py`."""
+    are_answers_due: bool = False
+    """Whether the time for their first answer is over."""
+    step_of: dict[int, int] = field(default_factory=dict[int, int])
+    """The latest answer of each rank that has sent one; -1 if it cannot save any step."""
+    ranks_by_step: dict[int, set[int]] = field(default_factory=dict[int, set[int]])
+    """The inverse of `step_of`, without empty sets."""
+
+    def note_answer(self, rank: int, step: int) -> None:
+        """Record that `rank` could save `step` now."""
+        before = self.step_of.get(rank)
+        if before is not None:
+            self.ranks_by_step[before].remove(rank)
+            if not self.ranks_by_step[before]:
+                del self.ranks_by_step[before]
+        self.step_of[rank] = step
+        self.ranks_by_step.setdefault(step, set()).add(rank)
 
     @property
     def step(self) -> int:

@@ -53,7 +53,7 @@ from perdure.protocol.messages.agent_rank import (
     TrainOn,
 )
 from perdure.protocol.names import NO_ROUND, Slot
-from perdure.protocol.reports.rescue import CanRescue, RescueOffer, RescueOrder
+from perdure.protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from perdure.worker_runtime.agent.processes.staged_shards import _is_wanted
 
 from ..agents import SimAgent
@@ -135,6 +135,7 @@ class Trainer(SimRank):
         self._rescue_order: RescueOrder | None = None
         self._verdict: SaveVerdict | None = None
         self._called_off = 0
+        self._is_asked = False
         self._spills: tuple[int, ...] = ()
         self._writing = {key: tiers for key, tiers in self._writing.items() if key[0] in carried}
         self._staged &= self._writing.keys()
@@ -168,6 +169,9 @@ class Trainer(SimRank):
         match message:
             case RescueOrder(round=self.round):
                 self._rescue_order = message
+            case AskRescuable(round=self.round) if self.alive:
+                self._is_asked = True
+                self.say(Rescuable(self.round, self.step))
             case SaveVerdict(round=self.round):
                 self._verdict = message
             case SpillSaves(round=self.round):
@@ -278,6 +282,8 @@ class Trainer(SimRank):
         if self.training.marks_updates and self.rank == 0 and self.step < 0:
             self.say(CanRescue(self.round))
         self.step = self.truth.step
+        if self._is_asked:
+            self.say(Rescuable(self.round, self.step))
         self._wait(lambda: self._passed is None or self._stop_order, self._in_function(self._save_if_due))
 
     def _save_if_due(self) -> None:

@@ -37,6 +37,7 @@ class Trainer:
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.state = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler, "tokens": 0}
         self.note_shield = Mock()
+        self.readiness = Mock(is_asked=False, **{"must_wait.return_value": False})
         self.updates = Updates(self)
         self.steps = InferredSteps(self.updates)
         self.is_skipped = False
@@ -221,7 +222,7 @@ def test_a_trainer_that_saves_only_after_epochs_is_not_rescued_inside_one(fault,
 def test_replicas_that_were_given_up_are_searched_for_again_later():
     trainer, exchange = Trainer(), Mock()
     trainer.world_size, trainer.master_addr, trainer.secret, trainer.updates._exchange = 2, "", "", exchange
-    exchange.pass_gate = lambda step, outdated, refused: UpdateBarrierResult(step, step, outdated or step < 5, refused)
+    exchange.pass_gate = lambda step, outdated, **_: UpdateBarrierResult(step, step, outdated or step < 5, False)
     for step in range(SEARCH_PERIOD + 1):
         trainer.updates.enter(step, {})
         trainer.updates.leave_at_boundary()

@@ -10,7 +10,7 @@ from ....protocol.messages.controller_agent import Activity, Report, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import CheckedStep
-from ....protocol.reports.rescue import CanRescue, RescueOffer
+from ....protocol.reports.rescue import CanRescue, Rescuable, RescueOffer
 from .actions import Action
 from .recovery import is_failed_health_check
 from .slot import LocalSlot
@@ -18,21 +18,9 @@ from .slot import LocalSlot
 SLOW_S = 1.0
 """A phase of a recovery that takes at least this long is logged."""
 
-LiveMessage = (
-    Ready
-    | Entered
-    | Raised
-    | Returned
-    | Passed
-    | Parked
-    | AwaitsSave
-    | StepAnswer
-    | CheckedStep
-    | Leaving
-    | LogLine
-    | CanRescue
-    | RescueOffer
-)
+_Recorded = Parked | AwaitsSave | StepAnswer | CheckedStep | CanRescue | Rescuable | RescueOffer
+"""Messages that do not change the slot's stage."""
+LiveMessage = Ready | Entered | Raised | Returned | Passed | Leaving | LogLine | _Recorded
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
 
 
@@ -54,16 +42,14 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
             return _returned(local, message, step)
         case Passed():
             return _passed(local, message)
-        case Parked() | AwaitsSave() | StepAnswer() | CheckedStep() | CanRescue() | RescueOffer():
+        case Parked() | AwaitsSave() | StepAnswer() | CheckedStep() | CanRescue() | Rescuable() | RescueOffer():
             _record(local, message, step)
             return [Report((local.state,))]
         case LogLine():
             return [msgspec.structs.replace(message, slot=local.slot)]
 
 
-def _record(
-    local: LocalSlot, message: Parked | AwaitsSave | StepAnswer | CheckedStep | CanRescue | RescueOffer, step: int
-) -> None:
+def _record(local: LocalSlot, message: _Recorded, step: int) -> None:
     """Copy a message that does not change the slot's stage into the slot's state."""
     match message:
         case Parked():
@@ -78,6 +64,8 @@ def _record(
             local.change(checked=message)
         case CanRescue():
             local.change(can_rescue=True)
+        case Rescuable():
+            local.change(rescuable=message.step)
         case RescueOffer():
             local.check_at = None  # the rank trains no more, and the controller's `barrier_timeout` applies
             local.change(rescue=message, step=max(step, local.state.step))
@@ -161,6 +149,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         parked=0,
         awaits_repeat=-1,
         answer=None,
+        rescuable=None,
         can_rescue=False,
     )
     return [Report((local.state,))]

@@ -20,7 +20,7 @@ from ....protocol.messages.agent_rank import (
     TrainOn,
 )
 from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
-from ....protocol.reports.rescue import RescueOrder
+from ....protocol.reports.rescue import AskRescuable, RescueOrder
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
@@ -175,6 +175,9 @@ def _stop_round(local: LocalSlot, directive: Directive) -> list[Action]:
         if stop_at != local.stop_at:
             local.stop_at = stop_at
             actions.append(_send(local, stop_at))
+    if directive.asks_rescuable and local.asked_rescuable < directive.round:
+        local.asked_rescuable = directive.round
+        actions.append(_send(local, AskRescuable(directive.round)))
     return actions
 
 

@@ -66,6 +66,8 @@ class LocalSlot:
     orders: RankOrders | None = None
     cancelled: tuple[SaveId, ...] = ()
     """The checkpoints of this round that the process was ordered to cancel."""
+    asked_rescuable: int = NO_ROUND
+    """The last round for which the process was sent `AskRescuable`."""
     rescued: int = NO_ROUND
     """The last round for which the process was sent the answer to its offer of a rescue."""
     finish_sent: bool = False
