@@ -11,6 +11,7 @@ from ...protocol.faults import DYING, Fault, FaultKind
 from ...protocol.host.text import shell_word
 from ...protocol.reports.position import STOPPED
 from ..core.state import wording
+from ..core.state.script_errors import may_come_from_node
 from ..history.records import RankFailure
 from .timeline import IncidentCost, started_again_at
 from .types import Incident
@@ -44,14 +45,17 @@ def as_fault(failure: RankFailure) -> Fault:
 def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[tuple[Incident, ...], dict[str, int]]:
     """Return the incidents, and the number of incidents of each node that caused several.
 
-    Faults that were injected on purpose do not count against a node. Neither does anything in a single-node job, where
-    one node has all faults. `run_dir` is a shell word, and is empty if the job has ended and so cannot drain a node.
+    Injected faults and the script's own errors do not count against a node. Neither does anything in a single-node job,
+    where one node has all faults. `run_dir` is a shell word, and is empty if the job has ended and cannot drain a node.
     """
     causes = [_cause(each) for each in setbacks]
     real = [cause for cause, each in zip(causes, setbacks, strict=True) if cause and not _is_injected(each)]
-    by_node = Counter(cause.node for cause in real if not cause.peer_error and not cause.of_job)
+    own = [cause for cause in real if not cause.peer_error and not cause.of_job]
+    excused = _script_errors(own)
+    by_node = Counter(cause.node for cause in own if cause not in excused)
     places = Counter((cause.kind, cause.error, cause.place) for cause in real if cause.place)
-    has_peers = len(by_node) > 1 or any(map(_has_several_agents, {id(e.attempt): e for e in setbacks}.values()))
+    by_attempt = {id(setback.attempt): setback for setback in setbacks}
+    has_peers = len({cause.node for cause in own}) > 1 or any(map(_has_several_agents, by_attempt.values()))
     repeated = {node: count for node, count in by_node.most_common() if count > 1 and has_peers}
     nodes_at: dict[str, set[str]] = {}
     for cause in real:
@@ -71,7 +75,7 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
             return "find out who stopped the rank"
         if is_bug:
             return f"fix the program, which failed {times} times at this place"
-        if cause.node in repeated and not cause.of_job:
+        if cause.node in repeated and not cause.of_job and cause not in excused:
             node = shell_word(cause.node)
             how = f"perdure drain {node} --run-dir {run_dir}" if run_dir else f"pass --exclude={node} to sbatch"
             return f"drain the node, which failed {repeated[cause.node]} times: {how}"
@@ -82,6 +86,23 @@ def describe_incidents(setbacks: Sequence[IncidentCost], run_dir: str) -> tuple[
         for each, cause in zip(setbacks, causes, strict=True)
     )
     return incidents, repeated
+
+
+def _script_errors(causes: Sequence[RankFailure]) -> set[RankFailure]:
+    """Return the exceptions and exits that are no evidence against their node, whatever else has failed there.
+
+    An error is evidence if it names a device, a file system or a network, or if it has recurred on only one node.
+    """
+    alike: dict[str, list[RankFailure]] = {}
+    for cause in causes:
+        fault = as_fault(cause)
+        if fault.kind in (FaultKind.EXCEPTION, FaultKind.EXIT) and not may_come_from_node(fault):
+            alike.setdefault(fault.signature, []).append(cause)
+    errors: set[RankFailure] = set()
+    for failures in alike.values():
+        if len(failures) == 1 or len({failure.node for failure in failures}) > 1:
+            errors.update(failures)
+    return errors
 
 
 def _cause(setback: IncidentCost) -> RankFailure | None:

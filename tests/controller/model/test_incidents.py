@@ -1,0 +1,46 @@
+"""Which incidents count against a node."""
+
+import pytest
+
+from perdure.controller.model.build import build_model
+
+from ..synthetic_history import Past
+
+SCRIPTS = {"error": "RuntimeError", "message": "RuntimeError: on purpose"}
+ANOTHER = {"error": "KeyError", "message": "KeyError: 'loss'", "place": "/x/train.py:40"}
+DEVICES = {"error": "RuntimeError", "message": "RuntimeError: CUDA error: uncorrectable ECC error"}
+KILL = None
+
+
+def model_of(path, faults):
+    """Return the model of a job with two nodes, in which node n0 has each of `faults` in a round of its own."""
+    past = Past(path)
+    past.opened(expected=2)
+    past.attached()
+    past.attached("n1", slots=1)
+    for round, fault in enumerate(faults):
+        past.entered(round, 0, 1, 2)
+        past.entered(round, 0, agent="n1")
+        if fault is KILL:
+            past.died(round, 1)
+            past.gathered(round, 0, 2)
+        else:
+            past.failed(round, 1, **fault)
+            past.gathered(round, 0, 1, 2)
+        past.gathered(round, 0, agent="n1")
+    return build_model([past.read()], 0.0)
+
+
+@pytest.mark.parametrize(
+    ("faults", "drains", "repeated"),
+    [
+        ((SCRIPTS, KILL), [False, False], {}),
+        ((SCRIPTS, ANOTHER), [False, False], {}),
+        ((SCRIPTS, DEVICES, KILL), [False, True, True], {"n0": 2}),
+        ((SCRIPTS, SCRIPTS), [True, True], {"n0": 2}),
+    ],
+)
+def test_the_scripts_error_counts_against_its_node_only_if_it_recurs_there(tmp_path, faults, drains, repeated):
+    model = model_of(tmp_path, faults)
+    assert [incident.action.startswith("drain the node") for incident in model.incidents] == drains
+    assert model.repeated_nodes == repeated
