@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from ..protocol.config.section_limits import LearnedLimits
 from ..protocol.control.signal_task import receive_signals
@@ -34,18 +35,20 @@ from ..protocol.host.process_id import this_process
 from ..protocol.host.signals import WARNINGS, ending_signals
 from ..protocol.host.syscalls import pidfd_open
 from ..protocol.log_events.job import EndedEvent, InspectEvent, LimitsEvent, NoticeEvent, TimeLimitEvent
-from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, ListeningEvent
+from ..protocol.log_events.processes import ConnectionsEvent, FrozenEvent, JournalEvent, ListeningEvent
 from ..protocol.messages.controller_agent import InjectFault
 from ..protocol.run_files import changed_settings
 from ..protocol.run_files.endpoint import Endpoint
 from ..protocol.run_files.keys import JobKeys
 from ..protocol.run_files.verdict import JobEnd
 from ..protocol.run_files.versions import encode_readable
+from ..protocol.settings import Settings
 from ..protocol.transport.monitored_socket import BATCH
 from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.wire import Disconnected, Received
 from .clock import Clock
 from .core.phases.failover import AGE_TICK_S
+from .core.policies import stored_cases
 from .core.policies.script_requests import merged
 from .core.saves import lead_time
 from .core.state import wording
@@ -75,11 +78,13 @@ from .core.state.events import (
 from .core.state.phase import ENDING, JobPhase
 from .exporter.keeper import ExporterKeeper
 from .garbage import collect_garbage
+from .journal.cases_file import Cases, CasesFile
 from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
 from .journal.run_directory import RunDirectory
 from .log.logbook import Logbook
+from .log.megatron_lines import megatron_lines
 from .monitor import JobMonitor
 from .options import ControllerOptions
 from .peers import Peers
@@ -160,6 +165,8 @@ class Controller:
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
         self._read_limits = functools.lru_cache(1)(self._read_limits_file)
+        self._case_directories: set[str] = set()
+        """The checkpoint directories whose rejected results have been read."""
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
         self._monitor = JobMonitor(memory.job, directory.path, logbook)
@@ -319,7 +326,8 @@ class Controller:
 
     async def _main_loop(self, nursery: trio.Nursery) -> None:
         """Wait, decide and send, until the core has finished the job."""
-        await self._decide([self._opened()], self._clock.now())
+        opened = await self._opened()
+        await self._decide([opened], self._clock.now())
         self._start_tasks(nursery)
         self._woke_at = self._clock.now()
         while self._finished is None:
@@ -333,9 +341,10 @@ class Controller:
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
 
-    def _opened(self) -> Opened:
+    async def _opened(self) -> Opened:
         """Return the event with which this controller begins."""
         options = self._options
+        stored = await self._read_cases(options.settings)
         return Opened(
             job=options.job,
             attempt=options.attempt,
@@ -344,7 +353,7 @@ class Controller:
             settings=options.settings,
             wall=time.time(),
             sources=dict(options.sources),
-            past=options.past,
+            past=replace(options.past, cases=(*options.past.cases, *stored)),
             limits=options.limits,
             node=options.node,
             quoted_run_dir=self._directory.quoted,
@@ -405,7 +414,7 @@ class Controller:
 
     async def _decide(self, events: list[Event], now: float) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
-        events = [self._with_learned_timeouts(event) for event in events]
+        events = [await self._with_stored_cases(self._with_learned_timeouts(event)) for event in events]
         decided_at = self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
@@ -459,6 +468,24 @@ class Controller:
             return event
         return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir))
 
+    async def _with_stored_cases(self, event: Event) -> Event:
+        """Add the rejected results of earlier jobs to the script's settings, which may name their directory."""
+        state = self._memory.job.state
+        if type(event) is not ScriptConfigured or event.values == state.script.asked:
+            return event
+        return replace(event, cases=await self._read_cases(merged(state, event.values)))
+
+    async def _read_cases(self, settings: Settings) -> Cases:
+        """Return the rejected results in the checkpoint directory of `settings`, unless they were returned before."""
+        directory = stored_cases.directory_of(settings)
+        if directory is None or directory in self._case_directories:
+            return ()
+        self._case_directories.add(directory)
+        return await self._cases_file(directory).read()
+
+    def _cases_file(self, directory: str) -> CasesFile:
+        return CasesFile(directory, lambda text: self._log.line(JournalEvent(text, level="warning")))
+
     def _read_limits_file(self, state_dir: str | None) -> tuple[LearnedLimits, ...]:
         return self._limits_file(state_dir).read()
 
@@ -476,7 +503,7 @@ class Controller:
             case SendDirective():
                 self._sender.direct(command.agent, command.directive)
             case Log():
-                self._log.write(command)
+                self._write_log(command)
             case KeepLimits():
                 self._learned = command.limits
             case KeepSettings():
@@ -493,6 +520,11 @@ class Controller:
             case Finished():
                 self._finished = command
 
+    def _write_log(self, log: Log) -> None:
+        self._log.write(log)
+        for line in megatron_lines(self._memory.job.state, log):
+            self._log.write(line)
+
     async def _log_end(self, end: Finished) -> None:
         if end.level == "error":
             self._log.line(InspectEvent(f"for the job history, run: perdure inspect {self._directory.quoted}"))
@@ -507,8 +539,17 @@ class Controller:
 
     async def _write_verdict(self, end: Finished) -> None:
         self._memory.store_counts()
+        await self._store_cases()
         verdict = JobEnd(end.code, end.reason.partition("\n")[0], end.reason, time.time(), end.safe_step)
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
+
+    async def _store_cases(self) -> None:
+        """Store the rejected results for the next job, or remove those that this job has settled."""
+        state = self._memory.job.state
+        directory = stored_cases.directory_of(state.settings)
+        cases = stored_cases.to_store(state)
+        if directory is not None and cases is not None:
+            await self._cases_file(directory).replace(cases)
 
     def _inject_fault(self, order: SendFault) -> None:
         if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again

@@ -17,6 +17,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.log_events.processes import JournalEvent
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned, encode_readable
+from ..core.policies.stored_cases import REJECTED_RESULT_CODES
 from ..core.state.job_state import JobState
 from ..core.state.retries import AttemptCarryover, Retries
 from ..log.logbook import Logbook
@@ -27,9 +28,6 @@ from .run_directory import RunDirectory
 REQUEUE_CODES = (ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST)
 """Exit codes after which the next attempt continues the retry count: the attempt asked to be requeued, or all its
 processes were killed. Any other code is final, so a new start implies that the user fixed something."""
-
-REJECTED_RESULT_CODES = (ExitCode.RESUME_TO_DISAMBIGUATE, ExitCode.FAILED_VALIDATION)
-"""Exit codes for a rejected result. The next attempt inherits only the suspected silent data corruption cases."""
 
 
 class StoredCounts(msgspec.Struct, frozen=True):

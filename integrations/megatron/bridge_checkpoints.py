@@ -131,6 +131,8 @@ class BridgeCheckpoints:
             for name, _ in map(parts_of, seams):
                 importers = () if name.startswith("get_") else ("megatron", "__main__")
                 patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
+        if hasattr(import_module(CHECKPOINTING), "print_rank_0"):
+            patches.wrap(import_module(CHECKPOINTING), "print_rank_0", saves.lines.print_rank_0)
         writer = self._writer(round, state, origin, saves, patches) if self._is_asked_for or self._is_default else None
         self._declare_limits(round, has_writer=writer is not None, is_restart=is_restart)
         for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
@@ -144,6 +146,7 @@ class BridgeCheckpoints:
             ):
                 saves.saved_step = chosen.step
             if writer is not None:
+                saves.lines.on_resume()
                 writer.on_train_start(context, callbacks, chosen)
                 if chosen is not None:
                     writer.repeat_lost_save()

@@ -35,6 +35,7 @@ from .checkpoint_directory import (
 from .checkpoint_formats import UNCOMMITTED, BridgeFormat
 from .checkpoint_origin import ORIGIN_FILE, Origin, ResumeCandidate, omitted_state
 from .checkpoint_ranks import distributed, fire_saved
+from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
 
 
@@ -62,6 +63,7 @@ class BridgeSaves:
 
     Attributes:
         saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
+        lines: Prints Bridge's lines about the checkpoints of both writers.
     """
 
     def __init__(self, round: Round, state: Any, origin: Origin) -> None:
@@ -71,6 +73,7 @@ class BridgeSaves:
         self._format = BridgeFormat(round, state.cfg.checkpoint, origin)
         self._root = state.cfg.checkpoint.save
         self.saved_step: int | None = None
+        self.lines = SaveLines(round, state.cfg)
         self._save: _DurableSave | None = None
         """Set inside `save_checkpoint`."""
         self._keep: dict[Path, int] = {}
@@ -111,6 +114,7 @@ class BridgeSaves:
             fire=partial(fire_saved, callbacks, state, given["model"], given["optimizer"]),
         )
         self._save = save
+        self.lines.hold(step)
         try:
             with self._round.section("checkpointing"):
                 self._clear_leftovers(save)
@@ -185,6 +189,7 @@ class BridgeSaves:
                 nbytes = self._commit(save, save.root, in_background=in_background)
             if save.is_trainings:
                 report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
+        self.lines.release(save.step)
         distributed.barrier()
         save.fire()
 

@@ -20,6 +20,7 @@ from typing import Any
 from unittest import mock
 
 from ...protocol.patching.patches import fields_of
+from .save_lines import print_scheduling
 from .shared_tensors import record_shared_tensors, release_shared_tensors
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -56,6 +57,7 @@ def schedule_async_save(original: Callable[..., Any], *args: Any) -> None:
     else:
         _copy_cpu_tensors(getattr(getattr(request, "preload_fn", None), "args", ()))
         record_shared_tensors()
+        print_scheduling()
         original(*args)
 
 

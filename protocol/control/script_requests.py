@@ -6,6 +6,10 @@ from ..config.knobs import Value
 
 OPTIONAL_SAVE = "_optional_save"
 """An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
+MEGATRON_BLOCKS = "_megatron_blocks"
+"""An entry of `ScriptSettings.values` for Megatron: the names of the enabled blocks, separated by spaces."""
+MARKS = (OPTIONAL_SAVE, MEGATRON_BLOCKS)
+"""The entries of `ScriptSettings.values` that are not settings."""
 SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"
 """A variable that a rank has in a round whose `save` is not the launcher's."""
 

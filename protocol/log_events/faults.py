@@ -205,6 +205,10 @@ class ScoresEvent(LogEvent, tag="scores", frozen=True, kw_only=True):
     """The fastest ranks, each as rank, relative score and individual score."""
 
 
+class MegatronEvent(LogEvent, tag="megatron", frozen=True):
+    """A job of Megatron repeats an earlier line in Megatron's words, such as `[FaultTolerance]`."""
+
+
 class ResultEvent(LogEvent, tag="result", frozen=True, kw_only=True):
     """A result, such as a loss, was rejected, or its rerun gave a diagnosis.
 

@@ -5,12 +5,14 @@ import select
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from operator import index
+from typing import cast
 
 from ...protocol.config.bridge import map_bridge
+from ...protocol.config.knobs import Value
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.config.values import PathContext
 from ...protocol.control.script_requests import (
-    OPTIONAL_SAVE,
+    MARKS,
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
@@ -44,7 +46,7 @@ def configure(settings: Mapping[str, object]) -> None:
         ```
     """
     settings = dict(settings)
-    marks = {OPTIONAL_SAVE: True} if settings.pop(OPTIONAL_SAVE, False) else {}
+    marks = {name: cast(Value, value) for name in MARKS if (value := settings.pop(name, None))}
     mapped = map_bridge(settings, PathContext(os.getcwd(), dict(os.environ)))
     wrong = [Violation((), error.rule, error.fix, f"{field} = {field.given!r}") for field, error in mapped.wrong]
     if wrong:

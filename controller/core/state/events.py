@@ -25,6 +25,7 @@ from ....protocol.training import TrainingScan
 from .replicas import ReplicaMismatch
 from .retries import AttemptCarryover
 from .stragglers import Scores, Straggler
+from .verdicts import Case, CaseKey
 
 
 class Opened(msgspec.Struct, frozen=True, tag="opened"):
@@ -213,11 +214,16 @@ class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_default
 
 
 class ScriptConfigured(msgspec.Struct, frozen=True, tag="script_settings"):
-    """The training script has called `perdure.configure`. `limits` are the learned timeouts that its values select."""
+    """The training script has called `perdure.configure`.
+
+    limits: the learned timeouts that its values select.
+    cases: the rejected results of earlier jobs, if its values name a checkpoint directory that has some.
+    """
 
     values: dict[str, Value]
     ignored: tuple[str, ...] = ()
     limits: tuple[LearnedLimits, ...] = ()
+    cases: tuple[tuple[CaseKey, Case], ...] = ()
 
 
 class RestartRestricted(msgspec.Struct, frozen=True, tag="restart_request"):

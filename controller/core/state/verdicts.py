@@ -144,9 +144,8 @@ class Verdicts:
 
     def inherit(self, cases: tuple[tuple[CaseKey, Case], ...]) -> None:
         """Take over the rejected results of earlier attempts. This attempt may resume from any checkpoint again."""
-        self.cases = {
-            key: msgspec.structs.replace(case, inherited=True, from_other_checkpoint=False) for key, case in cases
-        }
+        for key, case in cases:
+            self.cases.setdefault(key, msgspec.structs.replace(case, inherited=True, from_other_checkpoint=False))
 
     def for_next_attempt(self) -> tuple[tuple[CaseKey, Case], ...]:
         return tuple(self.cases.items())[-CASES_KEPT:]

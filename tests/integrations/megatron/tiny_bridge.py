@@ -117,6 +117,7 @@ class Faults(Callback):
         facts = {"word": word, "rank": torch.distributed.get_rank(), "step": context.state.train_state.step}
         facts |= {"weights": hashlib.sha256(weights).hexdigest(), "pid": os.getpid(), "at": time.time()}
         facts["world"] = torch.distributed.get_world_size()
+        facts["node"] = os.environ.get("PERDURE_NODE")
         with open("reports.jsonl", "a") as file:
             file.write(json.dumps(facts) + "\n")
 
