@@ -466,7 +466,7 @@ class Controller:
         settings = merged(state, event.values)
         if event.values == state.script.asked or not settings.calc_ft_timeouts:
             return event
-        return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir))
+        return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir), event.function)
 
     async def _with_stored_cases(self, event: Event) -> Event:
         """Add the rejected results of earlier jobs to the script's settings, which may name their directory."""

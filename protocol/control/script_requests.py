@@ -6,9 +6,14 @@ from ..config.knobs import Value
 
 OPTIONAL_SAVE = "_optional_save"
 """An entry of `ScriptSettings.values` for integrations: drop `save` where it would end the job."""
+TRAINING_FIELDS = "_PERDURE_TRAINING_FIELDS"
+"""An entry of `ScriptSettings.values` for integrations: the JSON of the fields that determine the training.
+
+In each round, a rank has the job's value in a variable of this name.
+"""
 MEGATRON_BLOCKS = "_megatron_blocks"
 """An entry of `ScriptSettings.values` for Megatron: the names of the enabled blocks, separated by spaces."""
-MARKS = (OPTIONAL_SAVE, MEGATRON_BLOCKS)
+MARKS = (OPTIONAL_SAVE, TRAINING_FIELDS, MEGATRON_BLOCKS)
 """The entries of `ScriptSettings.values` that are not settings."""
 SCRIPT_SAVE = "_PERDURE_SCRIPT_SAVE"
 """A variable that a rank has in a round whose `save` is not the launcher's."""
@@ -18,10 +23,12 @@ class ScriptSettings(msgspec.Struct, frozen=True, tag="script_settings"):
     """The settings that the script has passed to `perdure.configure`, parsed and by name.
 
     ignored: The harmless fields of other frameworks that have no effect.
+    function: The index of the resilient function that the process calls next; None inside of one. The agent sets it.
     """
 
     values: dict[str, Value]
     ignored: tuple[str, ...] = ()
+    function: int | None = None
 
 
 class RestartRequest(msgspec.Struct, frozen=True, tag="restart_request"):

@@ -223,6 +223,8 @@ class ScriptConfigured(msgspec.Struct, frozen=True, tag="script_settings"):
     values: dict[str, Value]
     ignored: tuple[str, ...] = ()
     limits: tuple[LearnedLimits, ...] = ()
+    function: int | None = None
+    """See `ScriptSettings`."""
     cases: tuple[tuple[CaseKey, Case], ...] = ()
 
 
@@ -319,4 +321,6 @@ def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)
-    return ScriptConfigured(message.values, message.ignored) if isinstance(message, ScriptSettings) else None
+    if isinstance(message, ScriptSettings):
+        return ScriptConfigured(message.values, message.ignored, function=message.function)
+    return None
