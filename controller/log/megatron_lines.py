@@ -59,15 +59,15 @@ def _about_speeds(job: JobState, log: Log) -> Iterator[str]:
 
 
 def _scores_in(job: JobState, log: Log) -> Sequence[Score]:
-    """Return the scores of a periodic report or of new stragglers, which may stop the job before its first report."""
+    """Return the scores of a periodic report or of stragglers, which may stop the job before its first report."""
     if log.event == "scores":
         return [*log.fields["slowest"], *log.fields["fastest"]]
-    if log.event != "straggler" or log.level != "warning":
+    if log.event != "straggler":
         return ()
     scores: list[Score] = []
     for rank in log.fields.get("ranks", ()):
         straggler = job.round.stragglers.found.get(rank)
-        if straggler is None:
+        if straggler is None:  # it has recovered
             continue
         if straggler.by_past:
             scores.append(Score(rank, relative=None, individual=1 / straggler.slower))
