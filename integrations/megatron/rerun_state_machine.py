@@ -111,6 +111,8 @@ class RerunDataIterator:
         return self
 
     def __next__(self) -> Any:
+        if self._batches is None and _machine is not None:
+            _machine.record(self)
         return next(self.iterable if self._batches is None else self._batches)
 
     def advance(self) -> None:
@@ -199,7 +201,10 @@ class RerunStateMachine:
         self._spike_baseline = spike_baseline
         self._checker = StepChecker()
         self._run: Iterator[None] | None = None
-        self._iterators: list[RerunDataIterator] = []
+        self._recorded: list[RerunDataIterator] = []
+        """The iterators that record the microbatches of the current step."""
+        self._replayed: list[RerunDataIterator] = []
+        """The iterators that the trainer has passed last. `StepChecker.runs` holds this list during a step."""
         self._has_failed = False
         self._runs = 0
         """Number of runs of the current step so far."""
@@ -243,7 +248,9 @@ class RerunStateMachine:
         """Return whether to run, or rerun, the forward and backward pass. Use it as a `while` condition on all ranks.
 
         Args:
-            data_iterator: The step's `RerunDataIterator`, a list of them, or None if this rank reads no data.
+            data_iterator: The step's `RerunDataIterator`, a list of them, or None if this rank reads no data. As in
+                Megatron, a rerun rewinds the iterators of the call that starts it. They may be new ones, such as those
+                of a step that packs its samples in the first run.
 
         Returns:
             True before each run of the step, and False once the step is finished.
@@ -254,11 +261,15 @@ class RerunStateMachine:
             CannotReplay: If a microbatch was modified in place.
             TypeError: If an iterator is not a `RerunDataIterator`.
         """
-        if self._run is None:
-            self.current_iteration += 1
-            self._run = self._begin(data_iterator)
         should_run = False
         try:
+            if self._run is None:
+                self.current_iteration += 1
+                self._run = self._begin()
+            if self.is_recording:
+                self._replayed[:] = self._rewindable(data_iterator)
+            for iterator in self._replayed:
+                self.record(iterator)
             should_run = next(self._run, False) is None
         except (ResultRejected, PeerResultRejected) as error:
             if self._checker.is_in_round:
@@ -272,15 +283,26 @@ class RerunStateMachine:
         self._inject_next = should_run and self.mode is not RerunMode.DISABLED and self._injects()
         return should_run
 
-    def _begin(self, data_iterator: DataIterators) -> Iterator[None]:
+    @property
+    def is_recording(self) -> bool:
+        """Whether a step is running that may be rerun. Megatron's state machine has no such property."""
+        return self._run is not None and self.mode is not RerunMode.DISABLED
+
+    def record(self, iterator: RerunDataIterator) -> None:
+        """Make `iterator` keep its microbatches until the end of the current step, if that may be rerun.
+
+        An iterator calls this when it is read, because the trainer may pass it only after the step's first run.
+        """
+        if self.is_recording and iterator not in self._recorded:
+            iterator.advance()
+            self._recorded.append(iterator)
+
+    def _begin(self) -> Iterator[None]:
         step = self.current_iteration
         if self.mode is RerunMode.DISABLED:
             return self._checker.run_once(step)
-        self._iterators = self._rewindable(data_iterator)
-        for each in self._iterators:
-            each.advance()
         restore = partial(self._restore, self._save()) if self._save and self._restore else None
-        return self._checker.runs(step, self._iterators, twice=_RUNS_TWICE[self.mode], restore=restore)
+        return self._checker.runs(step, self._replayed, twice=_RUNS_TWICE[self.mode], restore=restore)
 
     def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
         """Return the data iterators as a list without None. Raise TypeError for one that cannot be rewound."""
@@ -300,9 +322,10 @@ class RerunStateMachine:
     def _end(self) -> None:
         self._run = None
         self._runs = 0
-        for each in self._iterators:
-            each.release()
-        self._iterators = []
+        for iterator in self._recorded:
+            iterator.release()
+        self._recorded.clear()
+        self._replayed.clear()
 
     def should_checkpoint_and_exit(self) -> tuple[bool, bool, int]:
         """Return how the trainer must continue after a step.

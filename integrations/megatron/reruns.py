@@ -1,9 +1,10 @@
 """Makes Megatron's own `rerun_state_machine` module create perdure's state machine.
 
 Only the class is replaced, so it does not matter which modules have already imported functions from that module.
-Without reruns, Megatron keeps its own class.
+Without reruns, Megatron keeps its own class. It always keeps its data iterators.
 """
 
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
@@ -21,7 +22,15 @@ from .rerun_state_machine import (
 RERUNS = Internals(
     "perdure.megatron with reruns",
     "megatron-core",
-    {ORIGINAL: ("RerunStateMachine", "RerunErrorInjector", "RerunDataIterator.advance")},
+    {
+        ORIGINAL: (
+            "RerunStateMachine",
+            "RerunErrorInjector",
+            "RerunDataIterator.advance",
+            "RerunDataIterator.__next__",
+            "get_rerun_state_machine",
+        )
+    },
     "Set rerun_mode to disabled",
 )
 
@@ -30,7 +39,17 @@ def install_reruns(patches: Patches, mode: str) -> None:
     """Replace the class until `patches` ends, if `mode` asks for reruns. Raises UnsupportedVersion."""
     if mode != "disabled":
         RERUNS.require()
-        patches.replace(import_module(ORIGINAL), "RerunStateMachine", _MachineForMegatron)
+        module = import_module(ORIGINAL)
+        patches.replace(module, "RerunStateMachine", _MachineForMegatron)
+        patches.wrap(module.RerunDataIterator, "__next__", _read_microbatch)
+
+
+def _read_microbatch(original: Callable[[Any], Any], iterator: Any) -> Any:
+    """Record every iterator that a step reads. With packed batches, the step itself creates the one to rewind."""
+    machine = import_module(ORIGINAL).get_rerun_state_machine()
+    if isinstance(machine, _MachineForMegatron) and machine.is_recording:
+        machine.record(machine.borrow(iterator))
+    return original(iterator)
 
 
 class _MissingFeature(UnsupportedVersion, AttributeError):
@@ -40,12 +59,11 @@ class _MissingFeature(UnsupportedVersion, AttributeError):
 class _MachineForMegatron(RerunStateMachine):
     """Accepts Megatron's error injector and data iterator. During a step, the iterator reads from one of perdure's."""
 
-    _borrowed: tuple[Any, ...] = ()
-
     def __init__(self, error_injector: Any = None, **arguments: Any) -> None:
         theirs = error_injector or RerunErrorInjector()
         ours = RerunErrorInjector(theirs.error_injection_rate, theirs.error_injection_type)
         super().__init__(error_injector=ours, **arguments)
+        self._borrowed: list[Any] = []
 
     def __getattr__(self, name: str) -> Any:
         raise _MissingFeature(
@@ -53,17 +71,24 @@ class _MachineForMegatron(RerunStateMachine):
             "set rerun_mode to disabled"
         )
 
+    def borrow(self, iterator: Any) -> Any:
+        """Make Megatron's `iterator` read from one of perdure's until the step ends, and return that one.
+
+        Any other object is returned as it is.
+        """
+        if not isinstance(iterator, import_module(ORIGINAL).RerunDataIterator):
+            return iterator
+        if iterator not in self._borrowed:
+            iterator.iterable = RerunDataIterator(iterator.iterable)
+            self._borrowed.append(iterator)
+        return iterator.iterable
+
     def _rewindable(self, data_iterator: DataIterators) -> list[RerunDataIterator]:
-        given = listed(data_iterator)
-        theirs = import_module(ORIGINAL).RerunDataIterator
-        self._borrowed = tuple(each for each in given if isinstance(each, theirs))
-        for each in self._borrowed:
-            each.iterable = RerunDataIterator(each.iterable)
-        return super()._rewindable([each.iterable if each in self._borrowed else each for each in given])
+        return super()._rewindable([self.borrow(iterator) for iterator in listed(data_iterator)])
 
     def _end(self) -> None:
         super()._end()
-        for each in self._borrowed:
-            each.iterable = each.iterable.iterable
-            each.advance()  # drops Megatron's own record of the step's microbatches
-        self._borrowed = ()
+        for iterator in self._borrowed:
+            iterator.iterable = iterator.iterable.iterable
+            iterator.advance()  # drops Megatron's own record of the step's microbatches
+        self._borrowed.clear()

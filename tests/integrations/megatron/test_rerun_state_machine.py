@@ -265,3 +265,18 @@ def test_a_model_that_is_watched_is_replayed_and_compared_with_its_replicas() ->
     assert loop.seen == [[0, 0], [1], [2, 2]]
     assert model.num_batches_tracked == 3
     assert [each.step for each in hashes] == [1, 2]
+
+
+def test_a_rerun_rewinds_the_iterator_that_the_step_has_packed() -> None:
+    """The loader draws random numbers and the packing changes its samples, but only the first run reads them."""
+    machine = Loop().machine
+    samples = RerunDataIterator(torch.rand(1) for _ in range(100))
+    data = samples
+    runs: list[list[float]] = []
+    while machine.should_run_forward_backward(data):
+        if data is samples:
+            data = RerunDataIterator(iter([next(samples).add_(1), next(samples)]))
+        runs.append([float(next(data) + torch.rand(1)) for _ in range(2)])
+        machine.validate_result(torch.tensor(nan if len(runs) == 1 else 1.0), torch.isnan, message="loss")
+    first, second = runs
+    assert first == second
