@@ -185,6 +185,7 @@ def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommand
 
     on("on_train_step_start", progress.on_training_step_start)
     on("on_train_step_end", progress.on_training_step_end)
+    on("on_train_end", progress.on_train_end)
     fault_tolerance = _module("fault_tolerance")
     hooks = [*SAVE_HOOKS, "shutdown"]
     if all(hasattr(fault_tolerance, name) for name in EVAL_HOOKS):

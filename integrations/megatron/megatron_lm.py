@@ -150,7 +150,10 @@ def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patche
             blocks["train"].exit_signal_handler = True
             patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
         saves = progress.must_save and step != blocks["train"].train_iters  # Megatron saves the last step anyway
-        return commands.decide_exit(original, args, kwargs, step, getattr(training, SAVE_NOW) if saves else None)
+        exits = commands.decide_exit(original, args, kwargs, step, getattr(training, SAVE_NOW) if saves else None)
+        if exits or step == blocks["train"].train_iters:  # older versions have no callback for that
+            progress.on_train_end()
+        return exits
 
     commands = LoopCommands(round, blocks["checkpoint"])
     adopt_job_settings(blocks, round)

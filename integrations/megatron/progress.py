@@ -3,10 +3,14 @@
 Bridge and Megatron-LM call callbacks and fault tolerance hooks around steps, evaluation steps and saves, whether or not
 fault tolerance is enabled. These calls become sections and pings.
 
+Megatron never pings NVRx, so its `soft_timeout` expires only if the main thread executes no Python. To give the timeout
+the same meaning, each of these calls and each microbatch also goes to `Round.report_activity`.
+
 Both save and exit when their signal handler has received a signal on any rank. That handler is replaced by perdure's
 agreed stop, which needs no collective per step, and also covers `perdure stop`, planned restarts and stragglers.
 """
 
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import cache
@@ -16,7 +20,8 @@ from typing import Any
 from ... import Round, current_round, forbid_restart
 from ...protocol.patching.patches import Patches, ignored
 
-DEFAULT_SECTIONS = "setup=600,step=180,checkpointing=420"
+DEFAULT_STEP_TIMEOUT = "step=180"
+SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 STEP_HOOKS = ("on_training_step_start", "on_training_step_end")
 EVAL_HOOKS = ("on_eval_step_start", "on_eval_step_end")
 SAVE_HOOKS = ("on_checkpointing_start", "on_checkpointing_end")
@@ -29,7 +34,7 @@ class LoopProgress:
     Args:
         round: The current round.
         finished_steps: Returns Megatron's count of steps. Called only between a training step and its evaluation.
-        uses_sections: Put setup and steps into sections. Otherwise `soft_timeout` applies to each step.
+        uses_sections: Put setup and steps into sections. Otherwise a step may take any length of time.
     """
 
     def __init__(self, round: Round, finished_steps: Callable[[], int], *, uses_sections: bool) -> None:
@@ -40,12 +45,16 @@ class LoopProgress:
         """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
         self._round = round
         self._finished_steps = finished_steps
-        is_asked_for = settings.calc_ft_timeouts or settings.rank_section_timeouts != DEFAULT_SECTIONS
+        is_asked_for = settings.calc_ft_timeouts or DEFAULT_STEP_TIMEOUT not in settings.rank_section_timeouts.split(
+            ","
+        )
         self._uses_sections = uses_sections or is_asked_for
         self._open: dict[str, AbstractContextManager[None]] = {}
         self._step: int | None = None
         self._has_unreported_step = False
         self._is_evaluating = False
+        self._is_in_eval_step = False
+        self._has_trained = False
 
     def __enter__(self) -> None:
         if self._uses_sections:
@@ -56,15 +65,21 @@ class LoopProgress:
             self._open.popitem()[1].__exit__(*error)
 
     def on_training_step_start(self) -> None:
+        self._report_activity()
         self._is_evaluating = False
-        if self._uses_sections and "setup" not in self._open:  # a round's first step warms up, so it counts as setup
+        if "setup" in self._open:  # a round's first step warms up, so it has the timeout of setup for itself
+            self._enter("setup")
+        elif self._uses_sections:
             self._enter("step")
 
     def on_training_step_end(self) -> None:
+        self._report_activity()
         self._leave("step", "setup")
         self._has_unreported_step = True
 
     def on_eval_step_start(self) -> None:
+        self._is_in_eval_step = True
+        self._report_activity()
         if self._has_unreported_step:  # a fault in the evaluation must not hide the progress
             self._report_step(self._finished_steps())
         if not self._is_evaluating:  # the first step of an evaluation may start data loaders and compile
@@ -74,6 +89,8 @@ class LoopProgress:
         self._is_evaluating = True
 
     def on_eval_step_end(self) -> None:
+        self._is_in_eval_step = False
+        self._report_activity()
         self._leave("pause", "step")
         if self._step is not None:
             self._round.ping(self._step)
@@ -86,10 +103,15 @@ class LoopProgress:
     def on_checkpointing_end(self) -> None:
         self._leave("checkpointing")
 
+    def on_train_end(self) -> None:
+        """Megatron has left its loop. Callbacks may now export the model, and the last evaluations follow."""
+        self._has_trained = True
+        self._report_activity()
+        self._leave("setup")
+
     def shutdown(self) -> None:
         """Megatron now closes its loggers, which may upload data."""
-        self._leave("setup")
-        self._pause(self._round.settings.exit_timeout)
+        self.on_train_end()
 
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""
@@ -110,9 +132,15 @@ class LoopProgress:
         for name in hooks:
             if hasattr(fault_tolerance, name):
                 patches.before(fault_tolerance, name, getattr(self, name))
+        schedules = sys.modules.get(SCHEDULES)
+        if hasattr(schedules, "forward_step"):
+            patches.before(schedules, "forward_step", self._report_activity)
         patches.replace(handler, "__enter__", enter)
         patches.replace(handler, "release", ignored)
         patches.replace(handler, "signals_received", signals_received)
+
+    def _report_activity(self) -> None:
+        self._round.report_activity(has_trained=self._has_trained and not self._is_in_eval_step)
 
     def _report_step(self, step: int) -> None:
         if self._step is None:

@@ -76,8 +76,6 @@ def _add_implied(blocks: Blocks, settings: dict[str, Any]) -> None:
         if blocks["ft"].calc_ft_timeouts and save and not is_url(save):
             # Beside the checkpoints, as in Megatron, but not in Megatron's own ft_state.json.
             settings["ft_state_dir"] = os.path.join(save, "perdure")
-        if restart:  # soft_timeout does not apply inside a section
-            settings["rank_section_timeouts"] = {"step": restart["soft_timeout"]}
     if is_enabled(blocks, "nvrx_straggler"):
         interval_s = blocks["nvrx_straggler"].report_time_interval / HEARTBEATS_PER_REPORT
         if 0 < interval_s < restart.get("heartbeat_interval", HEARTBEAT_S):

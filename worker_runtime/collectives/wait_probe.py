@@ -6,6 +6,8 @@ without a resilient function. It does nothing until the trainer has been quiet f
 
 The probe also recognizes a rank that shadows the collectives of other ranks in torch's `Join` context manager, which
 `DistributedDataParallel.join()` uses. Such a rank cannot ping, so each shadowed iteration counts as progress.
+
+A rank that waits for a DataLoader is recorded too. It polls the workers, so it executes Python even if they are stuck.
 """
 
 import atexit
@@ -20,6 +22,7 @@ from ..shared.beat_page import (
     W_ENTERED,
     W_HEARTBEAT,
     W_IN_COLLECTIVE,
+    W_IN_LOADER,
     W_LEFT,
     W_PING,
     W_RESUMED,
@@ -29,6 +32,7 @@ from ..shared.beat_page import (
 from .operations import operations
 
 _JOIN = "torch.distributed.algorithms.join"
+_LOADER = "torch.utils.data.dataloader"
 _WAITING_MODULES = frozenset(
     {
         _JOIN,
@@ -68,6 +72,7 @@ class WaitProbe:
         last_sign = max(words[W_ENTERED], words[W_PING], words[W_LEFT], words[W_HEARTBEAT])
         if not limit_ns or now - last_sign < limit_ns // 4:
             words[W_IN_COLLECTIVE] = 0
+            words[W_IN_LOADER] = 0
         elif now >= self._due_ns:
             self._due_ns = now + limit_ns // PROBES_PER_LIMIT
             # The main thread may be creating or destroying the process groups that are being inspected.
@@ -79,6 +84,7 @@ class WaitProbe:
         if "torch.distributed" not in sys.modules:
             return False
         frame = sys._current_frames()[threading.main_thread().ident or 0]  # pyright: ignore[reportPrivateUsage]
+        words[W_IN_LOADER] = _is_in_loader(frame)
         shadowed = self._shadowed
         self._shadowed = _shadowed_iterations(frame)
         if self._shadowed is not None and self._shadowed != shadowed:
@@ -114,6 +120,14 @@ class WaitProbe:
         while not self._stop.wait(min(words[W_SHORTEST_LIMIT] / 1e9 / PROBES_PER_LIMIT or 1.0, 1.0)):
             if not words[W_AUTO]:  # otherwise a resilient function has begun, and its runtime thread probes
                 self.probe()
+
+
+def _is_in_loader(frame: FrameType | None) -> bool:
+    while frame is not None:
+        if frame.f_globals.get("__name__") == _LOADER:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _shadowed_iterations(frame: FrameType | None) -> int | None:

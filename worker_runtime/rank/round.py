@@ -21,7 +21,9 @@ from ...protocol.settings import Settings
 from ..shared.beat_page import (
     PAGE_BYTES,
     STEP_MAX,
+    W_ACTIVE,
     W_ATOMIC,
+    W_HAS_TRAINED,
     W_IRREGULAR,
     W_PAUSE_MAX,
     W_PAUSE_UNTIL,
@@ -350,6 +352,28 @@ class Round:
             self._checkpoints.check_optimizers()
         if self._observer is not None:
             self._observer.on_ping(int(step))
+
+    def report_activity(self, *, has_trained: bool = False) -> None:
+        """Report progress within a step, such as a microbatch. This is for the adapters of frameworks.
+
+        For the rest of the round, `soft_timeout` then no longer limits the time between pings. It limits the time in
+        which the main thread executes no Python, and the `setup` timeout limits the time between two calls. A rank
+        within these limits covers the ranks that wait for it in a collective, unless it waits for a DataLoader.
+
+        Args:
+            has_trained: The code until the next call follows the training, like an export. It may block for the `setup`
+                timeout, and may execute Python for any length of time unless that timeout has been changed.
+
+        Example:
+            ```python
+            for microbatch in batch:
+                round.report_activity()
+                model(microbatch).backward()
+            ```
+        """
+        words = self._words
+        words[W_ACTIVE] = monotonic_ns()
+        words[W_HAS_TRAINED] = has_trained
 
     def log(self, text: str, level: Literal["info", "warning", "error"] = "info") -> None:
         """Write a line to the job's log, or to stderr without `perdure run`. Not meant for every step.

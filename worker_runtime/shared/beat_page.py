@@ -72,9 +72,13 @@ W_STRIDE = 13
 """The steps between the round's first two pings, at least 1; 0 until the second ping."""
 W_STALLED = 14
 """The nanoseconds that the rank has lost in stalls in this round; see `stall_meter.py`."""
+W_ACTIVE = 15
+"""When the trainer last called `Round.report_activity` in this round."""
 W_AUTO = 16
 W_IN_COLLECTIVE = 17
 """When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
+W_IN_LOADER = 18
+"""1 if the main thread was waiting for a DataLoader when it was last probed."""
 W_PAUSE_UNTIL = 24
 W_RESUMED = 25
 """When a pause last ended, or the rank last shadowed an iteration in torch's `Join`."""
@@ -88,6 +92,8 @@ W_ROUND_OVER = 29
 """1 once the round's training function has exited."""
 W_USES_NCCL = 30
 """1 once the process has created an NCCL group, behind whose collectives it may wait with the GIL held."""
+W_HAS_TRAINED = 31
+"""1 if the activity of W_ACTIVE follows the training."""
 W_ROUND = 32
 W_ENTERED = 33
 """When the round began, or 0 in an unmodified script."""
@@ -228,6 +234,9 @@ class BeatReading(NamedTuple):
     uses_nccl: bool = False
     defers_interrupt: bool = False
     """Whether the main thread is in `atomic()`, in a shielded update, or past the training function."""
+    has_trained: bool = False
+    active_ns: int = 0
+    in_loader: bool = False
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -367,6 +376,7 @@ class BeatPage:
         self.write_timeouts(settings, world_size)
         words[W_PAUSE_UNTIL] = words[W_RESUMED] = words[W_PAUSE_MAX] = words[W_IN_COLLECTIVE] = 0
         words[W_ATOMIC] = words[W_SHIELDED] = words[W_ROUND_OVER] = 0
+        words[W_ACTIVE] = words[W_HAS_TRAINED] = words[W_IN_LOADER] = 0
         words[W_SAVES] = 0
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
             words[at] = 0
@@ -456,6 +466,9 @@ class BeatPage:
             runtime_ran_ns=words[W_RUNTIME_RAN],
             uses_nccl=bool(words[W_USES_NCCL]),
             defers_interrupt=bool(words[W_ATOMIC] or words[W_SHIELDED] or words[W_ROUND_OVER]),
+            has_trained=bool(words[W_HAS_TRAINED]),  # before W_ACTIVE, which the rank writes first
+            active_ns=words[W_ACTIVE],
+            in_loader=bool(words[W_IN_LOADER]),
         )
 
     def section_name(self, number: int) -> str:

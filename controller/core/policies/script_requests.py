@@ -26,7 +26,6 @@ from ..state.events import DirectoriesUnwritable, RestartRestricted, ScriptConfi
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from . import chaos, optional_save
-from .script_sections import resolve_step_timeout
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
@@ -71,7 +70,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
     launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
-    asked = optional_save.resolve(job, resolve_step_timeout(job, event.values, sources), sources)
+    asked = optional_save.resolve(job, event.values, sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
     taken |= derived_timeouts(_with(launchers, taken), {*sources, *taken})
     settings = _with(launchers, taken)

@@ -2,6 +2,8 @@
 
 from unittest.mock import MagicMock
 
+import pytest
+
 from perdure.integrations.megatron.progress import LoopProgress
 from perdure.protocol.settings import Settings
 
@@ -20,3 +22,30 @@ def test_a_step_is_reported_before_its_evaluation():
     progress.finish_step(4)
     assert {each.args for each in round.ping.call_args_list} == {(4,)}
     round.resumed_after.assert_called_once_with(3)
+
+
+def test_only_the_code_around_the_last_evaluations_follows_the_training():
+    round = MagicMock(settings=Settings())
+    progress = LoopProgress(round, lambda: 4, uses_sections=False)
+    hooks = ["on_training_step_start", "on_training_step_end", "on_train_end", "on_eval_step_start", "on_eval_step_end"]
+    for hook in hooks:
+        getattr(progress, hook)()
+    reports = [call.kwargs["has_trained"] for call in round.report_activity.call_args_list]
+    assert reports == [False, False, True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "sections"),
+    [
+        ("setup=1800,step=180,checkpointing=900", []),
+        ("setup=600,step=20,checkpointing=420", ["setup", "setup", "step"]),
+    ],
+)
+def test_without_fault_tolerance_only_a_step_timeout_puts_steps_into_sections(timeouts, sections):
+    round = MagicMock(settings=Settings(rank_section_timeouts=timeouts))
+    progress = LoopProgress(round, lambda: 4, uses_sections=False)
+    with progress:
+        for _ in range(2):
+            progress.on_training_step_start()
+            progress.on_training_step_end()
+    assert [call.args[0] for call in round.section.call_args_list] == sections

@@ -45,6 +45,11 @@ def test_frequent_straggler_reports_shorten_the_heartbeat_interval(report_s, hea
     assert settings.get("heartbeat_interval") == heartbeat_s
 
 
+def test_the_soft_timeout_leaves_the_step_section_alone():
+    settings = settings_of(ft={"calc_ft_timeouts": False}, inprocess_restart={"soft_timeout": 60.0})
+    assert "rank_section_timeouts" not in settings
+
+
 def test_a_bucket_is_refused_before_it_reaches_megatron():
     checkpoint = SimpleNamespace(save="/own", load=None)
     with pytest.raises(ValueError, match="need a directory"):

@@ -52,7 +52,8 @@ class DesiredState:
         self.terms.settings = configured if learned is None else learned.applied_to(configured)
         outside = self.directive.outside_is_set
         warm_up = self.directive.warm_up_is_set
-        self.limits = Limits(configured, learned, outside_is_set=outside, warm_up_is_set=warm_up)
+        soft = self.directive.soft_is_set
+        self.limits = Limits(configured, learned, outside_is_set=outside, warm_up_is_set=warm_up, soft_is_set=soft)
 
     def _order_daemon(self, orders: DaemonOrders) -> list[Action]:
         if orders == self._daemon_orders:

@@ -16,6 +16,14 @@ aborted for seven minutes without a ping. Outside of sections:
 A trainer that reports progress in several ways (pings, sections, heartbeats) is hung when all of them are overdue. A
 process without the runtime has no automatic timestamp, and is checked only after its first progress report.
 
+A trainer that calls `Round.report_activity` has the rule of NVRx's in-process restart instead: `soft_timeout` applies
+to the automatic timestamp alone, so a step may take any length of time.
+
+- The `setup` timeout limits the time between two reports, which detects an endless loop in Python.
+- If the trainer uses sections, their timeouts take the place of that limit. `soft_timeout` then applies only if the
+  user has set it, and only between sections and in the section `step`.
+- The code after the training is treated like setup.
+
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
 """
@@ -80,6 +88,12 @@ class RankProgress:
     uses_nccl: bool = False
     defers_interrupt: bool = False
     """The main thread is in `atomic()`, in a shielded update, or past the training function."""
+    active: float | None = None
+    """When the trainer last called `Round.report_activity`; None if it has not in this round."""
+    has_trained: bool = False
+    """That activity follows the training."""
+    in_loader: bool = False
+    """The last probe of the main thread found it waiting for a DataLoader."""
 
     def is_runtime_silent(self, now: float) -> bool:
         """Whether perdure's runtime thread does not run, because the GIL is held or the process is stopped."""
@@ -115,7 +129,7 @@ class RankProgress:
     def last(self, *, with_ping: bool) -> float:
         """Return when the rank last made progress."""
         stamps = [stamp for stamp in (self.auto, self.ping if with_ping else None) if stamp is not None]
-        return max(min(stamps, default=0.0), self.heartbeat or 0.0, self.pause_until, self.left)
+        return max(min(stamps, default=0.0), self.heartbeat or 0.0, self.active or 0.0, self.pause_until, self.left)
 
     def interpreter_runs(self, now: float, limits: "Limits") -> bool:
         """Whether the main thread has executed Python recently, even if training does not advance."""
@@ -150,6 +164,9 @@ def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
         runtime_ran=beat.runtime_ran_ns / 1e9,
         uses_nccl=beat.uses_nccl,
         defers_interrupt=beat.defers_interrupt,
+        active=beat.active_ns / 1e9 or None,
+        has_trained=beat.has_trained,
+        in_loader=beat.in_loader,
     )
 
 
@@ -163,17 +180,24 @@ class Limits:
         *,
         outside_is_set: bool = False,
         warm_up_is_set: bool = False,
+        soft_is_set: bool = False,
     ) -> None:
         """
         learned: timeouts from earlier runs, which replace those in `settings`
         outside_is_set: the user has set `rank_out_of_section_timeout`, possibly to its default value
         warm_up_is_set: the user has set `section_warmup_timeout`, possibly to its default value
+        soft_is_set: the user has set `soft_timeout`, possibly to its default value
         """
         is_users_choice = outside_is_set and not warm_up_is_set
         self.warm_up_outside = "rank_out_of_section_timeout" if is_users_choice else "section_warmup_timeout"
         """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
         # Use the configured value, because a learned timeout describes the steps after warm-up.
         self.warm_up_outside_s: float = getattr(settings, self.warm_up_outside)
+        configured_setup_s = limits_of(settings.rank_section_timeouts).get("setup", OFF)
+        self.setup_is_set = configured_setup_s != limits_of(_DEFAULTS.rank_section_timeouts)["setup"]
+        self.activity_s = max(configured_setup_s, settings.soft_timeout)
+        """The timeout between two reports of activity. A learned `setup` timeout does not describe that time."""
+        self.soft_is_set = soft_is_set
         settings = settings if learned is None else learned.applied_to(settings)
         self.outside_is_set = outside_is_set
         self.soft_s = settings.soft_timeout
@@ -220,7 +244,8 @@ def running_timeouts(
     progress: RankProgress, limits: Limits, *, with_ping: bool, hangs_since: float | None
 ) -> list[RunningTimeout]:
     """Return a rank's running hang timeouts. A process without perdure's runtime has none until it reports progress."""
-    if hangs_since is not None and (progress.has_own_limits or progress.setup_since > -OFF):
+    has_longer_limits = progress.has_own_limits or progress.setup_since > -OFF or progress.active is not None
+    if hangs_since is not None and has_longer_limits:
         # The rank was interrupted as hung, so it must reach the restart barrier whatever its current activity is.
         hard = f"hard_timeout={limits.hard_s:g}"
         return [
@@ -231,14 +256,46 @@ def running_timeouts(
     if not with_ping:
         return [_general_timeout(progress.last(with_ping=False), limits)]
     if progress.sections:
-        return [_section_timeout(section, progress, limits) for section in progress.sections]
-    reports = _report_timeouts(progress, limits) if progress.has_own_limits else _progress_timeouts(progress, limits)
+        in_sections = [_section_timeout(section, progress, limits) for section in progress.sections]
+        return [*in_sections, *_interpreter_timeouts(progress, limits)]
+    if progress.has_trained:
+        return [_timeout_after_training(progress, limits)]
+    if progress.has_own_limits:
+        reports = _report_timeouts(progress, limits)
+    elif progress.active is not None and not progress.is_starting:
+        reports = [_activity_timeout(progress, limits, "no step or microbatch")]
+    else:
+        reports = _progress_timeouts(progress, limits)
     if not reports:
         return []
-    return [
-        max(reports, key=lambda timeout: timeout.since + min(timeout.soft_s, timeout.hard_s)),
-        *_before_first_section(progress, limits),
-    ]
+    return [_latest(reports), *_before_first_section(progress, limits), *_interpreter_timeouts(progress, limits)]
+
+
+def _latest(timeouts: list[RunningTimeout]) -> RunningTimeout:
+    return max(timeouts, key=lambda timeout: timeout.since + min(timeout.soft_s, timeout.hard_s))
+
+
+def _interpreter_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
+    """Return the timeout for executing no Python, if the rank reports activity and that timeout applies now."""
+    if progress.active is None or progress.is_starting:
+        return []
+    if progress.has_own_limits and not limits.soft_is_set:
+        return []
+    if any(section.name != "step" for section in progress.sections):
+        return []
+    return [_general_timeout(max(progress.last(with_ping=False), progress.ping or 0.0), limits)]
+
+
+def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> RunningTimeout:
+    since = max(progress.active or 0.0, progress.ping or 0.0, progress.pause_until, progress.left)
+    return _timeout(since, limits.activity_s, limits, what, "rank_section_timeouts: setup")
+
+
+def _timeout_after_training(progress: RankProgress, limits: Limits) -> RunningTimeout:
+    setup = _activity_timeout(progress, limits, "in the code after the training")
+    if limits.setup_is_set:
+        return setup
+    return _latest([setup, _general_timeout(progress.last(with_ping=False), limits)])
 
 
 def _progress_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
@@ -274,7 +331,7 @@ def _general_timeout(last: float, limits: Limits) -> RunningTimeout:
 def _report_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
     """Return the hang timeouts of a rank outside sections, one for each kind of progress report that it uses."""
     timeouts: list[RunningTimeout] = []
-    left = max(progress.left, progress.pause_until)
+    left = max(progress.left, progress.pause_until, progress.active or 0.0)
     last = max(left, progress.ping or 0.0, progress.heartbeat or 0.0)
     if progress.uses_sections:
         setting = "rank_out_of_section_timeout"

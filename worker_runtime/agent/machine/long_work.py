@@ -1,7 +1,8 @@
 """Extends the timeouts of ranks that wait in a collective while another rank does long work. Pure.
 
-Long work is work in a pause, in a section, or before the first ping, within the timeout that applies to it. The working
-rank may be on another node, so agents exchange their ranks' activity through the controller, and only on demand:
+Long work is work in a pause, in a section, before the first ping, or after `Round.report_activity`, within the timeout
+that applies to it. The working rank may be on another node, so agents exchange their ranks' activity through the
+controller, and only on demand:
 
 1. A rank that is in a collective and has used up half of its timeout is reported as WAITING.
 2. While any rank is WAITING, the controller sets `Directive.waiting`, and agents report their ranks' long work.
@@ -103,7 +104,14 @@ def _long_work(progress: RankProgress, limits: Limits, now: float) -> Activity:
         return Activity.NONE
     # A pause may end before the waiting ranks are reported, so the pause counts until the step after it is complete.
     has_just_paused = progress.pause_until > max(now - limits.shortest_s, progress.ping or 0.0, progress.left)
-    if progress.sections or has_just_paused:
+    if progress.sections or has_just_paused or _is_active(progress, limits, now):
         return Activity.DECLARED
     in_setup = progress.watched is not None or now < progress.setup_since + limits.setup_s
     return Activity.SETUP if progress.is_starting and in_setup else Activity.NONE
+
+
+def _is_active(progress: RankProgress, limits: Limits, now: float) -> bool:
+    """Whether a rank is doing the work that it has reported with `Round.report_activity`."""
+    if progress.active is None or progress.in_loader or progress.may_wait_for_gpu(now):
+        return False
+    return progress.has_trained or now < progress.active + limits.activity_s

@@ -116,7 +116,9 @@ class SlotWatchdog:
             return False
         with_ping = is_hung or not is_interrupted
         # A section may legitimately have run for long before the interrupt, so count the timeout from the interrupt.
-        start = local.interrupted_at if not with_ping and (progress.has_own_limits or progress.is_starting) else 0.0
+        start = 0.0
+        if not with_ping and (progress.has_own_limits or progress.is_starting or progress.has_trained):
+            start = local.interrupted_at
         progress = replace(progress, pause_until=max(progress.pause_until, self._resumed_at, start, local.waited_until))
         since = local.hangs_since if is_hung and is_interrupted else None
         result = check_hang(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)

@@ -4,7 +4,6 @@ import pytest
 
 from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.config.knobs import limits_of
 from perdure.protocol.exit_codes import ExitCode
 
 from ..phases.test_running_plain import plain, renew
@@ -30,17 +29,6 @@ def test_a_job_shrinks_to_an_allowed_size_or_ends(rules, size):
         assert core.ending[0] == ExitCode.WORLD_TOO_SMALL
     else:
         assert (core.index, len(core.seats)) == (1, size)
-
-
-@pytest.mark.parametrize(
-    ("launchers", "limit_s"),
-    [({}, 50), ({"soft_timeout": 80.0}, 80), ({"rank_section_timeouts": "setup=600,step=180,checkpointing=420"}, 180)],
-)
-def test_an_implied_step_timeout_follows_the_launcher(launchers, limit_s):
-    core = forming(**launchers)
-    core.do(ScriptConfigured({"soft_timeout": 50.0, "rank_section_timeouts": "setup=600,step=50,checkpointing=420"}))
-    assert limits_of(core.state.settings.rank_section_timeouts)["step"] == limit_s
-    assert not any("the script has rank_section_timeouts" in line for line in core.logged("settings"))
 
 
 def test_late_settings_restart_the_first_round_but_no_later_one():

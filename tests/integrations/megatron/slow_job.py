@@ -1,0 +1,46 @@
+"""tiny_bridge.py, or tiny_megatron_lm.py if the options have `arguments`, with healthy work that takes long.
+
+work_s: how long rank 0 executes Python in one microbatch of step 3, and how long it blocks at the end of the training
+"""
+
+import json
+import runpy
+import sys
+import time
+from pathlib import Path
+
+import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.tests.integrations.megatron import tiny_bridge
+
+# isort: split
+import torch
+
+options = json.loads(sys.argv[1])
+WORK_S = options.pop("work_s")
+sys.argv[1] = json.dumps(options)
+
+
+class SlowWork(tiny_bridge.Faults):
+    def disturb_forward(self, context, step):
+        if step == 3 and torch.distributed.get_rank() == 0:
+            self.hook = context.model[0].register_forward_pre_hook(self.work)
+
+    def work(self, module, inputs):
+        self.hook.remove()
+        until = time.monotonic() + WORK_S
+        while time.monotonic() < until:
+            time.sleep(0.05)
+        Path("worked").touch()
+
+    def on_train_end(self, context):
+        if torch.distributed.get_rank() == 0:
+            time.sleep(WORK_S)
+        super().on_train_end(context)
+
+
+if __name__ == "__main__":
+    tiny_bridge.Faults = SlowWork
+    if "arguments" in options:
+        runpy.run_path(str(Path(__file__).with_name("tiny_megatron_lm.py")), run_name="__main__")
+    else:
+        tiny_bridge.main(options)

@@ -1,0 +1,83 @@
+"""The timeouts of a trainer that calls `Round.report_activity`, and the ranks that its work covers."""
+
+from dataclasses import replace
+
+import pytest
+
+from perdure.protocol.settings import OFF, Settings
+from perdure.worker_runtime.agent.machine.hang import Limits, RankProgress, RankSection, check_hang
+
+from .test_long_work import NOW, is_covered
+
+DEFAULT = Limits(Settings())
+SOFT_IS_SET = Limits(Settings(), soft_is_set=True)
+SHORT_SETUP = Limits(Settings(rank_section_timeouts="setup=100,step=180,checkpointing=420"))
+
+TRAINING = RankProgress(auto=10, ping=1, pause_until=0, entered=0, active=10)
+FIRST_STEP = replace(TRAINING, ping=None)
+BETWEEN_SECTIONS = replace(TRAINING, uses_sections=True, left=10)
+IN_STEP = replace(BETWEEN_SECTIONS, sections=(RankSection("step", 10),))
+IN_SAVE = replace(TRAINING, sections=(RankSection("checkpointing", 10),))
+EXPORTING = replace(TRAINING, has_trained=True)
+
+
+def interrupted_at(progress, limits, *, runs_python):
+    for now in range(10, 2000):
+        if runs_python:
+            progress = replace(progress, auto=now)
+        if check_hang(progress, now, limits, with_ping=True).soft:
+            return now
+    return OFF
+
+
+@pytest.mark.parametrize(
+    ("progress", "limits", "if_blocked", "if_running"),
+    [
+        (TRAINING, DEFAULT, 70, 610),
+        (TRAINING, SHORT_SETUP, 70, 110),
+        (FIRST_STEP, DEFAULT, 600, OFF),
+        (IN_STEP, DEFAULT, 190, 190),
+        (IN_STEP, SOFT_IS_SET, 70, 190),
+        (BETWEEN_SECTIONS, DEFAULT, 310, 310),
+        (BETWEEN_SECTIONS, SOFT_IS_SET, 70, 310),
+        (IN_SAVE, SOFT_IS_SET, 430, 430),
+        (EXPORTING, SOFT_IS_SET, 610, OFF),
+        (replace(EXPORTING, uses_sections=True), SOFT_IS_SET, 610, OFF),
+        (EXPORTING, SHORT_SETUP, 110, 110),
+    ],
+)
+def test_the_soft_timeout_limits_only_the_time_without_python(progress, limits, if_blocked, if_running):
+    assert interrupted_at(progress, limits, runs_python=False) == if_blocked
+    assert interrupted_at(progress, limits, runs_python=True) == if_running
+
+
+def test_a_step_may_last_as_long_as_its_microbatches_advance():
+    assert not check_hang(replace(TRAINING, auto=5000, active=4500), 5000, DEFAULT, with_ping=True).soft
+
+
+def test_a_hung_rank_that_swallows_the_interrupt_is_killed():
+    running = replace(TRAINING, auto=100, active=100)
+    assert check_hang(running, 100, DEFAULT, with_ping=True, hangs_since=70).hard
+
+
+WORKING = replace(TRAINING, auto=NOW, active=NOW - 300)
+WAITING = replace(TRAINING, auto=NOW - 40, active=NOW - 40, collective=NOW)
+HOLDS_GIL = replace(WAITING, collective=None, uses_nccl=True, runtime_ran=NOW - 40)
+
+
+@pytest.mark.parametrize(
+    ("other", "covers"),
+    [
+        (WORKING, True),
+        (replace(WORKING, ping=None), True),
+        (replace(EXPORTING, auto=NOW), True),
+        (replace(WORKING, ping=None, active=NOW - 601), False),
+        (replace(WORKING, auto=NOW - 61), False),
+        (replace(WORKING, in_loader=True), False),
+        (WAITING, False),
+        (HOLDS_GIL, False),
+    ],
+)
+@pytest.mark.parametrize("waiting", [WAITING, HOLDS_GIL])
+def test_an_active_rank_covers_those_that_wait(waiting, other, covers):
+    assert is_covered(waiting, other) == covers
