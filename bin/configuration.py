@@ -48,6 +48,7 @@ RESERVED = frozenset(
         "PERDURE_BEAT_FD",
         "PERDURE_CONTROLLER",
         "PERDURE_FIRST_PORT",
+        "PERDURE_HANDOVER",
         "PERDURE_JOB",
         "PERDURE_KEYS",
         "PERDURE_KEYS_FILE",

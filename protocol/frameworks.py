@@ -1,5 +1,9 @@
 """The frameworks that `--framework` attaches to an unedited script, and the module that runs such a script."""
 
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+
 RUNNER = "perdure.integrations.attach"
 """`python -m RUNNER FRAMEWORK SCRIPT ...` is a rank's command."""
 
@@ -25,6 +29,43 @@ RECORD = ".perdure-framework-{}.json"
 """The file that lists the framework's own committed checkpoints, for the number of a decorated function's call."""
 FIRST_TRAINING = "first-training.json"
 """The file in `save` that identifies a script's first training, once that has ended."""
+
+
+PYTHON = re.compile(r"(?:.*/)?python[\d.]*t?")
+_VALUED = ("-X", "-W", "--check-hash-based-pycs")
+"""Python's options whose value is the next word."""
+
+
+def split_python_command(command: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split a Python command into the interpreter with its options, and the program with its arguments."""
+    words = list(command)
+    at = 1
+    while at < len(words) and words[at].startswith("-") and words[at] not in ("-", "-m", "-c"):
+        if joined := re.fullmatch(r"(-[A-VYZabd-ln-z]*)([mc])(.*)", words[at], re.DOTALL):  # such as -um or -mtrain
+            words[at : at + 1] = [part for part in (joined[1], f"-{joined[2]}", joined[3]) if part not in ("", "-")]
+        else:
+            at += 1 + (words[at] in _VALUED)
+    return words[:at], words[at:]
+
+
+def with_runner(framework: str, interpreter: Sequence[str], program: Sequence[str]) -> list[str]:
+    """Return the command that runs `program` under the framework's adapter, unless it is the runner already."""
+    if list(program[:2]) == ["-m", RUNNER]:
+        return [*interpreter, *program]
+    return [*interpreter, "-m", RUNNER, framework, *program]
+
+
+def framework_of(command: Sequence[str]) -> str:
+    """Return the framework that a rank's command attaches, or an empty string."""
+    return next((name for word, name in pairwise(command) if word == RUNNER), "")
+
+
+def advice_on_lost_adapter(framework: str) -> str:
+    """Return the fix for a job whose script trains without the adapter of `framework`."""
+    return (
+        "the adapter reaches no subprocess, and no program whose environment or PYTHONPATH a shell replaces: make the "
+        f"trainer the job's command, or start it from a shell with `python -m {RUNNER} {framework} SCRIPT`"
+    )
 
 
 def script_arguments(module: str, arguments: tuple[str, ...]) -> tuple[str, ...]:

@@ -9,13 +9,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ...protocol.frameworks import FRAMEWORKS, RUNNER
+from ...protocol.frameworks import FRAMEWORKS, PYTHON, RUNNER, split_python_command, with_runner
 from ...worker_runtime.agent.recognition import calls_resilient, framework_in
 from .peer_options import ignoring, refusal
-
-PYTHON = re.compile(r"(?:.*/)?python[\d.]*t?")
-_VALUED = ("-X", "-W", "--check-hash-based-pycs")
-"""Python's options whose value is the next word."""
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
@@ -55,17 +51,13 @@ def suggestion(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
 def attached(framework: str, command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return `command` with the runner before its script. Raises ConfigurationError if it names no Python program."""
     words = _with_interpreter(command, environ)
-    at = next((at + 1 for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
-    while at < len(words) and words[at].startswith("-") and words[at] not in ("-m", "-c"):
-        if joined := re.fullmatch(r"(-[A-VYZabd-ln-z]*)([mc])(.*)", words[at]):  # such as -um or -mtrain
-            words[at : at + 1] = [each for each in (joined[1], f"-{joined[2]}", joined[3]) if each not in ("", "-")]
-        else:
-            at += 1 + (words[at] in _VALUED)
-    if at >= len(words):
+    at = next((at for at, word in enumerate(words) if PYTHON.fullmatch(word)), len(words))
+    interpreter, program = split_python_command(words[at:])
+    if program[:1] in ([], ["-"]):
         fix = f"name the script itself, or start it in your shell script with `python -m {RUNNER} {framework} SCRIPT`"
         rule = "--framework needs a command that is a Python script, a module or a console script"
         raise refusal(shlex.join(command), rule, fix)
-    return [*words[:at], "-m", RUNNER, framework, *words[at:]]
+    return [*words[:at], *with_runner(framework, interpreter, program)]
 
 
 def _with_interpreter(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:

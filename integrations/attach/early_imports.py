@@ -45,7 +45,7 @@ class EarlyImports:
         for statement in ast.parse(source).body:
             text = ast.unparse(statement)
             if isinstance(statement, ast.Import | ast.ImportFrom):
-                if not all(self._import(name, line) for name, line in _imported(statement, package)):
+                if not all(self._import(name, line) for name, line in imported_by(statement, package)):
                     return False
             elif _CONSTANT_CHANGE.fullmatch(text):
                 exec(text, {"os": os})
@@ -68,7 +68,7 @@ class EarlyImports:
         return True
 
 
-def _imported(statement: ast.Import | ast.ImportFrom, package: str) -> Iterator[tuple[str, str]]:
+def imported_by(statement: ast.Import | ast.ImportFrom, package: str) -> Iterator[tuple[str, str]]:
     """Yield the absolute name of each thing that a statement imports, and a statement that imports it."""
     if isinstance(statement, ast.Import):
         yield from ((each.name, f"import {each.name}") for each in statement.names)

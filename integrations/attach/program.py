@@ -17,14 +17,14 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from ...protocol.frameworks import FRAMEWORKS
+from ...protocol.frameworks import FRAMEWORKS, split_python_command
 
 LIBRARIES = {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
 """The packages that count as libraries even in a clone beside the script, because perdure holds their classes."""
 
 
 class Program:
-    """What `python SCRIPT`, `python -m MODULE` or `python -c SOURCE` runs. Sets `sys.argv` and `sys.path[0]`."""
+    """What `python SCRIPT`, `python -m MODULE` or `python -c SOURCE` runs. Sets `sys.path[0]` and the arguments."""
 
     def __init__(self, arguments: list[str]) -> None:
         self._option = arguments[0] if arguments[0] in ("-m", "-c") else ""
@@ -43,6 +43,15 @@ class Program:
         given = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
         self._roots = [Path(each).resolve() for each in (first, self._cwd, *given)]
         sys.argv = [self._option or self._name, *self._arguments]
+        sys.orig_argv = [*split_python_command(sys.orig_argv)[0], *arguments]
+
+    def package(self) -> str:
+        """Return the package from which the program's relative imports start."""
+        if self._option != "-m":
+            return ""
+        if locate(f"{self._name}.__main__"):
+            return self._name
+        return self._name.rpartition(".")[0]
 
     def source(self) -> bytes:
         """Return the program's source without running any code. It is empty if the program cannot be found."""

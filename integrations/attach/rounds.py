@@ -7,6 +7,7 @@ The program was not written for that, so these rules keep it from being worse of
 3. Only the first training is protected (`first_training.py`). The framework runs later ones unchanged.
 4. Registrations that a process may make only once can be repeated in a later round. If a repetition
    still fails before it trains, the next round has new processes.
+5. A call of `os.exec*` after the training ends the round, and is made once all ranks have finished.
 """
 
 import enum
@@ -14,12 +15,13 @@ import os
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from ... import declare_own_checkpoints
 from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
+from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import Call, FirstTraining, call_with
 from .program import Program
 
@@ -49,10 +51,16 @@ _FIT = _TrainingMethod("fit", "ckpt_path", 4)
 _TRAIN = _TrainingMethod("train", "resume_from_checkpoint", 0)
 
 
-def run_in_rounds(framework: str, program: Program) -> None:
+def run_in_rounds(framework: str, program: Program, carrier: ExecCarrier) -> None:
     os.environ.setdefault("HYDRA_FULL_ERROR", "1")  # Hydra would turn each exception into an exit of the process
     rounds = _Rounds(framework, program)
-    resilient_main(rounds.script, {"finalize": [rounds.forget]}, NAMES[framework], rounds.attach)()
+    carrier.in_round = rounds.defer_exec
+    try:
+        resilient_main(rounds.script, {"finalize": [rounds.forget]}, NAMES[framework], rounds.attach)()
+    except SystemExit as exit:
+        if exit.code or rounds.last_exec is None:
+            raise
+        carrier.replace_process(rounds.last_exec)
 
 
 class _Rounds:
@@ -65,6 +73,8 @@ class _Rounds:
         self._attachment: _Attachment | None = None
         """None between rounds, and without `perdure run`."""
         self._has_run = False
+        self.last_exec: Exec | None = None
+        """The call with which the latest run has ended."""
 
     def attach(self, training: FrameworkRound) -> None:
         self._attachment = _Attachment(self._framework, training, self._first)
@@ -72,6 +82,7 @@ class _Rounds:
 
     def script(self) -> None:
         attachment = self._attachment
+        self.last_exec = None
         if attachment is None:
             self._program.run(FRAMEWORKS["torchtitan"][0])
             return
@@ -89,6 +100,13 @@ class _Rounds:
             self._attachment = None
             attachment.training.phases.resume_timeouts()
         attachment.end_script()
+
+    def defer_exec(self, call: Exec) -> NoReturn:
+        """End the run, if its training is over. Before that, `launchers.py` has not foreseen the call."""
+        if self._attachment is None or not self._attachment.has_finished_training:
+            refuse_in_round(call)
+        self.last_exec = call
+        raise SystemExit(0)
 
     def forget(self) -> None:
         self._program.forget()
@@ -117,6 +135,10 @@ class _Attachment:
         self._stage = _Stage.OUTSIDE_TRAINING
         self._first_call = Call("", [])
         self._guarded: set[type] = set()
+
+    @property
+    def has_finished_training(self) -> bool:
+        return self.training.has_trained and self._stage is not _Stage.IN_TRAINING
 
     def attach(self) -> None:
         training = self.training

@@ -2,10 +2,13 @@
 
 import os
 import sys
+import zlib
 from importlib import import_module
 
 from ...protocol.frameworks import FRAMEWORKS
 from .early_imports import EarlyImports
+from .execs import ExecCarrier, Handover, is_rank, take_handover
+from .launchers import may_exec, run_as_launcher
 from .program import Program
 
 USAGE = "(SCRIPT | -m MODULE | -c SOURCE) [ARGUMENT ...]"
@@ -21,11 +24,18 @@ def run(framework: str, arguments: list[str], command: str) -> None:
         print(f"python -m {command}: {arguments[0]} does not exist", file=sys.stderr)
         raise SystemExit(2)
     program = Program(arguments)
+    previous = take_handover()
+    carrier = ExecCarrier(Handover(framework, os.getpid(), zlib.crc32(program.source())))
+    carrier.install()
     if framework == "megatron":  # its `pretrain` is the resilient function, so the script runs once
         import_module("..megatron", __package__).enable()
         program.run()
         return
+    has_replaced_itself = previous == carrier.handover
+    if not has_replaced_itself and may_exec(program) and is_rank():
+        run_as_launcher(program, arguments, carrier)
+        return
     EarlyImports(program).run(FRAMEWORKS[framework])
     from .rounds import run_in_rounds  # imports torch
 
-    run_in_rounds(framework, program)
+    run_in_rounds(framework, program, carrier)

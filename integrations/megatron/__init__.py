@@ -32,13 +32,19 @@ def enable() -> None:
         pretrain(config, forward_step)
         ```
     """
-    allow_manager()
     try:
         require()
     except NotSupervised as error:
+        allow_manager()
         if "PERDURE_SLOT" not in os.environ:  # a rank's child, such as a checkpoint worker, imports the script again
             print(f"perdure: not supervised, so Megatron runs unchanged: {error}", file=sys.stderr)
         return
+    install_when_imported()
+
+
+def install_when_imported() -> None:
+    """Replace `pretrain()` once Megatron is imported. Until that is called, the process does not act as a rank."""
+    allow_manager()
     PERMANENT.when_imported("megatron.bridge.training.pretrain", _install_bridge)
     PERMANENT.when_imported("megatron.training", _install_megatron_lm)
 

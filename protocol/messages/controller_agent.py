@@ -203,6 +203,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     port: A port held for the first round's store. An agent with one starts no process until it has a world size.
     min_agents: The smallest number of agents with which `--nnodes` lets the job train; 0 without that option.
     has_node_rank: `order` is the value of `--node-rank`, which no other node should have.
+    framework: The value of `--framework`; empty without that option.
     """
 
     version: int
@@ -223,6 +224,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", omit_defaults=True):
     port: int = 0
     min_agents: int = 0
     has_node_rank: bool = False
+    framework: str = ""
     origin: float = 0.0
 
 

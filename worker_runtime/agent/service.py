@@ -26,6 +26,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.rules import ConfigurationError
 from ...protocol.control.signal_task import receive_signals
 from ...protocol.exit_codes import ExitCode
+from ...protocol.frameworks import framework_of
 from ...protocol.host.interfaces import interface_problem
 from ...protocol.host.process_id import this_process
 from ...protocol.host.signals import WARNINGS, ending_signals
@@ -306,6 +307,7 @@ class Agent:
             group=options.group,
             given=options.given,
             program=options.program,
+            framework=framework_of(options.command),
             port=port,
             origin=self._given.origin if self._given is not None else 0.0,
         )

@@ -5,8 +5,8 @@ GB. Robust mutexes are released much earlier, when their thread starts to exit. 
 mutex at the end of its heartbeat page and never unlocks it, and a thread in the agent waits on the mutex.
 
 glibc's pthread_mutex_t starts with its futex word. The word is 0 until the rank locks the mutex, and then holds the
-thread id and WAITERS. The kernel sets OWNER_DIED both at death and at exec, so the agent checks which one happened. The
-agent also sets that bit itself to stop its waiting thread.
+thread id and WAITERS. The kernel sets OWNER_DIED both at death and at exec, so the agent checks which one happened.
+After an exec, the next program may lock the mutex again. The agent changes the word itself to stop its waiting thread.
 """
 
 import ctypes
@@ -21,6 +21,8 @@ OFFSET = PAGE_BYTES - 64
 """The offset of the mutex in the page. It takes 40 bytes on x86-64 and 48 on aarch64."""
 WAITERS = 0x80000000
 OWNER_DIED = 0x40000000
+STOPPED = 0xFFFFFFFF
+"""The agent's value for the word. No thread has the id in it."""
 
 _libc = ctypes.CDLL(None)
 
@@ -64,10 +66,13 @@ class DeathWatch:
     def _watch(self) -> None:
         address = self._base + OFFSET
         word = ctypes.c_uint32.from_address(address)
-        while not (value := word.value) & OWNER_DIED:
+        while True:
+            value = word.value
+            if self._is_stopped:  # after the read, so that a later `stop` ends the wait
+                break
+            if value & OWNER_DIED:
+                self._callback()
             futex.wait(address, value)
-        if not self._is_stopped:
-            self._callback()
         with self._lock:
             self._over = True
             unmap_page(self._base)
@@ -80,5 +85,5 @@ class DeathWatch:
         self._is_stopped = True  # before the thread wakes
         with self._lock:
             if not self._over:
-                ctypes.c_uint32.from_address(self._base + OFFSET).value |= OWNER_DIED
+                ctypes.c_uint32.from_address(self._base + OFFSET).value = STOPPED
                 futex.wake(self._base + OFFSET)

@@ -3,6 +3,7 @@
 import math
 
 from ....protocol.exit_codes import ExitCode
+from ....protocol.frameworks import advice_on_lost_adapter
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
 from ....protocol.log_events.job import FormingLateEvent
@@ -116,6 +117,8 @@ def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
     if worst:
         return job.end(worst, why)
     fix = "nothing was protected: decorate the training function with @perdure.resilient, or pass --plain"
+    if slots and (framework := slots[0].agent.framework):
+        fix = f"--framework {framework} has had no effect; {advice_on_lost_adapter(framework)}"
     return job.end(worst, f"{why}, so {fix}", level="warning")
 
 

@@ -131,6 +131,7 @@ class AgentRecord:
         self.host = hello.host
         self.group = hello.group
         self.program = hello.program
+        self.framework = hello.framework
         self.address = hello.address
         self.port = hello.port
         """See `Hello.port`."""

@@ -7,7 +7,6 @@ a zombie until `finish`, so that its pid and session id, which identify its orph
 
 import errno
 import os
-import re
 import signal
 import socket
 import time
@@ -24,6 +23,7 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.host.syscalls import pidfd_open
 from ....protocol.messages.agent_rank import Located
 from ....protocol.names import Slot
+from ....protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpath, with_sitecustomize
 from ....protocol.reports.observation import OBSERVED
 from ....protocol.reports.stacks import DumpedStacks, Thread
 from ....protocol.settings import Settings
@@ -55,14 +55,6 @@ KILLED = "killed"
 UNKILLABLE = "unkillable"
 
 NO_OUTLETS = Outlets()
-
-STARTUP = Path(__file__).resolve().parent.parent.parent / "startup"
-"""The directory with the `sitecustomize` module that runs in every rank."""
-WRAPPED_STARTUP = STARTUP / "wrapped"
-"""The directory with the `sitecustomize` module for an unmodified script that another program starts."""
-SCRIPT_BYTES = 1 << 16
-"""How much of a shell script is searched for a test of PYTHONPATH."""
-_TESTS_PYTHONPATH = re.compile(rb'\$\{PYTHONPATH:?[-=+][^}]|-[znv] +"?\$?\{?PYTHONPATH')
 
 
 class SpawnError(Exception):
@@ -300,7 +292,7 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
     is_python = target_of(command, os.getcwd()) is not None
     if is_python:
         given = with_sitecustomize(given)
-    elif OBSERVED in given and (given.get("PYTHONPATH") or not _tests_pythonpath(command)):
+    elif OBSERVED in given and not needs_unset_pythonpath(command, given):
         given = with_sitecustomize(given, WRAPPED_STARTUP)  # a shell or another wrapper may start Python
     try:
         return claim_child(
@@ -317,15 +309,6 @@ def _execute(command: Sequence[str], slot: Slot, env: dict[str, str], descriptor
         )
     except OSError as error:
         raise SpawnError(_explain(error, command, slot)) from None
-
-
-def _tests_pythonpath(command: Sequence[str]) -> bool:
-    """Whether a shell command or its script depends on PYTHONPATH being unset, as `${PYTHONPATH:-src}` does."""
-    texts = [os.fsencode(word) for word in command]
-    for path in filter(os.path.isfile, command[:3]):
-        with suppress(OSError), open(path, "rb") as file:
-            texts.append(file.read(SCRIPT_BYTES))
-    return any(map(_TESTS_PYTHONPATH.search, texts))
 
 
 def _explain(error: OSError, command: Sequence[str], slot: Slot) -> str:
@@ -500,11 +483,3 @@ def _release(process: RankProcess) -> None:
         trio.lowlevel.notify_closing(process.sock)  # a task that waits for a message gets ClosedResourceError
         process.sock.close()
     process.beats.close()
-
-
-def with_sitecustomize(environ: dict[str, str], directory: Path = STARTUP) -> dict[str, str]:
-    """Return `environ` with our `sitecustomize` on PYTHONPATH. It restores PYTHONPATH before the script runs."""
-    before = environ.get("PYTHONPATH")
-    path = str(directory) if not before else f"{directory}{os.pathsep}{before}"
-    kept = {} if before is None else {"PERDURE_PYTHONPATH": before}
-    return {**environ, "PYTHONPATH": path, **kept}

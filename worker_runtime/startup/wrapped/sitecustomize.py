@@ -1,5 +1,7 @@
 """Starts the observer in an unmodified script that a shell, another wrapper or a console script runs.
 
+After a call of `os.exec*` under `--framework`, it attaches the adapter instead (`integrations/attach/execs.py`).
+
 Any interpreter below the command runs this module, so it uses no recent syntax. It removes its directory from the paths
 again, and runs the `sitecustomize` that it shadowed.
 """
@@ -10,7 +12,7 @@ import sys
 _HERE = os.path.dirname(os.path.abspath(__file__))
 
 
-def _run_shadowed_sitecustomize():
+def _restore_paths():
     entries = os.environ.pop("PYTHONPATH", "").split(os.pathsep)
     # If PYTHONPATH was unset, a shell's `src:$PYTHONPATH` would have had an empty entry: the working directory.
     is_empty_entry = not os.environ.pop("PERDURE_PYTHONPATH", "") and set(entries) != {_HERE}
@@ -18,6 +20,24 @@ def _run_shadowed_sitecustomize():
     others = ["" if each == _HERE else each for each in entries if is_empty_entry or each != _HERE]
     if others:
         os.environ["PYTHONPATH"] = os.pathsep.join(others)
+
+
+def _attach_framework():
+    framework, pid = os.environ["PERDURE_HANDOVER"].split(":")[:2]
+    name = "perdure.integrations.attach.execs"
+    try:
+        __import__(name)
+    except Exception as error:
+        if pid != str(os.getpid()):  # a shell's tool may use any interpreter
+            return
+        text = "perdure: --framework " + framework + " cannot follow os.exec to " + sys.executable
+        sys.stderr.write(text + ", which cannot import perdure (" + str(error) + "): install perdure there\n")
+        sys.stderr.flush()
+        os._exit(78)
+    sys.modules[name].arrive()
+
+
+def _run_shadowed_sitecustomize():
     ours = sys.modules.pop("sitecustomize")
     try:
         __import__("sitecustomize")
@@ -35,6 +55,9 @@ def _observe():
 
 
 if __name__ == "sitecustomize":
+    _restore_paths()
+    if "PERDURE_HANDOVER" in os.environ:
+        _attach_framework()
     _run_shadowed_sitecustomize()
     if sys.hexversion >= 0x030B0000:
         _observe()
