@@ -58,6 +58,7 @@ class LoopProgress:
 
     def __enter__(self) -> None:
         if self._uses_sections:
+            self._report_activity()
             self._enter("setup")
 
     def __exit__(self, *error: Any) -> None:

@@ -4,7 +4,7 @@ In a resilient function, the controller handles a result that is rejected twice,
 any other script, the step cannot be rerun on another device, so the trainer is asked to exit with code 17.
 
 A rerun fails if the trainer's `rejection_func` rejects it too, so `comparison_func` and `tolerance` have no effect.
-Open diagnoses are stored in the job's journal, not in checkpoints.
+Open diagnoses are stored by the controller, not in checkpoints.
 """
 
 import logging

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ... import Round
+from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
 from ..common.files import is_url
 from .checkpoint_option import is_scripts_save
@@ -39,6 +40,7 @@ def is_enabled(blocks: Blocks, name: str) -> bool:
 def script_settings(blocks: Blocks) -> dict[str, Any]:
     """Return the argument for `perdure.configure`."""
     settings: dict[str, Any] = {name: fields_of(blocks[name]) for name in WHOLE_BLOCKS if blocks[name] is not None}
+    settings[MEGATRON_BLOCKS] = " ".join(name for name in WHOLE_BLOCKS if is_enabled(blocks, name))
     rerun = blocks["rerun_state_machine"]
     train = blocks["train"]
     checkpoint = blocks["checkpoint"]

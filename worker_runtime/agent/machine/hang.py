@@ -21,7 +21,7 @@ to the automatic timestamp alone, so a step may take any length of time.
 
 - The `setup` timeout limits the time between two reports, which detects an endless loop in Python.
 - If the trainer uses sections, their timeouts take the place of that limit. `soft_timeout` then applies only if the
-  user has set it, and only between sections and in the section `step`.
+  user has set it, and only between sections and in the section `step`, or if the process is stopped.
 - The code after the training is treated like setup.
 
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
@@ -259,7 +259,7 @@ def running_timeouts(
         in_sections = [_section_timeout(section, progress, limits) for section in progress.sections]
         return [*in_sections, *_interpreter_timeouts(progress, limits)]
     if progress.has_trained:
-        return [_timeout_after_training(progress, limits)]
+        return [_timeout_after_training(progress, limits), *_interpreter_timeouts(progress, limits)]
     if progress.has_own_limits:
         reports = _report_timeouts(progress, limits)
     elif progress.active is not None and not progress.is_starting:
@@ -277,7 +277,11 @@ def _latest(timeouts: list[RunningTimeout]) -> RunningTimeout:
 
 def _interpreter_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTimeout]:
     """Return the timeout for executing no Python, if the rank reports activity and that timeout applies now."""
-    if progress.active is None or progress.is_starting:
+    if progress.active is None:
+        return []
+    if progress.stopped and limits.soft_is_set:  # a stopped process does no work in any phase
+        return [_general_timeout(max(progress.last(with_ping=False), progress.runtime_ran), limits)]
+    if progress.is_starting or progress.has_trained:
         return []
     if progress.has_own_limits and not limits.soft_is_set:
         return []

@@ -51,6 +51,11 @@ def test_the_soft_timeout_limits_only_the_time_without_python(progress, limits, 
     assert interrupted_at(progress, limits, runs_python=True) == if_running
 
 
+@pytest.mark.parametrize("progress", [IN_SAVE, EXPORTING, replace(FIRST_STEP, sections=(RankSection("setup", 10),))])
+def test_a_stopped_process_has_the_soft_timeout_in_every_phase(progress):
+    assert interrupted_at(replace(progress, stopped=True), SOFT_IS_SET, runs_python=False) == 70
+
+
 def test_a_step_may_last_as_long_as_its_microbatches_advance():
     assert not check_hang(replace(TRAINING, auto=5000, active=4500), 5000, DEFAULT, with_ping=True).soft
 
