@@ -5,7 +5,6 @@ import sys
 
 import pytest
 
-from ..suites import in_release
 from .framework_scripts import DEADLINE_S
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
@@ -145,7 +144,8 @@ if "APPLIED" not in os.environ:
 """
 
 
-@pytest.mark.parametrize(("env", "is_repeated"), [({}, False), in_release({"APPLIED": "1"}, True)])
+@pytest.mark.release
+@pytest.mark.parametrize(("env", "is_repeated"), [({}, False), ({"APPLIED": "1"}, True)])
 def test_a_script_that_runs_in_rounds_may_exec_before_and_after_its_training(launch, tmp_path, env, is_repeated):
     (tmp_path / "train.py").write_text(REPLACES_ITSELF + LIGHTNING)
     (tmp_path / "start.py").write_text("import os, sys\nos.execl(sys.executable, sys.executable, 'train.py')")
