@@ -470,6 +470,10 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The ranks of `round` may overwrite the checkpoints from those times."""
     asks_rescuable: bool = False
     """The ranks of `round` must report which step they could save; see `AskRescuable`."""
+    first_world: tuple[int, int] | None = None
+    """The numbers of ranks and of nodes with which the job's first processes were started."""
+    training_fields: str = ""
+    """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -3,6 +3,7 @@
 import pytest
 
 from .harness import SCRIPT
+from .test_operating import ask
 
 HEAD = """
 import os
@@ -129,3 +130,37 @@ def test_a_process_group_before_the_function_does_not_prevent_restarts_in_place(
     job.set_flag("go")
     assert job.survivors(job.wait_round(0, "connected"), job.wait_round(1, "connected")) == 2
     assert job.finish() == 0
+
+
+def test_later_processes_see_the_first_sizes_and_only_a_reload_changes_the_settings(launch):
+    source = """
+        import itertools, time, perdure
+        limit = 300 if os.path.exists(os.path.join(os.path.dirname(__file__), "edited")) else 200
+        perdure.configure({"active_world_size": 1, "granularity": "rank", "num_in_job_restarts": limit})
+
+        @perdure.resilient
+        def train(round):
+            emit("inside", round, limit=round.settings.num_in_job_restarts)
+            for step in itertools.count(1):
+                if round.should_stop(step):
+                    return
+                time.sleep(0.01)
+
+        train()
+        """
+    job = launch(source, head=HEAD, nproc=2)
+    first = job.wait_round(0, "inside")[0]
+    (job.folder / "edited").touch()
+    job.kill(first)
+    job.wait_log("settings", "num_in_job_restarts = 300 instead of 200")
+    job.kill(job.wait_round(1, "inside")[0])
+    replacement = job.wait_round(2, "inside")[0]
+    sizes = [started(job, replacement)[name] for name in ("WORLD_SIZE", "ROLE_WORLD_SIZE", "LOCAL_WORLD_SIZE")]
+    assert sizes == ["2", "2", "2"]
+    assert replacement.more["limit"] == 200
+    job.wait_for(lambda: any(line.get("round") == 2 for line in job.log("recovered")), "round 2")
+    ask(job, "reload")
+    assert job.wait_round(3, "inside")[0].more["limit"] == 300
+    job.wait_log("running", "perdure reload")
+    ask(job, "stop")
+    job.wait_end()

@@ -28,7 +28,7 @@ from ...protocol.messages.agent_rank import (
     Unwinding,
 )
 from ...protocol.messages.codec import BadMessage, decode_from_rank
-from ...protocol.messages.controller_agent import Delivered
+from ...protocol.messages.controller_agent import Delivered, Stage
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
 from ...protocol.reports.stacks import DumpedStacks
@@ -51,8 +51,8 @@ class RankReceiver:
         self._machine = context.machine
         self._forks = forks
         self._times = SlowestTimes()
-        self._script_settings: ScriptSettings | None = None
-        """The settings from the script that were last sent to the controller."""
+        self._script_settings: tuple[ScriptSettings, RankProcess] | None = None
+        """The settings from the script that were last sent to the controller, and the process that they came from."""
 
     async def listen(self, process: RankProcess) -> None:
         """Receive a rank's messages until it closes its socket."""
@@ -110,7 +110,7 @@ class RankReceiver:
                 | ResumeEvidence()
                 | NcclTimeout()
             ):
-                self._deliver(message)
+                self._deliver(process, message)
             case Unwinding():
                 machine.note_unwinding(process.slot, process.generation, message.fault)
             case Signalled():
@@ -141,12 +141,29 @@ class RankReceiver:
             self._forks.on_step(process.slot, process.generation)
         return step
 
-    def _deliver(self, message: Delivered) -> None:
-        """Pass a rank's message on to the controller. All ranks send the same settings, so only changes are sent."""
-        if message != self._script_settings:
-            self._context.link.deliver(message)
+    def _deliver(self, process: RankProcess, message: Delivered) -> None:
         if isinstance(message, ScriptSettings):
-            self._script_settings = message
+            self._deliver_settings(process, message)
+        else:
+            self._context.link.deliver(message)
+
+    def _deliver_settings(self, process: RankProcess, message: ScriptSettings) -> None:
+        """Pass the script's settings on to the controller, with the function that they precede.
+
+        All ranks send the same settings, so only changes are sent. They are sent again once their process has ended,
+        because the controller accepts after a reload what it has ignored before.
+        """
+        local = self._machine.table.find(process.slot, process.generation)
+        if local is None:
+            return
+        if local.stage is not Stage.RUNNING and not local.is_unmodified:
+            message = msgspec.structs.replace(message, function=local.state.functions)
+        if self._script_settings is not None:
+            sent, sender = self._script_settings
+            if message == sent and not sender.finished:
+                return
+        self._script_settings = message, process
+        self._context.link.deliver(message)
 
     def report_section_times(self, process: RankProcess, *, returned: bool) -> None:
         """Report the section durations of a rank that has left its function, without a fault if `returned`."""

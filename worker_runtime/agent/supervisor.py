@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import msgspec
 import trio
 
+from ...protocol.control.script_requests import TRAINING_FIELDS
 from ...protocol.log_events.faults import KillEvent, LingersEvent, StandsEvent, UnkillableEvent
 from ...protocol.messages.agent_rank import (
     Enter,
@@ -251,6 +252,8 @@ class RankSupervisor:
                 self._context.log(line)
         log = self._logs[process.slot, process.generation]
         overrides = self.environment.of_rank(enter.local_rank, log.error_file)
+        if fields := self._machine.job.directive.training_fields:
+            overrides = {**overrides, TRAINING_FIELDS: fields}
         secret = store_secret(self._context.link.keys)
         return msgspec.structs.replace(enter, environ=missing, overrides=overrides, store_secret=secret)
 

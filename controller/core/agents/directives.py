@@ -153,6 +153,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         save_verdict=round.checkpoints.verdict,
         carried=job.saves.carried_saves,
         may_overwrite=round.restart.may_overwrite,
+        first_world=job.script.first_world,
     )
 
 
@@ -194,6 +195,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         logs_stacks=round.stall.shown,
         spans=job.script.spans,
         asks_rescuable=round.rescue.is_asked,
+        training_fields=job.script.training_fields,
     )
 
 

@@ -102,8 +102,10 @@ def warn_if_smaller(job: JobState, size_before: int) -> None:
         job.smallest = size, full
     if size != size_before:
         allowed = f"min_world_size={job.settings.min_world_size} ({job.sources.get('min_world_size', 'default')})"
-        text = f"training on {size} of {full} ranks, which {allowed} allows; the global batch shrinks with the world"
-        job.log(SmallerWorldEvent(f"{text} unless the script compensates", "warning", world_size=size, full_size=full))
+        text = f"training on {size} of {full} ranks, which {allowed} allows"
+        if not job.script.asked.get("world_size_divisor_of"):  # a script with that rule has a fixed global batch
+            text += "; a global batch that depends on the world size is now smaller"
+        job.log(SmallerWorldEvent(text, "warning", world_size=size, full_size=full))
 
 
 def summary(job: JobState) -> str:

@@ -232,6 +232,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         before=previous,
         moved=moved,
     )
+    job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     sizing.warn_if_smaller(job, previous.size)
     resizing.allow_if_elastic(job)
     job.stop = StopState()  # any planned restart has now happened

@@ -6,6 +6,8 @@ Rules:
    join or leave in between. The processes then have `forming_timeout` to reach the restart barrier.
 2. A script that opens the previewed store before any process has reached the restart barrier is an unmodified script.
    Its running processes become the first round.
+3. All later processes start with the preview's world size too, because a script may derive its configuration from it.
+   In a job without a preview, that is the first round's size.
 """
 
 from contextlib import suppress
@@ -69,6 +71,7 @@ def _announce(job: JobState) -> bool:
     assignments = place(slots, {}, size)
     generations = {rank: record.state.generation for rank, record in assignments.items()}
     job.preview = RoundState(NO_ROUND, assignments, generations, Times(job.now), master_port=assignments[0].agent.port)
+    job.script.first_world = job.preview.size, len(job.preview.groups)
     job.expected = min(job.expected, job.roster.agents_not_lost())  # do not wait for the others a second time
     job.timers.pop(Timer.PREVIEW, None)
     job.arm(Timer.FORMING, settings.forming_timeout)

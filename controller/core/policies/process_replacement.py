@@ -81,6 +81,8 @@ def replace_processes(job: JobState) -> bool:
     if not is_reload and not (is_restart and recovery.needs_new_processes(job.round.index, job.settings)):
         return False
     job.stop.renews = False
+    if is_reload:  # the operator may have edited the script's settings
+        job.script.open_function = 0
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
         has_trained = record.served == record.state.generation

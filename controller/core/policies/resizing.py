@@ -14,26 +14,29 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.job import PlannedEvent
 from ..state.job_state import JobState
 from .placement import CannotPlace
+from .round_summary import framework_resumes
 
 SETTING = "inexact_data"
 
 
 def allow_if_elastic(job: JobState) -> None:
-    """Send the ranks `inexact_data=resize` if the round that has just been planned resizes an elastic job."""
+    """Send the ranks `inexact_data=resize` if the round that has just been planned may resize an elastic job."""
     plan = job.round.resumes_from
     is_elastic = "min_world_size" in job.sources and job.settings.min_world_size < job.full_size
-    if is_elastic and SETTING not in job.sources and plan is not None and plan.resume.world_size != job.round.size:
+    is_known_to_resize = plan is not None and plan.resume.world_size != job.round.size
+    # The controller does not know the size of a checkpoint that the framework loads by itself.
+    may_resize = is_known_to_resize or framework_resumes(job) or bool(job.script.training_fields)
+    if is_elastic and SETTING not in job.sources and may_resize:
         job.script.changed = job.script.changed | {SETTING: "resize"}
 
 
 def return_to_saved_size(job: JobState, cause: Fault) -> bool:
     """Require the checkpoint's world size if `cause` refuses this round's. Return whether the job continues."""
-    plan = job.round.resumes_from
     size = job.round.size
-    if cause.error != WORLD_SIZE_MISMATCH or plan is None or job.script.required_size:
+    if cause.error != WORLD_SIZE_MISMATCH or job.script.required_size:
         return False
-    saved = plan.resume.world_size
-    is_launched_size = size == job.full_size and plan.resume.save.epoch != job.epoch
+    saved, is_of_this_attempt = _saved_size(job)
+    is_launched_size = size == job.full_size and not is_of_this_attempt
     if is_launched_size or saved == size or not job.settings.min_world_size <= saved <= job.full_size:
         return False
     job.script.required_size = saved
@@ -42,6 +45,22 @@ def return_to_saved_size(job: JobState, cause: Fault) -> bool:
     text = f"the job continues only on {counted(saved, 'rank')}, because the trainer has refused {size}"
     job.log(PlannedEvent(f"{text}: {cause.message}", level="warning"))
     return True
+
+
+def _saved_size(job: JobState) -> tuple[int, bool]:
+    """Return the world size of the checkpoint that the round has loaded, and whether this attempt has saved it.
+
+    The size of a checkpoint that the framework has saved in an earlier job is unknown, so the job tries its full size.
+    """
+    plan = job.round.resumes_from
+    script = job.script
+    if script.framework_size and script.framework_function == job.completed:
+        is_newest = plan is None or plan.resume.step < script.framework_step
+        if is_newest:
+            return script.framework_size, True
+    if plan is None:
+        return job.full_size, False
+    return plan.resume.world_size, plan.resume.save.epoch == job.epoch
 
 
 def forget_earlier_function(job: JobState) -> None:

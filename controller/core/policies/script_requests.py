@@ -5,9 +5,11 @@ Rules for settings:
    reports a different value in the script. A script's value that conflicts with the launcher's is dropped likewise.
 2. Every other value takes effect, or ends the job with an error that names the launcher's option. Timeouts that are
    not set rise with it, as they do at the launch.
-3. A rank sends its settings before it first reports that it is ready, so they precede the first round. The latest
+3. A rank sends its settings before it first reports that it is ready, so they precede the first round. Later
    settings replace earlier ones, because a reloaded script or a second training function may have others.
-4. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
+4. Once a function has had a round, the settings with which a replacement, a hot spare or a late joiner reaches it
+   change nothing, until an operator reloads the script.
+5. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
 """
 
 from collections.abc import Iterator, Mapping
@@ -18,6 +20,7 @@ import msgspec
 from ....protocol.checkpoints import Tier
 from ....protocol.config.knobs import Value, show
 from ....protocol.config.rules import Violation, cite, derived_timeouts, order_violations, world_violations
+from ....protocol.control.script_requests import TRAINING_FIELDS
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import PlannedEvent, SettingsEvent
 from ....protocol.settings import KNOBS, LOCAL, SAVE, Settings
@@ -29,6 +32,9 @@ from . import chaos, optional_save
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
+
+REMEMBERED_SETTINGS = 16
+"""How many different settings the job recognizes. A script may call `perdure.configure` several times."""
 
 READ_AT_LAUNCH = frozenset(
     {
@@ -49,10 +55,45 @@ READ_AT_LAUNCH = frozenset(
 
 def on_settings(job: JobState, event: ScriptConfigured) -> None:
     """Merge the script's settings into the job's, or end the job if one cannot take effect."""
-    if event.values == job.script.asked or job.phase in ENDING:
+    script = job.script
+    if job.phase in ENDING:
         return
-    job.script.asked = event.values
-    _apply(job, event)
+    values = dict(event.values)
+    fields = str(values.pop(TRAINING_FIELDS, ""))
+    if event.function is not None:
+        is_new = values not in script.seen
+        if is_new:
+            script.seen = [*script.seen, values][-REMEMBERED_SETTINGS:]
+        if event.function < script.open_function:
+            if is_new and event.function == job.completed:
+                _warn_of_unused(job, values)
+            return
+        script.open_function = event.function
+    if fields != script.training_fields:
+        script.training_fields = fields
+        job.touch_all()
+    if values != script.asked:
+        script.asked = values
+        _apply(job, msgspec.structs.replace(event, values=values))
+
+
+def _warn_of_unused(job: JobState, values: Mapping[str, Value]) -> None:
+    """Log the settings of a new process that differ from those which the script has given the job."""
+    asked = job.script.asked
+    differences = [
+        f"{name} = {_shown(values, name)} instead of {_shown(asked, name)}"
+        for name in KNOBS
+        if values.get(name) != asked.get(name)
+    ]
+    if differences:
+        text = f"the script of a new process has {', '.join(differences)}: the job keeps its settings"
+        job.log(SettingsEvent(f"{text}; {job.recommended('reload')} applies an edited script", level="warning"))
+
+
+def _shown(values: Mapping[str, Value], name: str) -> str:
+    if name not in values:
+        return "the default"
+    return show(values[name])
 
 
 def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:

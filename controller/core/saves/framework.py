@@ -44,6 +44,8 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
         outcomes.note_stored(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)
         lead_time.note_stored(job, event.seconds)
+        if event.round == job.round.index:
+            script.framework_size = job.round.size
     if (script.framework_function, script.framework_step) == (function, event.step):
         return
     script.framework_function, script.framework_step = function, event.step

@@ -49,6 +49,11 @@ class ScriptState:
     spans: tuple[TrainingSpan, ...] = ()
     """When an unmodified script trained in each of its rounds; see `policies/overwrite_guard.py`."""
 
+    def begin_round(self, function: int, world: tuple[int, int]) -> None:
+        """Fix what all later processes share with those of a round of `function`. world: see `first_world`"""
+        self.open_function = max(self.open_function, function + 1)
+        self.first_world = self.first_world or world
+
     def size_rules(self, settings: Settings) -> tuple[int, int | None]:
         """Return the number that must divide the world size, and the number that the world size must divide.
 

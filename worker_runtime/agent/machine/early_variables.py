@@ -1,9 +1,11 @@
 """The torchrun variables with which a process is started before it has a rank in a round. Pure.
 
 - The first processes get the controller's preview of the first round (`controller/core/policies/preview.py`).
-- A replacement gets the rank that its slot had in the latest round.
-- A hot spare gets the world size, a RANK beyond it, and a MASTER_PORT on which no store is served. So it cannot be
-  mistaken for an active rank, and cannot join their rendezvous.
+- Every later process gets the same sizes, whatever the world has become, because a script may derive its
+  configuration from them.
+- A replacement gets the rank that its slot had in the latest round, if that is a rank of the first world.
+- Any other process is a hot spare. It gets a RANK beyond the world, and a MASTER_PORT on which no store is served. So
+  it cannot be mistaken for an active rank, and cannot join their rendezvous.
 """
 
 from dataclasses import dataclass
@@ -33,6 +35,8 @@ class EarlyVariables:
         """Set by the service. If None, processes are started immediately and without these variables."""
         self._directive: Directive | None = None
         """The latest desired state that had rank assignments for this agent, or would have had them."""
+        self._first_local_size = 0
+        """The number of ranks on this node when the agent first learned of a world; 0 if the agent had none."""
         self._started_as: dict[Slot, tuple[int, int]] = {}
         """The rank and the world size with which the latest process of each slot was started."""
 
@@ -47,27 +51,39 @@ class EarlyVariables:
         return self.ports is not None and self._directive is None
 
     def follow(self, directive: Directive) -> None:
-        if directive.world_size and (self._directive is None or directive.phase in (Phase.HOLD, Phase.RUN)):
+        if not directive.world_size:
+            return
+        if self._directive is None:
+            self._first_local_size = directive.local_world_size
+        if self._directive is None or directive.phase in (Phase.HOLD, Phase.RUN):
             self._directive = directive
 
     def for_process(self, local: LocalSlot, terms: JobTerms, slots: int) -> dict[str, str]:
         """Return the torchrun variables for the process that is starting in `local`. slots: how many the agent has"""
-        directive = self._directive
-        if directive is None or self.ports is None:
+        latest = self._directive
+        if latest is None or self.ports is None:
             return {}
-        assignment = next((assignment for assignment in directive.assignments if assignment.slot == local.slot), None)
-        more = {FIRST_PORT: str(directive.master_port)} if self._has_first_store(local) else {}
-        if assignment is None:
-            assignment = SlotAssignment(local.slot, local.generation, directive.world_size + local.state.index)
-            more = {SPARE: "1"}
+        size, nodes = latest.first_world or (latest.world_size, latest.group_world_size)
+        directive = msgspec.structs.replace(
+            latest,
+            round=latest.round + 1,
+            world_size=size,
+            group_world_size=nodes,
+            local_world_size=self._first_local_size or slots,
+        )
+        more: dict[str, str] = {}
+        if self._has_first_store(local):
+            more[FIRST_PORT] = str(latest.master_port)
+        assignment = next((assignment for assignment in latest.assignments if assignment.slot == local.slot), None)
+        if assignment is None or assignment.rank >= size:
+            unused_rank = max(size, latest.world_size) + local.state.index
+            assignment = SlotAssignment(local.slot, local.generation, unused_rank)
+            more[SPARE] = "1"
             directive = msgspec.structs.replace(directive, master_addr="127.0.0.1", master_port=self.ports.unserved)
-        if not directive.assignments:
-            directive = msgspec.structs.replace(
-                directive, local_world_size=slots, group_rank=directive.group_world_size
-            )
-        self._started_as[local.slot] = assignment.rank, directive.world_size
-        next_round = msgspec.structs.replace(directive, round=directive.round + 1)
-        return torchrun_variables(enter_message(local, assignment, next_round, terms)) | more
+        if not latest.assignments:
+            directive = msgspec.structs.replace(directive, group_rank=max(nodes, latest.group_world_size))
+        self._started_as[local.slot] = assignment.rank, size
+        return torchrun_variables(enter_message(local, assignment, directive, terms)) | more
 
     def _has_first_store(self, local: LocalSlot) -> bool:
         directive = self._directive

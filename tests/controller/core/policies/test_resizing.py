@@ -4,10 +4,13 @@ import msgspec
 import pytest
 
 from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.control.script_requests import FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import WORLD_SIZE_MISMATCH
 from perdure.protocol.messages.controller_agent import SlotState, Stage
+from perdure.protocol.settings import Settings
 
+from ..harness import CoreHarness
 from ..harness_with_saves import BOTH, SavingHarness
 
 
@@ -59,3 +62,30 @@ def test_only_an_elastic_job_without_the_setting_allows_inexact_data():
     assert shrunk(min_world_size=2).order("n0").from_script == {"inexact_data": "resize"}
     assert not shrunk().order("n0").from_script
     assert not shrunk(min_world_size=2, inexact_data="refuse").order("n0").from_script
+
+
+def shrunk_with_own_checkpoints(*, has_saved, **settings):
+    """Return a job of three ranks that has lost one, and whose framework writes the checkpoints."""
+    core = CoreHarness((1, 1, 1), Settings(num_job_retries_on_failure=0, **settings)).form()
+    core.state.sources = dict.fromkeys(settings, "command line")
+    seconds = None
+    if has_saved:
+        seconds = 1.0
+    core.do(FrameworkCheckpoint(100, round=0, seconds=seconds))
+    core.silent("n2")
+    core.settle()
+    assert len(core.seats) == 2
+    return core
+
+
+@pytest.mark.parametrize("has_saved", [True, False])
+def test_a_frameworks_own_checkpoint_keeps_its_size_too(has_saved):
+    core = shrunk_with_own_checkpoints(has_saved=has_saved)
+    refuse(core)
+    assert core.ending[0] == ExitCode.WORLD_TOO_SMALL
+    assert "has 2 of 3 ranks" in core.ending[1]
+
+
+def test_an_elastic_job_allows_inexact_data_for_a_frameworks_own_checkpoint():
+    core = shrunk_with_own_checkpoints(has_saved=True, min_world_size=2)
+    assert core.order("n0").from_script == {"inexact_data": "resize"}
