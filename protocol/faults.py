@@ -16,7 +16,15 @@ WORLD_SIZE_MISMATCH = "WorldSizeMismatch"
 """The exception of a loader that could continue only in a world of the checkpoint's size."""
 
 NO_RESTORE = frozenset(
-    {"StateMismatch", "Untrusted", "RepeatedSample", "DataMismatch", "UnsavableState", WORLD_SIZE_MISMATCH}
+    {
+        "StateMismatch",
+        "Untrusted",
+        "RepeatedSample",
+        "DataMismatch",
+        "UnsavableState",
+        "ConfigurationMismatch",
+        WORLD_SIZE_MISMATCH,
+    }
 )
 """Exceptions that mean that the trainer and the checkpoint are incompatible. Neither a restart nor an older checkpoint
 would help."""

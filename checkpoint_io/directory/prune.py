@@ -6,6 +6,7 @@ directory holds the checkpoint that was named.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from ...protocol.checkpoints import SaveId, Tier
@@ -13,7 +14,7 @@ from ...protocol.host.files import delete_tree
 from ..format.names import local_name
 from ..storage.commits.rename.delete import finish_deletions
 from ..storage.commits.stores import checkpoint_store
-from ..storage.commits.tracker import point_tracker, read_tracker
+from ..storage.commits.tracker import point_tracker, read_tracker, untrack_only_checkpoint
 from ..storage.interface import Guard, unguarded
 from ..storage.location import Location
 
@@ -30,9 +31,13 @@ def prune(
     if tier is Tier.LOCAL:
         return _prune_local(Path(str(root), node), save)
     store = checkpoint_store(root)
+    is_untracked = False
+    with suppress(OSError):  # the update after the deletion reports what is wrong
+        is_untracked = untrack_only_checkpoint(root, save, guard)
     deletion = store.delete(save, guard)
     try:
-        if deletion.may_be_tracked and read_tracker(root) == save.step:
+        # Another checkpoint may have been committed while the tracker files were removed.
+        if is_untracked or (deletion.may_be_tracked and read_tracker(root) == save.step):
             point_tracker(store, guard=guard)
     except OSError as error:
         warn(f"the tracker in {root} may still name step {save.step}, which is deleted: {error}")

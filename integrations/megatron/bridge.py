@@ -22,14 +22,18 @@ from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .autograd_graphs import RoundGraphs
 from .bridge_checkpoints import BridgeCheckpoints
+from .checkpoint_origin import current_split, is_evaluation
 from .commands import SAVE_NOW, LoopCommands
+from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
 from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
+from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
 
 TRAINING = "megatron.bridge.training"
+LOADERS = "megatron.bridge.data.loaders"
 ADVICE = "Use a version that perdure is tested with (0.3.1 or 0.8.0), or run without perdure.megatron"
 BRIDGE = Internals(
     "perdure.megatron",
@@ -38,6 +42,7 @@ BRIDGE = Internals(
         f"{TRAINING}.pretrain": ("_pretrain(state, callback_manager)", "runtime_config_update"),
         f"{TRAINING}.train": ("checkpoint_and_decide_exit", SAVE_NOW),
         f"{TRAINING}.utils.sig_utils": SIGNAL_HANDLER,
+        LOADERS: (BUILD_LOADERS,),
     },
     ADVICE,
 )
@@ -116,7 +121,9 @@ def _run_resiliently(
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
     checkpoints = BridgeCheckpoints(config, given.get("callback_manager"))
-    configure(script_settings(blocks) | sizes | checkpoints.settings())
+    fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
+    configure(script_settings(blocks) | sizes | checkpoints.settings() | fields.settings())
+    first_size = first_world_size()
     snapshot = ConfigSnapshot(config)
 
     def forget_round() -> None:
@@ -130,6 +137,7 @@ def _run_resiliently(
     @resilient(finalize=[forget_round, RoundGraphs().release])
     def pretrain(round: Round) -> None:
         nonlocal latest
+        fields.check(round)
         commands = LoopCommands(round, config.checkpoint)
         adopt_job_settings(blocks, round)
         _warn_of_overruled_variables(config, round)
@@ -140,6 +148,8 @@ def _run_resiliently(
             _follow_loop(patches, progress, commands, latest, callbacks)
             _serve_features(patches, config, latest)
             _leave_faults_to_perdure(patches)
+            if not is_evaluation(config):
+                check_data_order(patches, import_module(LOADERS), round, first_size, functools.partial(_loaded, latest))
             latest.cfg = config
             latest.start_time = state.start_time
             with checkpoints.in_round(round, latest, callbacks):
@@ -150,6 +160,12 @@ def _run_resiliently(
         pretrain()
     finally:
         kill_workers(getattr(latest, "async_calls_queue", None))
+
+
+def _loaded(state: Any) -> Loaded:
+    config = state.cfg
+    split = current_split(config.model, config.train)
+    return Loaded(state.train_state.step, config.train.train_iters, config.checkpoint.load, split)
 
 
 def _callbacks_before(scripts: Any) -> Any:

@@ -64,6 +64,7 @@ class BridgeLoad:
         round = self._round
         checkpoint = self._state.cfg.checkpoint
         self._users = {name: getattr(checkpoint, name) for name in STEERED}
+        self._origin.last_step = self._state.cfg.train.train_iters  # Bridge has derived it from train_samples
         search = ResumeSearch(round, self._state.cfg, self._origin)
         found = search.run()
         if found is not None and self._accepts(found):
@@ -104,7 +105,7 @@ class BridgeLoad:
 
     def _prepare_first_load(self, search: ResumeSearch) -> None:
         round = self._round
-        if from_rank_zero(search.tracks_rejected):
+        if search.tracks_rejected():
             self._state.cfg.checkpoint.load = None
         if round.resume is not None and round.rank == 0:
             round.log(f"Bridge starts as checkpoint.load and its options say, not from step {round.resume.step}")
@@ -189,6 +190,7 @@ class BridgeLoad:
         checkpoint = self._state.cfg.checkpoint
         self._check_step()
         checkpoint.__dict__.update(self._users)
+        self._origin.last_step = self._state.cfg.train.train_iters  # Bridge has derived it from num_epochs
         if self.chosen is None:
             self._check_first_load()
 

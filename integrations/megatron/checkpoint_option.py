@@ -6,16 +6,16 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, ClassVar
 
-from ...protocol.control.script_requests import OPTIONAL_SAVE, SCRIPT_SAVE
+from ...protocol.control.script_requests import OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
 from ...protocol.patching.patches import PERMANENT
+from .checkpoint_versions import CHECKPOINTING as CHECKPOINTING
+from .checkpoint_versions import unknown_interface, unknown_option
 
 MANAGER = "perdure.megatron.CheckpointManager"
-CHECKPOINTING = "megatron.bridge.training.checkpointing"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"
 """The value of `custom_manager_class` that opts out of perdure's writer."""
 AS_DEFAULT = {OPTIONAL_SAVE: True}
 """The addition to `perdure.configure` that lets the job run without `save`."""
-TESTED_VERSION = "0.8"
 _ALLOWLIST = "megatron.bridge.utils.instantiate_utils"
 
 _OFF = (None, False)
@@ -112,6 +112,16 @@ def is_scripts_save() -> bool:
     return SCRIPT_SAVE in os.environ
 
 
+def as_training_fields(text: str) -> dict[str, str]:
+    """Return the addition to `perdure.configure` that offers `text` as the job's training fields."""
+    return {TRAINING_FIELDS: text}
+
+
+def jobs_training_fields() -> str:
+    """Return the job's training fields; empty if the round has begun before the script's settings have arrived."""
+    return os.environ.get(TRAINING_FIELDS, "")
+
+
 def has_foreign_manager(checkpoint: Any) -> bool:
     return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
 
@@ -119,9 +129,8 @@ def has_foreign_manager(checkpoint: Any) -> bool:
 def objection_to_default(config: Any, callbacks: Any) -> str:
     """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized."""
     checkpoint = config.checkpoint
-    version = import_module("megatron.bridge.package_info").__version__
-    if not version.startswith(f"{TESTED_VERSION}."):
-        return f"perdure's writer is tested with Bridge {TESTED_VERSION}, and this is {version}"
+    if why := unknown_interface():
+        return why
     if checkpoint.save_interval == 0:
         return "checkpoint.save_interval is 0"
     if why := uncovered_field(config, _derived_fields(config)):
@@ -130,6 +139,8 @@ def objection_to_default(config: Any, callbacks: Any) -> str:
     for name in TUNING:
         if (value := getattr(checkpoint, name, None)) != getattr(checkpoint.__class__, name, value):
             return f"perdure's writer would ignore checkpoint.{name} = {value}; {consent}"
+    if why := unknown_option(checkpoint):
+        return f"{why}; {consent}"
     if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):  # it may save state of its own
         return f"perdure's writer saves at a fault without the script's on_checkpoint_save; {consent}"
     return ""

@@ -6,6 +6,7 @@ Each checkpoint stores its `Origin`, and `checkpoint_rules.py` compares that wit
 import hashlib
 import os
 import time
+from math import prod
 from pathlib import Path, PurePath
 from typing import Any, cast
 
@@ -14,17 +15,26 @@ import msgspec
 from ... import Round
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.random_state import launched_world_size
 from ..common.files import is_url
 
 ORIGIN = "perdure_origin"
-"""The entry of perdure's checkpoints that holds the `Origin` as JSON."""
+"""The entry of perdure's checkpoints that holds the `Origin` as JSON. Only rank 0 is sure to have saved it."""
 ORIGIN_FILE = "perdure_origin.json"
 FULL_LOAD = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}
 """The values with which Bridge loads all of its newest checkpoint."""
 
 
-class Origin(msgspec.Struct, frozen=True):
-    """How a checkpoint came about.
+class BatchSplit(msgspec.Struct, frozen=True):
+    """How a world divides its global batches: among data-parallel replicas, and into microbatches."""
+
+    world_size: int
+    replicas: int
+    micro_batch_size: int
+
+
+class Origin(msgspec.Struct):
+    """How a checkpoint came about. A round's load and saves share one `Origin`.
 
     options: the result of `first_load_options`.
     created: the Unix time of the save, or 0 if it is unknown.
@@ -32,7 +42,9 @@ class Origin(msgspec.Struct, frozen=True):
     layout: the model-parallel layout if perdure's writer saved the sharded state dict, and otherwise empty.
     checkpoint_version: Megatron's version of that state dict.
     attempt: identifies the job's attempt and the call of `pretrain()` in it.
-    recipe, last_step: the result of `recipe_digest`, and `train_iters`.
+    recipe: the result of `recipe_digest`.
+    last_step: `train_iters`. The round's load sets it again, because Megatron may derive it from samples or epochs.
+    split: None if an earlier release of perdure has saved the checkpoint.
     element: the Slurm array's ID, the element's index and the job's name; empty outside of a job array.
     """
 
@@ -45,6 +57,7 @@ class Origin(msgspec.Struct, frozen=True):
     recipe: str = ""
     last_step: int | None = None
     element: tuple[str, ...] = ()
+    split: BatchSplit | None = None
     format: int = 1
 
     def saved_now(self, **fields: Any) -> "Origin":
@@ -88,7 +101,7 @@ def decode_origin(text: str | bytes) -> Origin:
 
 
 def read_resumed_origin(round: Round) -> Origin | None:
-    """Return the origin of `round.resume`, the controller's choice among perdure's checkpoints, if it has one."""
+    """On rank 0, return the origin of `round.resume`, the controller's choice, if it has one."""
     entries = {ORIGIN: ""}
     read_resumed(cast(Any, round.checkpointer), entries, partial=True)
     if not entries[ORIGIN]:
@@ -141,7 +154,19 @@ def origin_of(config: Any, stage: int, attempt: str, rollback_id: object) -> Ori
         recipe=recipe_digest(config),
         last_step=config.train.train_iters,
         element=current_element(),
+        split=current_split(model, config.train),
     )
+
+
+def current_split(model: Any, train: Any) -> BatchSplit:
+    return split_of(model, train, launched_world_size())
+
+
+def split_of(model: Any, train: Any, world_size: int) -> BatchSplit:
+    """Return the split of a world. model, train: objects with the fields of Bridge's blocks of these names"""
+    sizes = (getattr(model, f"{kind}_parallel_size", None) for kind in ("tensor_model", "pipeline_model", "context"))
+    replicas = max(world_size // prod(size or 1 for size in sizes), 1)
+    return BatchSplit(world_size, replicas, getattr(train, "micro_batch_size", None) or 1)
 
 
 def current_element() -> tuple[str, ...]:

@@ -88,7 +88,7 @@ def _is_siblings(saved: Origin, step: int, current: Origin) -> bool:
     array, index, job = saved.element
     own_array, own_index, own_job = current.element
     is_other_element = array == own_array and index != own_index and job != own_job
-    is_continued = not current.options and step != current.last_step
+    is_continued = not current.options and step != (current.last_step or saved.last_step)
     return is_other_element and not is_continued
 
 

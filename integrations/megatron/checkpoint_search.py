@@ -5,6 +5,7 @@ directory that Bridge writes to. They do not depend on which writer the round us
 """
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from functools import partial
 from importlib import import_module
 from itertools import groupby
@@ -14,12 +15,13 @@ from typing import Any, cast
 
 from ... import Round
 from ...checkpoint_io.directory.catalog import inspect_committed
-from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from ...checkpoint_io.format.names import TRACKER, committed_name
 from ..common.checkpoint_choice import find_checkpoint
 from ..common.files import is_url
 from .checkpoint_directory import RUN_CONFIG, is_perdures, read_origin, save_roots, steps_in, tracked_step
 from .checkpoint_formats import BridgeFormat
-from .checkpoint_option import CHECKPOINTING, MANAGER
+from .checkpoint_option import CHECKPOINTING
 from .checkpoint_origin import (
     Origin,
     ResumeCandidate,
@@ -31,6 +33,14 @@ from .checkpoint_origin import (
 from .checkpoint_ranks import from_rank_zero, refuse_resume
 from .checkpoint_rules import as_candidate, is_own
 from .checkpoint_state import layout_of
+
+
+class _Tracked(Enum):
+    """What has become of the checkpoint that the tracker files name, in a round that does a first load."""
+
+    LEFT_TO_BRIDGE = auto()
+    REJECTED = auto()
+    GONE = auto()
 
 
 class ResumeSearch:
@@ -82,7 +92,7 @@ class ResumeSearch:
             return None
         if resume.durable and from_rank_zero(partial(self._is_overtaken, resume.step)):
             return None
-        origin = read_resumed_origin(round)
+        origin = from_rank_zero(partial(read_resumed_origin, round))
         if origin is not None and origin.layout:
             fits = origin.layout == layout_of(self._config)
         else:
@@ -104,36 +114,37 @@ class ResumeSearch:
         return tracked.exists() and not is_perdures(tracked)
 
     def tracks_rejected(self) -> bool:
-        """On rank 0, whether the tracker files name a checkpoint of this job that the controller has ruled out.
+        """Whether the tracker files name a checkpoint of this job that the controller has ruled out.
 
         That happens if the only one is a rescue that turns out to be bad. Bridge's first load must not find it.
+        Raises CannotResume if they name a checkpoint that is gone.
         """
+        tracked, step = from_rank_zero(self._examine_tracked)
+        if tracked is _Tracked.GONE:
+            load = self._config.checkpoint.load
+            fix = f"restore it, or delete {TRAIN_STATE_TRACKER} and {TRACKER} there to start over"
+            raise refuse_resume(f"the newest checkpoint in {load} is of step {step}, and is missing: {fix}")
+        return tracked is _Tracked.REJECTED
+
+    def _examine_tracked(self) -> tuple[_Tracked, int]:
+        """On rank 0, return what has become of the checkpoint that the tracker files name, and its step."""
         round = self._round
         load = self._config.checkpoint.load
         if round.resume is not None or self._durable or not is_same_directory(load, round.settings.save):
-            return False
+            return _Tracked.LEFT_TO_BRIDGE, -1
         step = tracked_step(Path(load))
         if step <= 0:
-            return False
+            return _Tracked.LEFT_TO_BRIDGE, step
         found = inspect_committed(Path(load, committed_name(step)))
+        # perdure removes the tracker files before it deletes the only checkpoint, which it may be doing now.
+        if tracked_step(Path(load)) <= 0:
+            return _Tracked.REJECTED, step
         if found is None:
-            return self._may_have_been_first(step)
+            return _Tracked.GONE, step
         context = cast(Any, round.checkpointer).context
-        return found.save is not None and found.save.epoch == context.epoch and found.function == context.function
-
-    def _may_have_been_first(self, step: int) -> bool:
-        """Whether the tracked checkpoint, which is gone, may have been the only one that perdure's writer has saved.
-
-        The controller deletes a checkpoint that may hold corrupted state. If none is left, the tracker files keep its
-        step, and nothing records who has deleted it. There is no checkpoint to load in either case, so the answer only
-        decides whether the training starts again or Bridge's load fails.
-        """
-        checkpoint = self._config.checkpoint
-        manager = getattr(checkpoint, "custom_manager_class", None)
-        if manager is not None:
-            return manager == MANAGER
-        # A later rescue would have had a periodic checkpoint to fall back to.
-        return not checkpoint.save_interval or step <= checkpoint.save_interval
+        if found.save is not None and found.save.epoch == context.epoch and found.function == context.function:
+            return _Tracked.REJECTED, step
+        return _Tracked.LEFT_TO_BRIDGE, step
 
     # ---- object stores --------------------------------------------------------------------------------------------
 

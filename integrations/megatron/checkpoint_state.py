@@ -25,6 +25,7 @@ from .checkpoint_directory import RUN_CONFIG
 from .checkpoint_option import CHECKPOINTING
 from .checkpoint_origin import ORIGIN, ORIGIN_FILE, Origin
 from .checkpoint_ranks import first_of_any_rank, gathered
+from .checkpoint_versions import is_tested_version, unknown_state
 from .checkpoint_weights import OwnWeights
 
 STATE_SEAMS = (
@@ -85,7 +86,11 @@ class BridgeState:
             ),
         }
         found = first_of_any_rank(next((what for what, is_used in uncovered.items() if is_used), ""))
-        return found and f"perdure's writer is not tested with {found}"
+        if found:
+            return f"perdure's writer is not tested with {found}"
+        if is_tested_version():
+            return ""
+        return first_of_any_rank(unknown_state(self._context, self._files))
 
     def has_optimizer_state(self) -> bool:
         """Whether an update has run. Megatron may skip the first ones."""
@@ -116,8 +121,9 @@ class BridgeState:
         )
         state["model"] = self._weights.cut(state["model"])
         state[COUNTERS] = own["counters"].state_dict()
-        state[ORIGIN] = self._origin.stamped(layout=layout_of(config), checkpoint_version=state["checkpoint_version"])
         if self._rank == 0:
+            version = state["checkpoint_version"]
+            state[ORIGIN] = self._origin.stamped(layout=layout_of(config), checkpoint_version=version)
             torch.save(state[COUNTERS], counters := io.BytesIO())
             files = {TRAIN_STATE: counters.getvalue(), ORIGIN_FILE: state[ORIGIN].encode()}
             state[EXTRA_FILES] = OneValue(self._files | pack_files(files))

@@ -22,6 +22,7 @@ from .checkpoint_origin import (
     Origin,
     ResumeCandidate,
     current_element,
+    current_split,
     first_load_options,
     omitted_state,
     read_resumed_origin,
@@ -44,7 +45,7 @@ RECIPE = (
 OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
 
 
-def _origin_of(round: Round, checkpoint: MegatronOptions) -> Origin:
+def _origin_of(round: Round, checkpoint: MegatronOptions, train: MegatronOptions) -> Origin:
     """Return the origin of a round's checkpoints."""
     options = first_load_options(checkpoint, stage=0, rollback_id=round.settings.rollback_id)
     for name, full in MORE_FULL_LOAD.items():
@@ -56,18 +57,25 @@ def _origin_of(round: Round, checkpoint: MegatronOptions) -> Origin:
         lacks=omitted_state(checkpoint),
         attempt=f"{round.attempt_id:x}",
         recipe=hashlib.sha256(recipe.encode()).hexdigest()[:16],
-        last_step=checkpoint.train_iters,
+        last_step=train.train_iters,
         element=current_element(),
+        split=current_split(train, train),
     )
 
 
 class MegatronResume:
-    """The load and the saves of one round, in a job with `--save`."""
+    """The load and the saves of one round, in a job with `--save`.
 
-    def __init__(self, round: Round, checkpoint: MegatronOptions) -> None:
+    Attributes:
+        chosen: The checkpoint that the round resumes from; None for a first load.
+    """
+
+    def __init__(self, round: Round, checkpoint: MegatronOptions, train: MegatronOptions) -> None:
         self._round = round
         self._checkpoint = checkpoint
-        self._origin = _origin_of(round, checkpoint)
+        self._train = train
+        self.chosen: ResumeCandidate | None = None
+        self._origin = _origin_of(round, checkpoint, train)
         self._format = MegatronLMFormat(checkpoint, self._origin)
         self._labels: dict[str, Any] = {}
         """The entries that perdure adds to a local checkpoint."""
@@ -129,7 +137,7 @@ class MegatronResume:
 
     def _set_up(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         checkpoint = self._checkpoint
-        chosen = self._choose()
+        chosen = self.chosen = self._choose()
         with Patches() as steering:
             for name, value in self._options_for(chosen).items():
                 if hasattr(checkpoint, name):
@@ -141,6 +149,7 @@ class MegatronResume:
                 if chosen is None or getattr(checkpoint, "ckpt_convert_format", None):
                     raise
                 raise CannotResume(f"Megatron-LM could not load step {chosen.step}; its output says why") from error
+        self._origin.last_step = self._train.train_iters  # Megatron-LM has derived it from --train-samples
         step = (global_variable("_GLOBAL_TRAIN_STATE") or checkpoint).iteration
         if chosen is not None and step != chosen.step:
             raise CannotResume(

@@ -16,15 +16,18 @@ from typing import Any
 
 from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals
-from ...protocol.patching.patches import PERMANENT, Patches, argument, fields_of, ignored
+from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
 from .autograd_graphs import RoundGraphs
+from .checkpoint_origin import BatchSplit, current_split, split_of
 from .commands import SAVE_NOW, LoopCommands, declare_limits
+from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from .lm_options import TRAINING, MegatronOptions, global_variable
 from .lm_resume import MegatronResume
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
 from .settings import Blocks, adopt_job_settings, is_enabled, script_settings
+from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
 
 HOOKS = (*STEP_HOOKS, *EVAL_HOOKS, *SAVE_HOOKS)
@@ -38,8 +41,13 @@ MEGATRON_LM = Internals(
             "save_checkpoint(iteration, optimizer, non_persistent_ckpt)",
             SAVE_NOW,
             "setup_model_and_optimizer",
+            BUILD_LOADERS,
         ),
-        f"{TRAINING}.checkpointing": ("get_checkpoint_tracker_filename", "schedule_async_save"),
+        f"{TRAINING}.checkpointing": (
+            "get_checkpoint_tracker_filename",
+            "schedule_async_save",
+            "check_checkpoint_args(checkpoint_args)",
+        ),
         f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER"),
         f"{TRAINING}.async_utils": ("_async_calls_queue",),
         f"{TRAINING}.ft_integration": HOOKS,
@@ -84,25 +92,30 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     config = next((each for each in (*args[:1], *kwargs.values()) if hasattr(each, "rerun_state_machine")), None)
     arguments = parsed or _module("arguments").parse_args(ignore_unknown_args=True)
     blocks = _blocks(arguments, config)
+    options = {name: MegatronOptions(arguments, getattr(config, name, None)) for name in FIELDS}
+    fields = TrainingFields(options, blocks["checkpoint"].save)
+    settings = script_settings(blocks) | fields.settings()
+    first_size = first_world_size()
     if parsed is None:
-        configure(script_settings(blocks) | allowed_sizes(arguments, arguments, arguments, arguments, arguments))
+        configure(settings | allowed_sizes(arguments, arguments, arguments, arguments, arguments))
     else:  # the script has derived its configuration from this world size
         sizes = dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), parsed.world_size)
-        configure(script_settings(blocks) | sizes | {"restart_mode": "process"})
+        configure(settings | sizes | {"restart_mode": "process"})
 
     @resilient(finalize=[_forget_saves, RoundGraphs().release])
     def pretrain(round: Round) -> None:
         def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
-            _adopt(_blocks(args, config), round, progress, patches)
+            _adopt(_blocks(args, config), round, progress, patches, first_size)
             original(args, *more, **kwargs)
 
+        fields.check(round)
         progress = LoopProgress(round, _finished_steps, uses_sections=is_enabled(blocks, "ft"))
         with progress, Patches() as patches:
             if parsed is None:
                 patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
             else:
                 _adopt_rank(MegatronOptions(parsed, getattr(config, "dist", None)), round)
-                _adopt(blocks, round, progress, patches)
+                _adopt(blocks, round, progress, patches, first_size)
             original(*args, **kwargs)
 
     try:
@@ -139,8 +152,11 @@ def _adopt_rank(options: MegatronOptions, round: Round) -> None:
     options.local_rank = round.local_rank
 
 
-def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patches) -> None:
-    """Write the job's settings into Megatron's options, and patch what the features in use need."""
+def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patches, first_size: int) -> None:
+    """Write the job's settings into Megatron's options, and patch what the features in use need.
+
+    first_size: the WORLD_SIZE with which the job's processes start.
+    """
     training = _module("training")
     fault_tolerance = _module("ft_integration")
     handler = _module("dist_signal_handler").DistributedSignalHandler
@@ -165,11 +181,36 @@ def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patche
     for name in ("setup", "maybe_setup_simulated_fault"):  # Megatron's simulated fault would recur after every restart
         if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
             patches.replace(fault_tolerance, name, ignored)
+    resume = None
     if blocks["checkpoint"].save:
-        MegatronResume(round, blocks["checkpoint"]).install(patches)
+        resume = MegatronResume(round, blocks["checkpoint"], blocks["train"])
+        resume.install(patches)
+    check_data_order(patches, training, round, first_size, _follow_load(patches, blocks, resume))
     if blocks["checkpoint"].async_save:
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
         patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
+
+
+def _follow_load(patches: Patches, blocks: Blocks, resume: MegatronResume | None) -> Callable[[], Loaded]:
+    """Return a function that describes what Megatron-LM has loaded in this round."""
+    recorded: BatchSplit | None = None
+
+    def note_arguments(call: Call) -> None:
+        nonlocal recorded
+        saved = call.argument("checkpoint_args")
+        if world_size := getattr(saved, "world_size", None):
+            recorded = split_of(saved, saved, world_size)
+
+    def loaded() -> Loaded:
+        train = blocks["train"]
+        root = blocks["checkpoint"].load
+        if resume is not None and resume.chosen is not None:
+            root = resume.chosen.root
+        step = (global_variable("_GLOBAL_TRAIN_STATE") or train).iteration
+        return Loaded(step, train.train_iters, root, current_split(train, train), recorded)
+
+    patches.intercept(_module("checkpointing"), "check_checkpoint_args", note_arguments)
+    return loaded
 
 
 def _finished_steps() -> int:

@@ -46,6 +46,23 @@ def point_tracker(store: CheckpointStore, *, good: SaveId | None = None, guard: 
         storage(root).sync()
 
 
+def untrack_only_checkpoint(root: Location, save: SaveId, guard: Guard = unguarded) -> bool:
+    """Remove Megatron Bridge's tracker files if `save`, which is about to be deleted, is the only checkpoint.
+
+    Bridge then starts over. Tracker files that name a missing checkpoint are thus a sign of lost data, and never of
+    perdure's own deletion. Return whether they were removed. Raises OSError.
+    """
+    if not (root / TRAIN_STATE_TRACKER).exists() or set(committed_steps(storage(root).names())) != {save.step}:
+        return False
+    if save_id_in(root / committed_name(save.step)) != save:
+        return False
+    for name in (TRACKER, TRAIN_STATE_TRACKER):
+        guard()
+        storage(root / name).remove()
+    storage(root).sync()
+    return True
+
+
 def copy_train_state(root: Location, step: int, guard: Guard = unguarded) -> bool:
     """Point Megatron Bridge's own tracker file at `step`, if Bridge has saved that step. Return whether it changed."""
     tracker = root / TRAIN_STATE_TRACKER

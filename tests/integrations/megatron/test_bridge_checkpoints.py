@@ -68,18 +68,16 @@ class CheckpointConfig(SimpleNamespace):
 
 
 @pytest.mark.parametrize(
-    ("version", "fields", "fp8", "events", "reason"),
+    ("fields", "fp8", "events", "reason"),
     [
-        ("0.8.1", {}, None, ["on_train_end"], ""),
-        ("0.9.0", {}, None, [], "this is 0.9.0"),
-        ("0.8.0", {}, "hybrid", [], "model.fp8 = hybrid"),
-        ("0.8.0", {"save_interval": 0}, None, [], "save_interval is 0"),
-        ("0.8.0", {"storage_writers_per_rank": 4}, None, [], "would ignore checkpoint.storage_writers_per_rank = 4"),
-        ("0.8.0", {}, None, ["on_checkpoint_save"], "without the script's on_checkpoint_save"),
+        ({}, None, ["on_train_end"], ""),
+        ({}, "hybrid", [], "model.fp8 = hybrid"),
+        ({"save_interval": 0}, None, [], "save_interval is 0"),
+        ({"storage_writers_per_rank": 4}, None, [], "would ignore checkpoint.storage_writers_per_rank = 4"),
+        ({}, None, ["on_checkpoint_save"], "without the script's on_checkpoint_save"),
     ],
 )
-def test_the_default_writer_overrides_nothing(monkeypatch, version, fields, fp8, events, reason):
-    monkeypatch.setattr(checkpoint_option, "import_module", lambda name: SimpleNamespace(__version__=version))
+def test_the_default_writer_overrides_nothing(fields, fp8, events, reason):
     config = SimpleNamespace(
         checkpoint=CheckpointConfig(**fields),
         model=SimpleNamespace(bf16=False),

@@ -23,7 +23,7 @@ def run(tmp_path, monkeypatch):
         local = local_step and SimpleNamespace(step=local_step, local=True, world_size=2)
         settings = Settings(ckpt_step=options["ckpt_step"])
         round = SimpleNamespace(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
-        resume = lm_resume.MegatronResume(round, SimpleNamespace(**options))
+        resume = lm_resume.MegatronResume(round, SimpleNamespace(**options), SimpleNamespace(**options))
         chosen = resume._choose()
         (checkpoint := tmp_path / f"iter_{until:07}").mkdir(exist_ok=True)
         (checkpoint / ORIGIN_FILE).write_text(resume._origin.stamped())

@@ -1,0 +1,141 @@
+"""Refuses a resume at which Megatron's training loader would skip or repeat samples, unless `inexact_data` allows it.
+
+Megatron saves only its count of consumed samples. What that count means depends on the loader:
+
+- `single` and `batch` take global batches from one order, whatever the number of data-parallel replicas is.
+- `cyclic` leaves out the samples of an epoch that do not fill a microbatch on every replica, so the count may fall into
+  another epoch or place. With `data_sharding`, each replica also shuffles its own part of the data set.
+- An `external` loader divides its samples in its own way.
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ... import Round
+from ...protocol.patching.patches import Patches
+from ..pytorch.resizing import WorldSizeMismatch, refuse_unless_allowed
+from .checkpoint_directory import read_origin
+from .checkpoint_origin import BatchSplit, Origin, ResumeCandidate, read_resumed_origin
+
+BUILD_LOADERS = "build_train_valid_test_data_loaders"
+"""The function that returns the training loader first, in Bridge and in Megatron-LM."""
+ORDERED_SAMPLERS = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
+CYCLIC_SAMPLER = "MegatronPretrainingRandomSampler"
+
+
+class Loaded(NamedTuple):
+    """What Megatron has loaded, at the time when it builds its loaders.
+
+    root: the directory from which it has read, or anything else if it has read no directory.
+    current: how the round divides its batches.
+    recorded: how the checkpoint's job has divided them, if the framework's own state records that.
+    """
+
+    step: int
+    last_step: int | None
+    root: object
+    current: BatchSplit
+    recorded: BatchSplit | None = None
+
+
+def first_world_size() -> int:
+    """Return the WORLD_SIZE with which the job's processes start, if the script has not had a round yet."""
+    return int(os.environ.get("WORLD_SIZE") or 1)
+
+
+def check_data_order(
+    patches: Patches, module: object, round: Round, first_size: int, loaded: Callable[[], Loaded]
+) -> None:
+    """Check the training loader that `module` builds in this round.
+
+    first_size: the WORLD_SIZE with which the job's processes start.
+    """
+
+    def build_and_check(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loaders = original(*args, **kwargs)
+        facts = loaded()
+        if facts.step not in (0, facts.last_step) and loaders[0] is not None:
+            _check(loaders[0], _saved_split(round, facts, first_size), facts.current)
+        return loaders
+
+    if round.rank == 0:  # no rank can train without it
+        patches.wrap(module, BUILD_LOADERS, build_and_check)
+
+
+def _check(loader: object, saved: BatchSplit, current: BatchSplit) -> None:
+    problem = disorder(loader, saved, current)
+    if not problem:
+        return
+    if hasattr(loader, "restore_state") and saved.world_size != current.world_size:  # Megatron would refuse it too
+        raise WorldSizeMismatch(f"the loader's state cannot be restored: {problem}; resume on {saved.world_size} ranks")
+    fix = f"resume with {saved.replicas} data-parallel replicas and micro_batch_size = {saved.micro_batch_size}"
+    refuse_unless_allowed(problem, fix, "Megatron continues from its count of consumed samples", saved.world_size)
+
+
+def disorder(loader: object, saved: BatchSplit, current: BatchSplit) -> str:
+    """Return why `loader` would skip or repeat samples after a checkpoint with the split `saved`, if it would."""
+    sampler: Any = getattr(loader, "batch_sampler", None)
+    kind = type(sampler).__name__
+    if kind in ORDERED_SAMPLERS:
+        return ""
+    if kind == CYCLIC_SAMPLER:
+        if _cyclic_position(sampler, saved) == _cyclic_position(sampler, current):
+            return ""
+        return (
+            f'dataloader_type = "cyclic" with data_sharding = {sampler.data_sharding} has another order for '
+            f"{_describe(current)} than for {_describe(saved)}"
+        )
+    if saved.replicas == current.replicas or getattr(loader, "is_save_state_rank_independent", False) is True:
+        return ""
+    return f"an external loader has divided its samples among {saved.replicas} replicas, not {current.replicas}"
+
+
+def _describe(split: BatchSplit) -> str:
+    return f"{split.replicas} x {split.micro_batch_size} samples (replicas x micro_batch_size)"
+
+
+def _cyclic_position(sampler: Any, split: BatchSplit) -> tuple[int, ...]:
+    """Return the numbers that determine which samples of its epoch the cyclic sampler takes for consumed."""
+    total = sampler.total_samples
+    per_epoch = total - total % (split.replicas * split.micro_batch_size)
+    epoch, consumed = divmod(sampler.consumed_samples, max(per_epoch, 1))
+    if not consumed:
+        return ()
+    if sampler.data_sharding:
+        return epoch, consumed, split.replicas, per_epoch
+    return epoch, consumed, total - total % split.micro_batch_size  # most versions shuffle only whole microbatches
+
+
+def _saved_split(round: Round, loaded: Loaded, first_size: int) -> BatchSplit:
+    """Return the split of the loaded checkpoint. If nothing records it, the job was launched with that one."""
+    origin: Origin | None = None
+    size = _launched_size(round, first_size)
+    directory = ResumeCandidate(loaded.step, None, str(loaded.root)).path
+    if directory.parent.name == directory.name:  # the root is the checkpoint's own directory
+        directory = directory.parent
+    if loaded.root and directory.is_dir():
+        with suppress(ValueError):
+            origin = read_origin(directory)
+    elif round.resume is not None and round.resume.step == loaded.step:
+        origin = read_resumed_origin(round)
+        size = round.resume.world_size
+    if origin is not None and origin.split is not None:
+        return origin.split
+    if loaded.recorded is not None:
+        return loaded.recorded
+    current = loaded.current
+    return msgspec.structs.replace(current, world_size=size, replicas=current.replicas * size // current.world_size)
+
+
+def _launched_size(round: Round, first_size: int) -> int:
+    """Return the world size of the job while it has all its processes."""
+    settings = round.settings
+    largest = min(first_size, settings.active_world_size or first_size)
+    for size in range(largest, round.world_size, -1):
+        if size % settings.world_size_multiple_of == 0 and (settings.world_size_divisor_of or 0) % size == 0:
+            return size
+    return round.world_size
