@@ -33,6 +33,8 @@ class SaveReason(Enum):
     """An interval is due, or the job has no `save_interval` and the trainer follows its own schedule."""
     UNSCHEDULED = "unscheduled"
     """The trainer saves a step that is not due."""
+    PRECAUTION = "precaution"
+    """The next step is expected to evaluate, or a framework will save in it (`saving/precautions.py`)."""
     STANDBY = "standby"
     """The step is only staged, and is written if a fault follows (`saving/standby.py`)."""
     RESCUE = "rescue"
@@ -80,6 +82,7 @@ class SaveFacts:
         has_own_directory: The caller names a directory, which takes the place of the durable tier.
         is_local_full: The controller has ordered that a local checkpoint of the step also goes to the durable tier.
         is_standby: The step is to be staged without being written.
+        is_precaution: The step is saved because of the next one. The tier that stores the work is not due.
     """
 
     settings: "CheckpointSettings"
@@ -91,6 +94,7 @@ class SaveFacts:
     has_own_directory: bool = False
     is_local_full: bool = False
     is_standby: bool = False
+    is_precaution: bool = False
 
     @property
     def is_needed(self) -> bool:
@@ -126,6 +130,8 @@ def plan_save(facts: SaveFacts) -> SavePlan:
     """Return how to save the step that `facts` describe."""
     if facts.is_standby:
         return SavePlan(SaveReason.STANDBY, (Tier.LOCAL,), CopyMode.OVERLAPPED, WhenBusy.SKIP)
+    if facts.is_precaution and not facts.is_needed:
+        return _plan_precaution(facts)
     reason = _reason(facts)
     tiers = _tiers(facts)
     when_busy = _when_busy(facts, tiers)
@@ -134,10 +140,19 @@ def plan_save(facts: SaveFacts) -> SavePlan:
     return SavePlan(reason, tiers, copy, when_busy, is_spill=is_spill)
 
 
+def _plan_precaution(facts: SaveFacts) -> SavePlan:
+    """A precaution goes to all tiers, because the job may continue on other nodes after a stop in the evaluation."""
+    when_busy = WhenBusy.SKIP
+    if facts.due and facts.settings.on_busy == "wait":  # it is also the local checkpoint of its step
+        when_busy = WhenBusy.WAIT
+    copy = _copy_mode(facts, SaveReason.PRECAUTION, when_busy)
+    return SavePlan(SaveReason.PRECAUTION, _all_tiers(facts), copy, when_busy)
+
+
 def is_periodic(reason: SaveReason, when_busy: WhenBusy) -> bool:
     """Return whether the next checkpoint makes up for this one, so that it may be skipped or replaced."""
     may_be_skipped = when_busy in (WhenBusy.SKIP, WhenBusy.WAIT_FOR_LOCAL)
-    return may_be_skipped and reason in (SaveReason.INTERVAL, SaveReason.STANDBY)
+    return may_be_skipped and reason in (SaveReason.INTERVAL, SaveReason.PRECAUTION, SaveReason.STANDBY)
 
 
 def _reason(facts: SaveFacts) -> SaveReason:
@@ -163,6 +178,10 @@ def _is_only_local_due(facts: SaveFacts) -> bool:
 def _tiers(facts: SaveFacts) -> tuple[Tier, ...]:
     if _is_only_local_due(facts) and not facts.is_needed and not facts.is_local_full:
         return (Tier.LOCAL,)
+    return _all_tiers(facts)
+
+
+def _all_tiers(facts: SaveFacts) -> tuple[Tier, ...]:
     tiers: list[Tier] = []
     if facts.settings.local is not None:
         tiers.append(Tier.LOCAL)

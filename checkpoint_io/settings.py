@@ -4,6 +4,7 @@ from typing import Literal
 
 import msgspec
 
+from ..protocol.checkpoints import Tier
 from ..protocol.config.changeable import CHANGEABLE
 from ..protocol.settings import KNOBS, Settings
 
@@ -45,6 +46,13 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     def keeps(self) -> bool:
         """Whether a checkpoint directory is set."""
         return self.save is not None or self.local is not None
+
+    @property
+    def storing_tier(self) -> Tier:
+        """The tier on which a checkpoint counts as stored."""
+        if self.save is None:
+            return Tier.LOCAL
+        return Tier.DURABLE
 
     def can_change_to(self, other: "CheckpointSettings") -> bool:
         """Whether a checkpointer can adopt `other`, and keep its buffers and its writer process."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from .common.training import FrameworkRound, SavedProgress, resilient_main
-from .common.updates import StateParts
+from .common.updates import LongWork, StateParts
 from .huggingface_data import TrainerData
 from .huggingface_evaluation import EvaluationLoaders
 from .huggingface_export import export_entry
@@ -259,6 +259,24 @@ class _TrainerAdapter:
         progress |= {"generations": own["generations"]} if own["generations"] else {}
         progress["state"] = json.dumps(dataclasses.asdict(state))
         return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
+
+    def work_after(self, step: int) -> LongWork:
+        """Follow the schedule of the trainer's `DefaultFlowCallback`."""
+        args = self._trainer.args
+        state = self._trainer.state
+        if self._is_scheduled(args.eval_strategy, state.eval_steps, step + 1):
+            return LongWork.EVALUATION
+        if self._is_scheduled(args.save_strategy, state.save_steps, step + 1):
+            return LongWork.SAVE
+        return LongWork.NONE
+
+    def _is_scheduled(self, strategy: str, every: int | None, next_step: int) -> bool:
+        is_last = next_step == self._trainer.state.max_steps
+        if strategy == "epoch":
+            return is_last or self._data.ends_epoch_in_next_step()
+        if strategy == "steps" and every:
+            return is_last or next_step % every == 0
+        return False
 
     def save_natively(self) -> None:
         self._native.save_natively()

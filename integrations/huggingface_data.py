@@ -80,6 +80,13 @@ class TrainerData:
         self._unused = max(self._unused - count * self._reads, 0)
         return result
 
+    def ends_epoch_in_next_step(self) -> bool:
+        """Return whether the step after the running one is expected to have the last batch of an epoch."""
+        left = self._batches_per_epoch - self.batches
+        if left <= 0:
+            left = self._batches_per_epoch
+        return left <= self._batch.accumulation
+
     def position(self) -> dict[str, Any] | None:
         """Return this rank's position."""
         if self._position is None or (self.batches and not self.is_tracked):

@@ -25,7 +25,7 @@ from ..checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
-from .common.updates import StateParts
+from .common.updates import LongWork, StateParts
 from .lightning_fallback import (
     LightningSaves,
     attach_callback,
@@ -34,6 +34,7 @@ from .lightning_fallback import (
     has_known_state,
     is_tuning,
 )
+from .lightning_long_work import FitForecast
 from .lightning_schedule import FitSchedule
 from .pytorch.dealing import length_of
 from .pytorch.loader import FrameworkLoader
@@ -142,6 +143,7 @@ class _FitAdapter:
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
         self._saves = LightningSaves(training, trainer, package)
+        self._forecast = FitForecast(trainer)
         patches = training.patches
         loop = trainer.fit_loop
         connector = trainer._checkpoint_connector
@@ -259,6 +261,9 @@ class _FitAdapter:
     def _begin_update(self) -> None:
         self._in_epoch = True
         self._training.begin_update(self._trainer.global_step + 1, self)
+
+    def work_after(self, step: int) -> LongWork:
+        return self._forecast.work_after(step)
 
     def save_natively(self) -> None:
         self._saves.save_natively()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from ..protocol.patching.patches import attribute
 from .common.training import FrameworkRound, resilient_main
-from .common.updates import RecordedState, StateParts
+from .common.updates import LongWork, RecordedState, StateParts
 from .pytorch.random_state import RandomSnapshot, preserved_random
 from .pytorch.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from .pytorch.state import ADDED, exact_state
@@ -196,6 +196,14 @@ class _TitanAdapter:
         state = self._state(parts.objects["models"], parts.objects["others"], RecordedState(parts.own["loader"]))
         state[ADDED]["random"] = RecordedState({"generators": random})
         return state
+
+    def work_after(self, step: int) -> LongWork:
+        validator = getattr(self._trainer, "validator", None)
+        if validator is not None and validator.should_validate(step + 1):
+            return LongWork.EVALUATION
+        if self._own.is_due(step + 1, last_step=step + 1 == _config_of(self._trainer).training.steps):
+            return LongWork.SAVE
+        return LongWork.NONE
 
     def _data_state(self) -> dict[str, Any]:
         return self._loader.state_dict() | self._batch.state_dict()

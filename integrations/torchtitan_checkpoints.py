@@ -74,7 +74,7 @@ class TitanCheckpoints:
     def save(self, original: Callable[..., Any], curr_step: int, last_step: bool = False) -> Any:
         """Replace the manager's `save`, which torchtitan calls in every step."""
         training = self._training
-        if not self._is_due(curr_step, last_step=last_step):
+        if not self.is_due(curr_step, last_step=last_step):
             return original(curr_step, last_step=last_step)
         is_awaited = not training.saves and (training.native.is_requested or training.round.must_save(curr_step))
         with training.phases.saving():
@@ -109,7 +109,8 @@ class TitanCheckpoints:
     def _future(self) -> Any:
         return getattr(self._manager, "save_future", None)
 
-    def _is_due(self, step: int, *, last_step: bool) -> bool:
+    def is_due(self, step: int, *, last_step: bool) -> bool:
+        """Return whether torchtitan saves `step`."""
         if not self.can_save:
             return False
         if hasattr(self._manager, "_should_save"):

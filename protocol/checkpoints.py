@@ -188,6 +188,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     staged: StagedShard | None = None
     is_kept: bool = False
     """A scan found the committed checkpoint marked to be kept, which exempts it from retention."""
+    is_precaution: bool = False
+    """The checkpoint was saved only because of an evaluation or a framework's save in the next step."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):

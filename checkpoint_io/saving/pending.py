@@ -6,6 +6,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ..save_plan import SaveReason
 from ..state.round_context import RoundContext
 from ..writer.messages import Damaged, Failed, Written
 from .handle import Saving
@@ -18,6 +19,11 @@ _STEPS_REMEMBERED = 10_000
 class _Tracked(NamedTuple):
     saving: Saving
     context: RoundContext
+    is_precaution: bool = False
+
+
+def _track(saving: Saving, request: SaveRequest) -> _Tracked:
+    return _Tracked(saving, request.context, is_precaution=request.plan.reason is SaveReason.PRECAUTION)
 
 
 class PendingSaves:
@@ -59,14 +65,14 @@ class PendingSaves:
     def add(self, request: SaveRequest, tiers: Collection[Tier]) -> Saving:
         """Track an ordinary checkpoint, before the writer can report on it."""
         saving = Saving(request.save, tiers, request.context.control.note_wait)
-        self._replace_finished(saving, request.context)
+        self._replace_finished(_track(saving, request))
         self.steps[request.save.step] = Tier.DURABLE if Tier.DURABLE in tiers else Tier.LOCAL
         self._start_timing(request, tiers)
         return saving
 
     def add_rescue(self, save: SaveId, tiers: Iterable[Tier], context: RoundContext) -> None:
         """Track the staged shard of a rescue, before the writer can report on it."""
-        self._replace_finished(Saving(save, tiers), context)
+        self._replace_finished(_Tracked(Saving(save, tiers), context))
 
     def add_standby(self, save: SaveId, context: RoundContext) -> Saving:
         """Track a standby checkpoint whose write is about to begin."""
@@ -76,9 +82,9 @@ class PendingSaves:
         self._tracked = {**self._tracked, save: _Tracked(saving, context)}
         return saving
 
-    def _replace_finished(self, saving: Saving, context: RoundContext) -> None:
+    def _replace_finished(self, new: _Tracked) -> None:
         kept = {save: tracked for save, tracked in self._tracked.items() if not tracked.saving.done}
-        kept[saving.save] = _Tracked(saving, context)
+        kept[new.saving.save] = new
         self._tracked = kept
 
     def _start_timing(self, request: SaveRequest, tiers: Iterable[Tier]) -> None:
@@ -92,7 +98,7 @@ class PendingSaves:
     def report_not_saved(self, request: SaveRequest, why: str) -> None:
         """Report a checkpoint that was never staged as failed on all its tiers."""
         tiers = request.plan.tiers
-        untracked = _Tracked(Saving(request.save, tiers), request.context)
+        untracked = _track(Saving(request.save, tiers), request)
         self._start_timing(request, tiers)
         for tier in tiers:
             self._send_report(self._report(untracked, SaveEvent.FAILED, tier, why))
@@ -132,7 +138,8 @@ class PendingSaves:
         )
 
     def _report(self, tracked: _Tracked, event: SaveEvent, tier: Tier, why: str = "") -> SaveReport:
-        saving, context = tracked
+        saving, context, is_precaution = tracked
         node = self._node if tier is Tier.LOCAL else ""
         is_alone = len(saving.tiers) == 1
-        return SaveReport(saving.save, event, tier, context.rank, node, context.world_size, why=why, alone=is_alone)
+        report = SaveReport(saving.save, event, tier, context.rank, node, context.world_size)
+        return replace(report, why=why, alone=is_alone, is_precaution=is_precaution)

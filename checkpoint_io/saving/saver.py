@@ -14,7 +14,7 @@ Rules:
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from operator import index
 from time import monotonic
@@ -33,6 +33,7 @@ from .buffers import Unavailable
 from .finishing import await_checkpoints
 from .handle import Saving
 from .pipeline import Flatten, Note, OnReport, Pipeline
+from .precautions import Precautions
 from .request import SaveRequest, Shard
 from .rescue import Rescues
 from .sharing import PeerSkipped
@@ -62,6 +63,7 @@ class Saver:
     Attributes:
         pipeline: The staging buffers, the writer process and the records of checkpoints.
         standbys, rescues: The pipeline's other two clients.
+        precautions: Decides which steps are saved because the next one evaluates.
     """
 
     def __init__(
@@ -86,6 +88,9 @@ class Saver:
         self._stagers = make_stagers(self.pipeline)
         self.standbys = Standbys(self.pipeline, self._stagers)
         self.rescues = Rescues(self.pipeline)
+        self.precautions = Precautions()
+        self._precaution: Saving | None = None
+        """The handle of the round's latest precaution."""
         self._pid = os.getpid()
         self._repeated: SaveId | None = None
         """The latest checkpoint for which `last=True` followed an earlier call."""
@@ -120,6 +125,28 @@ class Saver:
         pipeline.schedule.held(blocked_s, is_new=False)
         self.standbys.drop_outdated()
 
+    # ---- precautions ------------------------------------------------------------------------------------------
+
+    def vote_on_precaution(self, next_work: int) -> Sequence[int]:
+        """See `Precautions.vote`."""
+        pipeline = self.pipeline
+        staging = pipeline.buffers.staging
+        objects = pipeline.schedule.is_turned_off or self._unfinished_precaution() is not None
+        if next_work and staging is not None and staging.is_busy and not self.standbys:
+            objects = True
+        return self.precautions.vote(next_work, objects=objects)
+
+    def needs_precaution(self, step: int) -> bool:
+        """Return whether all ranks save `step`, which has reached its boundary, with `is_precaution`."""
+        if self.precautions.due_step != step:
+            return False
+        return self.pipeline.settings.storing_tier not in self.pipeline.schedule.tiers(step)
+
+    def _unfinished_precaution(self) -> Saving | None:
+        if self._precaution is None or self._precaution.done:
+            return None
+        return self._precaution
+
     # ---- one checkpoint ---------------------------------------------------------------------------------------
 
     def prepare(self, state: Mapping[str, Any]) -> None:
@@ -151,6 +178,7 @@ class Saver:
         into: str | None = None,
         home: str | None = None,
         before_copy: Callable[[int], None] = lambda step: None,
+        is_precaution: bool = False,
     ) -> Saving | None:
         """See `perdure.Checkpointer.save`.
 
@@ -158,13 +186,14 @@ class Saver:
             into: Takes the place of the durable tier's directory, for the drop-in functions.
             home: The directory whose key seals pickled values, for the drop-in functions.
             before_copy: Receives the step once the state is flattened. Not called if the step was saved before.
+            is_precaution: `needs_precaution` has asked for this checkpoint.
         """
         pipeline = self.pipeline
         began = monotonic()
         number = self.checked_step(step)
         context = pipeline.current_context()
         context.orders.reach(number)
-        facts = self._facts(number, last=last, into=into)
+        facts = self._facts(number, last=last, into=into, is_precaution=is_precaution)
         request = SaveRequest(
             save=context.save_id(number),
             plan=plan_save(facts),
@@ -177,21 +206,27 @@ class Saver:
         with context.control.section():
             pipeline.overlap.finish()
             saving = self._save(request, state, before_copy)
-        pipeline.schedule.held(monotonic() - began)
+        stall_s = monotonic() - began
+        pipeline.schedule.held(stall_s)
+        if saving is not None:
+            self.precautions.note_save(stall_s, stores_work=facts.settings.storing_tier in saving.tiers)
+        if request.plan.reason is SaveReason.PRECAUTION:
+            self._precaution = saving
         return saving
 
-    def _facts(self, step: int, *, last: bool, into: str | None) -> SaveFacts:
+    def _facts(self, step: int, *, last: bool, into: str | None, is_precaution: bool) -> SaveFacts:
         schedule = self.pipeline.schedule
         orders = self.pipeline.current_context().orders
         return SaveFacts(
             settings=self.pipeline.settings_of(step),
             due=schedule.tiers(step),
-            is_dispensable=schedule.is_dispensable(step),
+            is_dispensable=is_precaution or schedule.is_dispensable(step),
             is_last=last,
             is_stopping=orders.is_last(step),
             required=orders.required_reason(step),
             has_own_directory=into is not None,
             is_local_full=orders.spills(step),
+            is_precaution=is_precaution,
         )
 
     def _save(
@@ -256,11 +291,26 @@ class Saver:
             with context.atomic():
                 pipeline.writer.supersede()
             return True
+        if self._displace_precaution(context):
+            return True
         if Tier.DURABLE in request.plan.tiers:
             self._replace_queued(context)
         if when_busy is WhenBusy.WAIT_FOR_LOCAL:
             return any(Tier.DURABLE not in saving.tiers for saving in pipeline.pending.unfinished())
         return when_busy is WhenBusy.WAIT
+
+    def _displace_precaution(self, context: RoundContext) -> bool:
+        """Return whether no buffer is free and a precaution is about to release one, if need be by its cancellation."""
+        pipeline = self.pipeline
+        precaution = self._unfinished_precaution()
+        staging = pipeline.buffers.staging
+        if precaution is None or staging is None or not staging.is_busy:
+            return False
+        with context.atomic():
+            if Tier.LOCAL in precaution.tiers:  # that write releases the buffer
+                return not precaution.wait_for(Tier.LOCAL, 0.0)
+            pipeline.writer.drop((precaution.save,))
+        return True
 
     def _replace_queued(self, context: RoundContext) -> None:
         """If all buffers are busy, free that of a periodic checkpoint that is queued behind a slow write."""
@@ -363,6 +413,8 @@ class Saver:
     def begin(self, context: RoundContext) -> None:
         """Start a round. Unfinished checkpoints of earlier rounds are dropped, unless the controller carries them."""
         self.standbys.begin_round()
+        self.precautions.begin_round()
+        self._precaution = None
         self.pipeline.begin(context)
 
     def drop(self, saves: Iterable[SaveId]) -> None:

@@ -25,6 +25,8 @@ class Schedule:
         """Those of the intervals that were changed last. Slower ranks may still need their announcements."""
         self._postponed: dict[int, list[Tier]] = {}
         self._measured: set[tuple[SaveId, Tier]] = set()
+        self.is_turned_off = False
+        """Whether the user has set the interval of the tier that stores the work to `off`, which is not to omit it."""
 
     def _add_cadence(self, tier: Tier) -> None:
         interval = _interval(self._settings, tier)
@@ -40,6 +42,7 @@ class Schedule:
         return DueSteps(context, self._cadences[tier], patience_s=2 * settings.patience, save_s=settings.save_timeout)
 
     def begin(self, context: RoundContext) -> None:
+        self.is_turned_off = context.interval_is_off
         self._postponed = {}
         self._measured = set()
         self._due_steps = {tier: self._agree_on(tier, context) for tier in self._cadences}
@@ -50,6 +53,8 @@ class Schedule:
         self._settings = settings
         if not changed:
             return
+        if settings.storing_tier in changed:
+            self.is_turned_off = _interval(settings, settings.storing_tier) is None
         for due_steps in self._former:
             due_steps.end()
         self._former = [self._due_steps.pop(tier) for tier in changed if tier in self._due_steps]
@@ -98,8 +103,7 @@ class Schedule:
 
     def is_dispensable(self, step: int) -> bool:
         """Whether `step` is due, but the user has not asked for this very step on the tier that stores the work."""
-        storing = Tier.LOCAL if self._settings.save is None else Tier.DURABLE
-        return bool(self.tiers(step)) and storing not in self._fixed(step)
+        return bool(self.tiers(step)) and self._settings.storing_tier not in self._fixed(step)
 
     # ---- measurements -----------------------------------------------------------------------------------------
 

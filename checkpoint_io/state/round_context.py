@@ -144,6 +144,7 @@ class RoundContext:
         function: The index of the resilient function that is running.
         faults: The job's fault rate so far.
         node_ranks: The number of this round's ranks on this node, which share its memory.
+        interval_is_off: See `Directive.interval_is_off`.
     """
 
     rank: int
@@ -156,6 +157,7 @@ class RoundContext:
     function: int = 0
     faults: FaultRate = NO_FAULTS
     node_ranks: int = 1
+    interval_is_off: bool = False
     control: RoundControl = field(default_factory=NoControl)
     orders: SaveOrders = field(default_factory=NoOrders)
 

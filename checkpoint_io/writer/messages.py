@@ -160,6 +160,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
             alone=len(self.tiers) == 1,
             last=self.reason is SaveReason.LAST,
             periodic=self.is_periodic,
+            is_precaution=self.reason is SaveReason.PRECAUTION,
         )
 
     @property

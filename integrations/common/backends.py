@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 from ... import Round
 from .fallback import NativeCheckpoints
 from .phases import TrainingPhases
-from .updates import MarkedUpdates, UpdateSource
+from .updates import ForecastingSource, MarkedUpdates
 
 
 class StepSource(Protocol):
@@ -41,7 +41,7 @@ class CheckpointBackend(ABC):
     """Whether the setup is unknown, so that it may keep state in its process and restarts need new ones."""
 
     @abstractmethod
-    def begin_update(self, step: int, source: UpdateSource) -> None:
+    def begin_update(self, step: int, source: ForecastingSource) -> None:
         """Note that the optimizer is about to run for `step`."""
 
     @abstractmethod
@@ -85,9 +85,9 @@ class ExactBackend(CheckpointBackend):
         self._rescues = rescue
         self._updates = MarkedUpdates(round)
 
-    def begin_update(self, step: int, source: UpdateSource) -> None:
+    def begin_update(self, step: int, source: ForecastingSource) -> None:
         if self._rescues:
-            self._updates.begin(step, source)
+            self._updates.begin(step, source, source.work_after(step))
         else:
             cast("Any", self._round.checkpointer).before_update()
 
@@ -104,7 +104,11 @@ class ExactBackend(CheckpointBackend):
 
     def save_if_due(self, step: int, source: StepSource, *, is_needed: bool, framework_saved: bool) -> None:
         round = self._round
-        if is_needed or framework_saved or (has_save_interval(round) and round.checkpointer.due(step)):
+        is_asked_for = is_needed or framework_saved
+        is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
+        if not is_asked_for and self._updates.needs_precaution(step):
+            self._updates.save_precaution(step, self.collect(source))
+        elif is_due:
             round.checkpointer.save(step, self.collect(source), last=False)
         if not is_needed and round.settings.non_persistent_save_interval == "auto":
             cast("Any", round.checkpointer).stand_by(step, source.state)
@@ -129,7 +133,7 @@ class FallbackBackend(CheckpointBackend):
         self._phases = phases
         self.needs_new_processes = needs_new_processes
 
-    def begin_update(self, step: int, source: UpdateSource) -> None:
+    def begin_update(self, step: int, source: ForecastingSource) -> None:
         pass
 
     def end_update(self, step: int) -> None:

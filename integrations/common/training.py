@@ -27,7 +27,7 @@ from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
 from .phases import TrainingPhases
 from .reuse import InitialWeights
-from .updates import UpdateSource
+from .updates import ForecastingSource
 
 _calls = itertools.count()
 """Numbers the calls of decorated functions, which all processes make in the same order."""
@@ -248,7 +248,7 @@ class FrameworkRound:
         if step > self.step:
             self.round.ping(step)
 
-    def begin_update(self, step: int, source: UpdateSource) -> None:
+    def begin_update(self, step: int, source: ForecastingSource) -> None:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
         self._backend.begin_update(step, source)
 

@@ -2,19 +2,31 @@
 
 The block runs from just before the optimizer's step to the step boundary. A rescue therefore saves exactly what a
 periodic checkpoint of that step would hold. A fault inside the block, as in an evaluation, falls back to a checkpoint.
+So an adapter predicts such `LongWork`, and the step before it is saved (`checkpoint_io/saving/precautions.py`).
 
 A checkpoint's state is too expensive to build in every step. So an adapter returns its cheap `StateParts`, and
 assembles the state from them only for a save.
 """
 
+import enum
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import torch.distributed as dist
 
 from ... import Round
 from ..pytorch.random_state import RandomSnapshot, get_random
+
+
+class LongWork(enum.IntEnum):
+    """What may take long between a step's update and its boundary. Of several kinds, the last one counts."""
+
+    NONE = 0
+    END_OF_EPOCH = enum.auto()
+    SAVE = enum.auto()
+    """The framework writes its own checkpoint."""
+    EVALUATION = enum.auto()
 
 
 class StateParts(NamedTuple):
@@ -44,6 +56,14 @@ class UpdateSource(Protocol):
         ...
 
 
+class ForecastingSource(UpdateSource, Protocol):
+    """An `UpdateSource` that knows its framework's schedule."""
+
+    def work_after(self, step: int) -> LongWork:
+        """Predict the long work of the step after `step`, whose update begins now. Ranks may answer differently."""
+        ...
+
+
 class RecordedState:
     """An entry of a state that returns a state dict which was taken earlier."""
 
@@ -68,13 +88,16 @@ class MarkedUpdates:
         """The step whose block is open."""
         self._is_updated = False
         """Whether the latest block has reached its boundary."""
+        self.next_work = LongWork.NONE
+        """The adapter's prediction for the step after that block, which `Round.update` reads."""
 
-    def begin(self, step: int, source: UpdateSource) -> None:
+    def begin(self, step: int, source: UpdateSource, next_work: LongWork = LongWork.NONE) -> None:
         """Enter the block of `step`. Does nothing if it is open, because an optimizer may call its closure again."""
         if self._step is not None or not self._has_group_of_all_ranks():
             return
         self._source = source
         self._is_updated = False
+        self.next_work = next_work
         self._block.enter_context(self._round.update(step, self))
         self._step = step
 
@@ -92,6 +115,16 @@ class MarkedUpdates:
         self._step = None
         self._is_updated = True
         self._block.close()
+
+    def needs_precaution(self, step: int) -> bool:
+        """Return whether all ranks save `step`, which has just ended, because of the next step's long work."""
+        if not self._is_updated or not self._round.supervised:
+            return False
+        return cast("Any", self._round.checkpointer).needs_precaution(step)
+
+    def save_precaution(self, step: int, state: Mapping[str, Any]) -> None:
+        """Save the checkpoint that `needs_precaution` has asked for. It also serves a local interval that is due."""
+        cast("Any", self._round.checkpointer).save_precaution(step, state)
 
     def abandon(self) -> None:
         """Leave a block that will not reach its boundary. Its step is not rescued."""

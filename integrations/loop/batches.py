@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+from ..pytorch.dealing import length_of
 from ..pytorch.loader import ResumableLoader
 
 
@@ -33,19 +34,26 @@ class StepBatches:
         self._epochs = 1 if is_one_shot(loader) else epochs
         self._running: Iterator[Any] | None = None
         """The iterator over the present epoch. None between epochs."""
+        self._count = 1
+        """The number of batches that the latest `take` has asked for."""
+        self._expected_length: int | None = None
+        """The number of batches in an epoch: the loader's length, or else that of the previous epoch."""
 
     def take(self, count: int) -> list[Any]:
         """Return the next `count` batches, fewer at the end of an epoch, and none after the last epoch."""
         loader = self.loader
+        self._count = count
         while self._epochs is None or loader.epoch < self._epochs:
             epoch = loader.epoch
             starts_epoch = not loader.running
             if self._running is None:
                 self._set_epoch()
                 self._running = iter(loader)
+                self._expected_length = length_of(loader) or self._expected_length
             index = loader.position
             batches = list(islice(self._running, count))
             if len(batches) < count:
+                self._expected_length = index + len(batches)
                 self._running = None
             if batches:
                 self.epoch = epoch
@@ -66,6 +74,21 @@ class StepBatches:
             set_epoch = getattr(owner, "set_epoch", None)
             if callable(set_epoch):
                 set_epoch(self.loader.epoch)
+
+    def is_at_expected_end(self) -> bool:
+        """Like `ends_epoch`, but a guess that loads no batch."""
+        length = self._expected_length
+        return length is not None and self.index + self._count >= length
+
+    def is_end_expected_within(self, steps: int) -> bool:
+        """Guess whether one of the next `steps` steps ends an epoch."""
+        length = self._expected_length
+        if length is None:
+            return False
+        left = length - self.index - self._count
+        if left <= 0:
+            left = length
+        return left <= steps * self._count
 
     def ends_epoch(self) -> bool:
         return self._running is None or not self.loader.has_next()

@@ -3,12 +3,12 @@
 A checkpoint without that entry, from a loop that calls `save` itself, resumes too.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from ... import Round
-from ..common.updates import StateParts
+from ..common.updates import LongWork, StateParts
 from ..pytorch.random_state import RandomSnapshot
 from ..pytorch.resizing import GlobalBatch
 from ..pytorch.state import ADDED, exact_state
@@ -71,11 +71,17 @@ class _Record:
 
 
 class LoopState:
-    """A loop's `StepSource` and `UpdateSource`."""
+    """A loop's `StepSource` and `ForecastingSource`."""
 
     def __init__(
-        self, entries: Mapping[str, Any], progress: LoopProgress, batch: GlobalBatch, carryover: Carryover
+        self,
+        entries: Mapping[str, Any],
+        progress: LoopProgress,
+        batch: GlobalBatch,
+        carryover: Carryover,
+        forecast: Callable[[int], LongWork],
     ) -> None:
+        self._forecast = forecast
         self._record = _Record(progress, batch, carryover, DictOptions(entries))
         self._state: dict[str, Any] = {**exact_state(**entries), **stateful_dicts(entries), ENTRY: self._record}
         self._state[ADDED]["modules"].at_boundary = True
@@ -112,3 +118,6 @@ class LoopState:
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         return parts.objects
+
+    def work_after(self, step: int) -> LongWork:
+        return self._forecast(step)

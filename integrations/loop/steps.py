@@ -33,6 +33,7 @@ from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .control_flow import LaterLoop, is_at_last_line, is_breaking, later_loop, running_statements, uses_length
 from .last_step import confirm_last_step
+from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
 from .state import ENTRY, LoopProgress, LoopState
 
@@ -104,6 +105,11 @@ class TrainingLoop:
         self._reported_at = monotonic()
         self._resumed_step = 0 if round.resume is None else round.resume.step
         self.step = self._resumed_step
+        first_step = None
+        if round.resume is None:
+            first_step = 0
+        evaluations = scope.kept.setdefault("evaluations", Evaluations(first_step=first_step))
+        self._forecast = LoopForecast(evaluations, self._batches, self._resumed_step)
 
     def _check_arguments(self) -> None:
         loader = self._loader
@@ -140,6 +146,8 @@ class TrainingLoop:
         return self._batches is not None and self._stage is _Stage.IN_STEP and self._batches.ends_epoch()
 
     def evaluating(self) -> AbstractContextManager[None]:
+        if self._stage is _Stage.IN_STEP and self._observer.has_updated:  # before the update, a rescue is possible
+            self._forecast.note_evaluation(self.step)
         return self._training.phases.evaluating()
 
     def request_save(self) -> None:
@@ -246,7 +254,7 @@ class TrainingLoop:
         self._observer = StepObserver(self._contents)
         self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=is_adjustable)
         carryover = Carryover(self._contents, self._observer)
-        self._state = LoopState(entries, self._progress, self._global_batch, carryover)
+        self._state = LoopState(entries, self._progress, self._global_batch, carryover, self._forecast.work_after)
 
     def _warn_of_few_saves(self) -> None:
         if not self._round.supervised:

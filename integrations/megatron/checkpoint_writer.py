@@ -7,7 +7,7 @@ go through Bridge's default manager (`checkpoint_loads.py`), and so do the saves
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -23,7 +23,7 @@ from ...checkpoint_io.format.names import committed_name, saving_name
 from ...checkpoint_io.storage.commits.tracker import read_tracker
 from ...protocol.checkpoints import Tier
 from ...protocol.patching.internals import Internals
-from ..common.updates import MarkedUpdates
+from ..common.updates import LongWork, MarkedUpdates
 from .checkpoint_directory import (
     beyond_most_recent,
     bridges_steps_after,
@@ -101,6 +101,8 @@ class PerdureWriter:
         self._updates = MarkedUpdates(round)
         self._awaited = deque[_AwaitedCommit]()
         self._is_checked = False
+        self._precaution_step: int | None = None
+        """The latest step that was saved before an evaluation. That checkpoint also serves as a local one."""
 
     def around(self, default: Any) -> "PerdureWriter":
         self._default = default
@@ -143,8 +145,7 @@ class PerdureWriter:
 
     def repeat_lost_save(self) -> None:
         """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""
-        every = self._config.save_interval
-        if self._source is not None and every and self._state.train_state.step % every == 0:
+        if self._source is not None and self._does_bridge_save(self._state.train_state.step):
             self._save(self._source, is_persistent=True)
 
     def close(self) -> None:
@@ -167,10 +168,21 @@ class PerdureWriter:
 
         def marked_update() -> bool:
             if self._source is not None:
-                self._updates.begin(self._state.train_state.step + 1, source)
+                step = self._state.train_state.step + 1
+                self._updates.begin(step, source, self._work_after(step))
             return update()
 
         optimizer.step_with_ready_grads = marked_update
+
+    def _work_after(self, step: int) -> LongWork:
+        """Bridge's own saves follow the step boundary, so only its evaluations count."""
+        validation = self._state.cfg.validation
+        if not self._state.train_state.do_valid or not validation.eval_interval:
+            return LongWork.NONE
+        first_step = getattr(validation, "start_eval_at_iter", None) or 0
+        if (step + 1) % validation.eval_interval or step + 1 < first_step:
+            return LongWork.NONE
+        return LongWork.EVALUATION
 
     def at_step_boundary(self) -> None:
         """End the update. Save the step of a stop now, because a planned restart is called off if that fails."""
@@ -184,6 +196,17 @@ class PerdureWriter:
             self._delegate(why)
         elif self._round.must_save(step):
             self._save(source, is_persistent=True)
+        elif self._updates.needs_precaution(step) and not self._does_bridge_save(step):
+            self._updates.save_precaution(step, self._assemble(source))
+            self._precaution_step = step
+
+    def _does_bridge_save(self, step: int) -> bool:
+        every = self._config.save_interval
+        return bool(every) and step % every == 0
+
+    def _assemble(self, source: BridgeState) -> Mapping[str, Any]:
+        with self._round.section("checkpointing"):
+            return source.assemble(source.parts())
 
     def _check(self, source: BridgeState) -> str:
         """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
@@ -201,11 +224,13 @@ class PerdureWriter:
         step = self._state.train_state.step
         if step == self._saves.saved_step:
             return
-        with round.section("checkpointing"):
-            state = source.assemble(source.parts())
+        if is_persistent:
+            self._saves.lines.on_begin(step)
         every = round.settings.save_interval
         is_due = isinstance(every, int) and step % every == 0
-        saving = round.checkpointer.save(step, state, last=is_persistent and not is_due)
+        saving = None
+        if is_persistent or step != self._precaution_step:
+            saving = round.checkpointer.save(step, self._assemble(source), last=is_persistent and not is_due)
         with round.section("checkpointing"):
             if not is_persistent:
                 fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
@@ -214,6 +239,8 @@ class PerdureWriter:
             self._awaited.append(_AwaitedCommit(step, saving))
             if not self._is_async:
                 self._finalize(blocking=True)
+            elif saving is not None:
+                self._saves.lines.on_scheduled(step)
 
     # ---- Bridge's protocol ----------------------------------------------------------------------------------------
 
@@ -250,6 +277,7 @@ class PerdureWriter:
                     outcome = self._agree(commit)
             self._awaited.popleft()
             if outcome is _CommitState.DONE:
+                self._saves.lines.on_commit(commit.step)
                 self._delete_bridges(commit.step)
                 self._notify_loggers(commit.step)
                 fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)

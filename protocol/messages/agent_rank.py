@@ -227,7 +227,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     group_rank, group_world_size: The index of the rank's node, and the number of nodes with ranks.
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
-    first_round, first_epoch: See `Directive`.
+    first_round, first_epoch, interval_is_off: See `Directive`.
     """
 
     round: int
@@ -254,6 +254,7 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     store_secret: str = ""
     first_round: int = 0
     first_epoch: int = 0
+    interval_is_off: bool = False
 
     @property
     def attempt_id(self) -> int:

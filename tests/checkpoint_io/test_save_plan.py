@@ -11,6 +11,7 @@ DURABLE = (Tier.DURABLE,)
 BOTH = (Tier.LOCAL, Tier.DURABLE)
 LOCAL_STEP = {"due": LOCAL, "is_dispensable": True}
 """A step that is due only by the local interval."""
+PRECAUTION = {"is_precaution": True, "is_dispensable": True}
 
 # Each row: the facts, the settings that differ from those in `planned`, and the reason, tiers, copy mode and WhenBusy.
 TABLE = {
@@ -48,6 +49,9 @@ TABLE = {
         *("drop_in", DURABLE, "blocking", "wait"),
     ),
     "own directory in a job": (LOCAL_STEP | {"has_own_directory": True}, {}, "drop_in", BOTH, "blocking", "skip"),
+    "precaution": (PRECAUTION, {"on_busy": "wait"}, "precaution", BOTH, "overlapped", "skip"),
+    "local precaution": (PRECAUTION | LOCAL_STEP, {"on_busy": "wait"}, "precaution", BOTH, "blocking", "wait"),
+    "precaution at a stop": (PRECAUTION | {"is_stopping": True}, {}, "stop", BOTH, "blocking", "supersede"),
     "standby": ({"is_standby": True}, {"on_busy": "wait"}, "standby", LOCAL, "overlapped", "skip"),
 }
 

@@ -42,6 +42,9 @@ def report(round, step, model):
 """
 
 STEPS = """
+from perdure.checkpoint_io.saving import precautions
+precautions.pays = lambda stakes: False  # only the commands and the intervals are to save
+
 @perdure.resilient
 def train(round):
     model, optimizer = build(round)

@@ -190,6 +190,7 @@ class Checkpoints:
             node_ranks=enter.local_world_size,
             store=partial(_store_of, enter, self._note),
             faults=enter.faults,
+            interval_is_off=enter.interval_is_off,
         )
 
     # ---- the agent's messages, in the runtime thread ----------------------------------------------------------

@@ -23,7 +23,7 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
 from ..collectives.deadlines import StepDeadlines
 from ..own_loop.inferred_boundary import InferredBoundary, is_last_round
-from ..rescue.assembled import is_assembled
+from ..rescue.assembled import is_assembled, next_work_of
 from ..shared.beat_page import W_SHIELDED
 from .checkpoints import Checkpoints
 from .interrupt import FunctionCall, RoundInterrupted
@@ -153,7 +153,13 @@ class Rescuing:
             return
         self._services.checkpoints.before_update()
         self.boundary.before_update()
-        self._updates.enter(step, state)
+        if not is_assembled(state):
+            self._updates.enter(step, state)
+            return
+        saver = self._services.checkpoints.current.saver
+        maxima = self._updates.enter(step, state, saver.vote_on_precaution(next_work_of(state)))
+        if maxima:
+            saver.precautions.agree(step, maxima)
 
     def leave_update(self, state: "State", *, has_failed: bool) -> None:
         if self._updates is None:
@@ -161,6 +167,7 @@ class Rescuing:
         if has_failed:
             self._updates.leave_with_error()
         elif is_assembled(state):  # an integration declares its step boundary
+            self._services.checkpoints.current.saver.precautions.note_boundary()
             self._updates.leave_at_boundary()
         else:
             self.boundary.after_update()

@@ -1,7 +1,8 @@
 """State functions of perdure's framework integrations, which return only the parts of a state.
 
 Such a function has a method `assemble`, which builds the state to save from the parts. The integration builds its
-periodic checkpoints from the same parts, so the two need not be compared.
+periodic checkpoints from the same parts, so the two need not be compared. Its attribute `next_work` is the long work
+that the integration expects in the next step (`checkpoint_io/saving/precautions.py`).
 
 The user has not asked for these snapshots. So a state that cannot be recorded, or only slowly, ends the rescues instead
 of the training.
@@ -26,6 +27,10 @@ def is_assembled(state: object) -> bool:
 
 def assembled(state: object, entries: Mapping[str, Any]) -> Mapping[str, Any]:
     return cast("Any", state).assemble(entries) if is_assembled(state) else entries
+
+
+def next_work_of(state: Any) -> int:
+    return int(getattr(state, "next_work", 0))
 
 
 def is_too_slow(cost_s: float, step_s: float) -> bool:

@@ -37,6 +37,7 @@ class UpdateBarrierResult(NamedTuple):
     outdated: the replicas must be searched for, as when they have diverged or a connection has failed.
     refused: a rank has found that a rescue would not be exact.
     is_asked: a stop has asked a rank which step it could save.
+    votes: the maximum of each further number that the ranks have passed.
     """
 
     first: int
@@ -44,6 +45,7 @@ class UpdateBarrierResult(NamedTuple):
     outdated: bool
     refused: bool
     is_asked: bool = False
+    votes: Sequence[int] = ()
 
 
 def holders_of(replicas: Sequence[Replica]) -> dict[int, list[int]]:
@@ -103,12 +105,15 @@ class BackupExchange:
         self._links = BackupLinks(self._own.rank, "")
         self.replicas = [self._own]
 
-    def pass_gate(self, step: int, *, outdated: bool, refused: bool, is_asked: bool) -> UpdateBarrierResult:
+    def pass_gate(
+        self, step: int, *, outdated: bool, refused: bool, is_asked: bool, votes: Sequence[int]
+    ) -> UpdateBarrierResult:
         """Wait for all ranks. This is a collective call."""
         outdated = outdated or self.has_diverged or self._links.is_broken
-        first, last, *flags = maximum([-step, step, outdated, refused, is_asked], self._device)
+        maxima = maximum([-step, step, outdated, refused, is_asked, *votes], self._device)
         self._check()
-        return UpdateBarrierResult(-first, last, *map(bool, flags))
+        first, last, any_outdated, any_refused, any_asked, *highest_votes = maxima
+        return UpdateBarrierResult(-first, last, bool(any_outdated), bool(any_refused), bool(any_asked), highest_votes)
 
     def send(self, backup: StateBackup) -> None:
         self._fingerprints.append((backup.step, backup.fingerprint))

@@ -12,7 +12,7 @@ On a GPU, the entry and the boundary wait for the current stream. An aborted NCC
 one, so results count only if they were complete before the abort began.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
@@ -180,17 +180,18 @@ class Updates:
 
     # ---- entering the update --------------------------------------------------------------------------------------
 
-    def enter(self, step: int, state: State) -> None:
+    def enter(self, step: int, state: State, votes: Sequence[int] = ()) -> Sequence[int]:
+        """Begin the update of `step`. Return the maxima of all ranks' `votes`, or nothing without a passed gate."""
         if self.is_off:
-            return
+            return ()
         self.hooks.call.await_device()
         if self.count % SURVEY_EVERY == 0:
             self._survey(state)
         self._check_previous(step)
-        gate = self._pass_gate(step, state)
+        gate = self._pass_gate(step, state, votes)
         if gate is not None and (gate.refused or gate.first != gate.last):
             self._turn_off(step, gate)
-            return
+            return ()
         if gate is not None and self.hooks.readiness.must_wait(is_any_rank_asked=gate.is_asked):
             self._unshield()
             self.hooks.readiness.await_interrupt()
@@ -198,6 +199,9 @@ class Updates:
         self.step = Step(step, state, monotonic(), f"did not finish the update of step {step}")
         self.count += 1
         self._modes.note_update(self.surveyed)
+        if gate is None:
+            return ()
+        return gate.votes
 
     def _turn_off(self, step: int, gate: UpdateBarrierResult) -> None:
         """Give up rescues, as all ranks do after this gate. Raises StepsDiffer if that is the reason."""
@@ -249,10 +253,10 @@ class Updates:
             if change:
                 self.hooks.warn(f"{_FALLS_BACK} {change}")
 
-    def _pass_gate(self, step: int, state: State) -> UpdateBarrierResult | None:
+    def _pass_gate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult | None:
         """Pass the gate and shield the update. Return None if the gate has failed but the update is to run."""
         try:
-            gate = self._communicate(step, state)
+            gate = self._communicate(step, state, votes)
             self._shield()
         except BaseException as error:
             self._doubted_step = step
@@ -265,7 +269,7 @@ class Updates:
             return None
         return gate
 
-    def _communicate(self, step: int, state: State) -> UpdateBarrierResult:
+    def _communicate(self, step: int, state: State, votes: Sequence[int]) -> UpdateBarrierResult:
         exchange = self._exchange
         assert exchange is not None
         outdated = self._are_replicas_unknown(exchange)
@@ -275,7 +279,7 @@ class Updates:
             self._searches = 0
         hooks = self.hooks
         gate = exchange.pass_gate(
-            step, outdated=outdated, refused=bool(hooks.refusal), is_asked=hooks.readiness.is_asked
+            step, outdated=outdated, refused=bool(hooks.refusal), is_asked=hooks.readiness.is_asked, votes=votes
         )
         if gate.outdated and hooks.world_size > 1:
             self._search_replicas(exchange, state)

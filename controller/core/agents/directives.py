@@ -191,12 +191,20 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         outside_is_set="rank_out_of_section_timeout" in job.sources,
         warm_up_is_set="section_warmup_timeout" in job.sources,
         soft_is_set="soft_timeout" in job.sources,
+        interval_is_off=_is_interval_off(job),
         inquiry=round.stall.inquiry,
         logs_stacks=round.stall.shown,
         spans=job.script.spans,
         asks_rescuable=round.rescue.is_asked,
         training_fields=job.script.training_fields,
     )
+
+
+def _is_interval_off(job: JobState) -> bool:
+    name = "save_interval"
+    if job.settings.save is None:
+        name = "non_persistent_save_interval"
+    return name in job.sources and getattr(job.settings, name) is None
 
 
 def _rank_orders(job: JobState, round: RoundState) -> RankOrders | None:

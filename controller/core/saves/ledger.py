@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from ....protocol.checkpoints import (
     GIVEN_UP,
     REPLACED,
+    SKIPPED,
     CommitOrder,
     SaveEvent,
     SaveId,
@@ -220,7 +221,10 @@ def _add_shard(job: JobState, record: CheckpointRecord, report: SaveReport, *, f
 
 def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a rank of the current round has reported on its own shard."""
-    job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
+    if not report.is_precaution:  # the summary does not miss one that was left out
+        job.saves.tallies[report.tier].note(record.function, record.step, tried=True)
+    elif not record.is_last:
+        record.kind = CheckpointKind.PRECAUTION
     if report.last or report.tier is outcomes.storing_tier(job):
         outcomes.note_begun(job, record.save, last=report.last)
     if report.last:
@@ -365,6 +369,8 @@ def _is_own_shard(job: JobState, report: SaveReport) -> bool:
 
 
 def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_replica: bool) -> None:
+    if report.is_precaution and report.why.startswith(SKIPPED):
+        return
     if report.why == REPLACED:
         _log_replaced(job, report)
         return
@@ -589,6 +595,8 @@ def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> No
     if record.local.complete:
         local_s = record.local.seconds
         times = f"local after {local_s:.2f} s, {times}"
+    if record.kind is CheckpointKind.PRECAUTION:
+        times += "; a precaution before an evaluation or a save, kept until the next checkpoint"
     amount = f"{counted(record.world_size, 'rank')}, {size(record.durable.nbytes)}"
     job.log(
         CheckpointEvent(

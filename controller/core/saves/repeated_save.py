@@ -10,7 +10,7 @@ is still to come, and when the files of the first are deleted. The ranks limit t
 from ....protocol.checkpoints import SaveId, Tier
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from ..state.saves import CheckpointRecord, OnTier, TierState
+from ..state.saves import CheckpointKind, CheckpointRecord, OnTier, TierState
 from . import outcomes, retention
 
 
@@ -19,6 +19,10 @@ def decide(job: JobState) -> bool:
     checkpoints = job.round.checkpoints
     save = SaveId(checkpoints.repeated_step, job.epoch, job.round.index)
     outcomes.note_begun(job, save, last=True)
+    record = job.saves.records.get(save)
+    if record is not None and record.kind is CheckpointKind.PRECAUTION:  # the trainer now asks for that very step
+        record.kind = CheckpointKind.REGULAR
+        record.is_last = True
     if job.phase is not JobPhase.RUNNING or outcomes.is_stored(job, save.step):
         _answer(job, again=False)
     elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):

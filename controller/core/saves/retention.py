@@ -9,9 +9,9 @@ a resubmitted job runs through all of them.
 On the local tier, a checkpoint kept for its replicas (`shard_replication.py`) takes the place of the second newest.
 There are thus more than two only while replication is in progress.
 
-A rescue or a spill (`CheckpointKind`) is kept in addition to these, until there is a newer checkpoint. A newer rescue
-counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and those in a
-directory that the job has left (`policies/directory_move.py`), always stay.
+A rescue, a precaution or a spill (`CheckpointKind`) is kept in addition to these, until there is a newer checkpoint. A
+newer rescue counts only once the ranks have passed their health checks. Checkpoints of `perdure checkpoint --keep`, and
+those in a directory that the job has left (`policies/directory_move.py`), always stay.
 """
 
 from itertools import chain
@@ -154,7 +154,7 @@ def _newest_first(job: JobState, records: list[CheckpointRecord]) -> list[Checkp
 
 
 def _superseded_extras(job: JobState, good: list[CheckpointRecord]) -> list[CheckpointRecord]:
-    """Return the rescues and spills that a newer checkpoint has superseded. `good` is sorted newest first."""
+    """Return the extra checkpoints that a newer checkpoint has superseded. `good` is sorted newest first."""
     return [record for record in good[1:] if record.is_extra and not _may_be_in_use(job, record)]
 
 

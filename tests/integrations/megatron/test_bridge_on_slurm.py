@@ -24,7 +24,7 @@ LINE = """
     srun --nodes=3 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
     perdure run --framework megatron --nproc 1 --active-world-size 2 --run-dir run --network-interface lo train.py
 """
-EVENTS = ["raise:1:7", "hang:0:11", "sticky:1:14", "hold:0:18", "hold:1:19"]
+EVENTS = ["raise:1:7", "hang:0:11", "sticky:1:14", "hold:0:17", "hold:1:19"]
 ROOT_CAUSES = [
     (1, "exception", "RuntimeError: on purpose"),
     (0, "soft_hang", "no progress"),
@@ -141,7 +141,7 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(gpus,
     lost = []
     try:
         with launched(job, LINE, EVENTS, env) as srun:
-            lost.append(node_of(job, srun, "hold:0:18"))
+            lost.append(node_of(job, srun, "hold:0:17"))
             until(lambda: any(line["step"] == 16 for line in job.log("checkpoint")), job.story)
             kill_node(*lost)
             slurm("scontrol", "update", f"nodename={lost[0]}", "state=down", "reason=lost")

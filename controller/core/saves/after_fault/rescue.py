@@ -166,6 +166,6 @@ def _is_durable_overdue(job: JobState, step: int) -> bool:
         return step // interval > durable_step // interval
     for record in job.saves.records.values():
         is_of_round = record.function == job.completed and record.ours and record.save.round == job.round.index
-        if is_of_round and record.step > durable_step and record.alone is not Tier.LOCAL:
+        if is_of_round and record.step > durable_step and record.alone is not Tier.LOCAL and not record.is_extra:
             return True
     return False
