@@ -23,7 +23,8 @@ class ScriptSettings(msgspec.Struct, frozen=True, tag="script_settings"):
     """The settings that the script has passed to `perdure.configure`, parsed and by name.
 
     ignored: The harmless fields of other frameworks that have no effect.
-    function: The index of the resilient function that the process calls next; None inside of one. The agent sets it.
+    function: The index of the resilient function that the process calls next. None if the process is a rank of the
+        latest round. The agent sets it.
     """
 
     values: dict[str, Value]

@@ -164,3 +164,27 @@ def test_later_processes_see_the_first_sizes_and_only_a_reload_changes_the_setti
     job.wait_log("running", "perdure reload")
     ask(job, "stop")
     job.wait_end()
+
+
+@pytest.mark.release
+def test_a_late_hot_spare_does_not_set_the_second_functions_settings(launch):
+    source = """
+        import perdure
+        from trainer_kit import wait_flag
+        settings = {"active_world_size": 1, "granularity": "rank"}
+        perdure.configure(settings)
+        has_trained = perdure.resilient(lambda round: True)()
+        if not has_trained:
+            wait_flag("spare")
+        perdure.configure(settings | {"num_in_job_restarts": 100 * int(os.environ["WORLD_SIZE"])})
+        if has_trained:
+            wait_flag("rank")
+        run(enter=lambda round: emit("inside", round, limit=round.settings.num_in_job_restarts))
+        """
+    job = launch(source, head=HEAD, nproc=2)
+    job.wait_log("settings", "num_in_job_restarts = 100")
+    job.set_flag("spare")
+    job.wait_log("settings", "num_in_job_restarts = 200 instead of 100")
+    job.set_flag("rank")
+    assert job.wait_round(1, "inside")[0].more["limit"] == 100
+    assert job.finish() == 0

@@ -29,6 +29,7 @@ from ...protocol.messages.agent_rank import (
 )
 from ...protocol.messages.codec import BadMessage, decode_from_rank
 from ...protocol.messages.controller_agent import Delivered, Stage
+from ...protocol.names import Slot
 from ...protocol.reports.model_hash import HashedParameters, ModelHash
 from ...protocol.reports.observation import ResumeEvidence
 from ...protocol.reports.stacks import DumpedStacks
@@ -53,6 +54,8 @@ class RankReceiver:
         self._times = SlowestTimes()
         self._script_settings: tuple[ScriptSettings, RankProcess] | None = None
         """The settings from the script that were last sent to the controller, and the process that they came from."""
+        self._returned: dict[Slot, tuple[int, int]] = {}
+        """The generation of each slot's last process that has returned from a round, and that round."""
 
     async def listen(self, process: RankProcess) -> None:
         """Receive a rank's messages until it closes its socket."""
@@ -122,6 +125,8 @@ class RankReceiver:
     def _pass_to_machine(self, process: RankProcess, message: MachineMessage) -> None:
         if isinstance(message, Ready | Returned):
             self.report_section_times(process, returned=isinstance(message, Returned))
+        if isinstance(message, Returned):
+            self._returned[process.slot] = process.generation, message.round
         step = self.read_progress(process)
         if process.forked and isinstance(message, Raised) and not message.fault.peer_error:
             self._forks.on_fork_failed(process.slot, process.generation)
@@ -148,7 +153,7 @@ class RankReceiver:
             self._context.link.deliver(message)
 
     def _deliver_settings(self, process: RankProcess, message: ScriptSettings) -> None:
-        """Pass the script's settings on to the controller, with the function that they precede.
+        """Pass the script's settings on, with the function that they precede if the process has no rank.
 
         All ranks send the same settings, so only changes are sent. They are sent again once their process has ended,
         because the controller accepts after a reload what it has ignored before.
@@ -156,7 +161,8 @@ class RankReceiver:
         local = self._machine.table.find(process.slot, process.generation)
         if local is None:
             return
-        if local.stage is not Stage.RUNNING and not local.is_unmodified:
+        has_trained = self._returned.get(process.slot) == (process.generation, self._machine.job.directive.round)
+        if not (has_trained or local.stage is Stage.RUNNING or local.is_unmodified):
             message = msgspec.structs.replace(message, function=local.state.functions)
         if self._script_settings is not None:
             sent, sender = self._script_settings

@@ -8,7 +8,7 @@ Rules for settings:
 3. A rank sends its settings before it first reports that it is ready, so they precede the first round. Later
    settings replace earlier ones, because a reloaded script or a second training function may have others.
 4. Once a function has had a round, the settings with which a replacement, a hot spare or a late joiner reaches it
-   change nothing, until an operator reloads the script.
+   change nothing, until an operator reloads the script. Between two functions, the ranks' settings win over theirs.
 5. A program that was taken for an unmodified script sends its settings during the first round, which then restarts.
 """
 
@@ -69,6 +69,8 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
                 _warn_of_unused(job, values)
             return
         script.open_function = event.function
+    elif job.phase is JobPhase.RELEASED:  # the ranks have the last round's WORLD_SIZE, which a hot spare may not have
+        script.open_function = job.completed + 1
     if fields != script.training_fields:
         script.training_fields = fields
         job.touch_all()

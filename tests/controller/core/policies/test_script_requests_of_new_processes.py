@@ -45,3 +45,13 @@ def test_the_first_world_outlasts_a_shrink_and_a_failover():
     core.attach("n0")
     assert core.order("n0").world_size == 2
     assert core.order("n0").first_world == (4, 2)
+
+
+def test_between_two_functions_the_ranks_win_over_a_hot_spare():
+    core = forming(active_world_size=2)
+    start(core)
+    core.returns(*core.seats)
+    configure(core, 7.0, function=1)
+    configure(core, 5.0, function=None)
+    configure(core, 7.0, function=1)
+    assert core.state.settings.soft_timeout == 5
