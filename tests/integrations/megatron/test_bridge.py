@@ -78,6 +78,8 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
     assert resumed_from(job)[:2] == [0, 2]
     assert len({each["pid"] for each in reports(job, "begin")}) == size_of(layout) + 1, "the others restart in process"
     assert any("in section 'step'" in line["text"] for line in job.log())
+    assert "Scheduling async checkpoint save" in job.output()
+    assert "successfully saved checkpoint from iteration       9 " in job.output()
     assert tracked_step(job) == 9
 
     job = pretrain(given, nproc=size_of(layout))
