@@ -13,8 +13,9 @@ from ....protocol.faults import WORLD_SIZE_MISMATCH, Fault
 from ....protocol.host.text import counted
 from ....protocol.log_events.job import PlannedEvent
 from ..state.job_state import JobState
-from .placement import CannotPlace
+from .placement import CannotPlace, world_size
 from .round_summary import framework_resumes
+from .script_requests import SCRIPT
 
 SETTING = "inexact_data"
 
@@ -22,12 +23,23 @@ SETTING = "inexact_data"
 def allow_if_elastic(job: JobState) -> None:
     """Send the ranks `inexact_data=resize` if the round that has just been planned may resize an elastic job."""
     plan = job.round.resumes_from
-    is_elastic = "min_world_size" in job.sources and job.settings.min_world_size < job.full_size
     is_known_to_resize = plan is not None and plan.resume.world_size != job.round.size
     # The controller does not know the size of a checkpoint that the framework loads by itself.
     may_resize = is_known_to_resize or framework_resumes(job) or bool(job.script.training_fields)
-    if is_elastic and SETTING not in job.sources and may_resize:
+    if SETTING in job.sources:
+        if SETTING in job.script.changed:  # the script may have set it after an earlier round
+            job.script.changed = job.script.changed | {SETTING: job.settings.inexact_data}
+    elif _is_elastic(job) and may_resize:
         job.script.changed = job.script.changed | {SETTING: "resize"}
+
+
+def _is_elastic(job: JobState) -> bool:
+    """Whether the user has asked for a world that may be smaller than the full one."""
+    source = job.sources.get("min_world_size")
+    least = job.settings.min_world_size
+    if source == SCRIPT and least == job.script.asked.get("active_world_size"):
+        return False  # the script has asked for a fixed size, even if the launcher has raised that
+    return source is not None and least < job.full_size
 
 
 def return_to_saved_size(job: JobState, cause: Fault) -> bool:
@@ -50,7 +62,7 @@ def return_to_saved_size(job: JobState, cause: Fault) -> bool:
 def _saved_size(job: JobState) -> tuple[int, bool]:
     """Return the world size of the checkpoint that the round has loaded, and whether this attempt has saved it.
 
-    The size of a checkpoint that the framework has saved in an earlier job is unknown, so the job tries its full size.
+    The size of a checkpoint that the framework has saved in an earlier job is unknown, so the job tries its largest.
     """
     plan = job.round.resumes_from
     script = job.script
@@ -59,8 +71,16 @@ def _saved_size(job: JobState) -> tuple[int, bool]:
         if is_newest:
             return script.framework_size, True
     if plan is None:
-        return job.full_size, False
+        return _largest_allowed(job), False
     return plan.resume.world_size, plan.resume.save.epoch == job.epoch
+
+
+def _largest_allowed(job: JobState) -> int:
+    """Return the world size of the job while it has all its processes. A fixed global batch may leave some unused."""
+    try:
+        return world_size(job.full_size, None, 1, *job.script.size_rules(job.settings))
+    except CannotPlace:
+        return job.round.size
 
 
 def forget_earlier_function(job: JobState) -> None:

@@ -5,12 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from perdure.integrations.megatron import data_order
-from perdure.integrations.megatron.checkpoint_origin import ORIGIN_FILE, BatchSplit, Origin
+from perdure.integrations.megatron.checkpoint_origin import ORIGIN_FILE, BatchSplit
 from perdure.integrations.megatron.data_order import CYCLIC_SAMPLER, ORDERED_SAMPLERS, Loaded, disorder
 from perdure.protocol.settings import Settings
 
 SAVED = BatchSplit(world_size=4, replicas=4, micro_batch_size=2)
 HALF = BatchSplit(world_size=2, replicas=2, micro_batch_size=2)
+STORED_ORIGIN = '{"last_step":10,"split":{"world_size":4,"replicas":4,"micro_batch_size":2},"format":1}'
 
 
 def loader_with(kind, **fields):
@@ -58,6 +59,6 @@ def test_the_saved_split_is_the_checkpoints_or_else_that_of_the_launch(tmp_path)
 
     assert saved_split(tmp_path, first_size=3) == HALF
     assert saved_split(tmp_path, first_size=5) == SAVED
-    (checkpoint / ORIGIN_FILE).write_text(Origin(split=SAVED).to_json())
+    (checkpoint / ORIGIN_FILE).write_text(STORED_ORIGIN)
     assert saved_split(tmp_path, first_size=2) == SAVED
     assert saved_split(checkpoint, first_size=2) == SAVED

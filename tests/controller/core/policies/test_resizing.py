@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
+from perdure.controller.core.state.events import ScriptConfigured
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.control.script_requests import FrameworkCheckpoint
+from perdure.protocol.control.script_requests import TRAINING_FIELDS, FrameworkCheckpoint
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import WORLD_SIZE_MISMATCH
 from perdure.protocol.messages.controller_agent import SlotState, Stage
@@ -12,6 +13,7 @@ from perdure.protocol.settings import Settings
 
 from ..harness import CoreHarness
 from ..harness_with_saves import BOTH, SavingHarness
+from .test_script_requests import forming, start
 
 
 def shrunk(**settings):
@@ -89,3 +91,30 @@ def test_a_frameworks_own_checkpoint_keeps_its_size_too(has_saved):
 def test_an_elastic_job_allows_inexact_data_for_a_frameworks_own_checkpoint():
     core = shrunk_with_own_checkpoints(has_saved=True, min_world_size=2)
     assert core.order("n0").from_script == {"inexact_data": "resize"}
+
+
+def test_a_refusal_never_leads_to_a_size_that_the_global_batch_rules_out():
+    core = forming((1, 1, 1))
+    core.do(ScriptConfigured({"world_size_divisor_of": 4}))
+    start(core)
+    core.do(FrameworkCheckpoint(100, round=0, seconds=None))
+    refuse(core)
+    assert core.ending[0] == ExitCode.STATE_MISMATCH
+
+
+def test_a_scripts_fixed_size_is_not_elastic_if_the_launcher_raises_it():
+    core = forming(active_world_size=4)
+    core.do(ScriptConfigured({"active_world_size": 2, "min_world_size": 2, TRAINING_FIELDS: "{}"}))
+    start(core)
+    assert "inexact_data" not in core.order("n0").from_script
+
+
+def test_a_further_function_may_refuse_what_an_elastic_job_has_allowed():
+    core = forming(min_world_size=2)
+    core.do(ScriptConfigured({TRAINING_FIELDS: "{}"}))
+    start(core)
+    assert core.order("n0").from_script["inexact_data"] == "resize"
+    core.returns(*core.seats)
+    core.do(ScriptConfigured({"inexact_data": "refuse"}))
+    core.gate(*core.states)
+    assert core.order("n0").from_script["inexact_data"] == "refuse"
