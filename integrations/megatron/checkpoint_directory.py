@@ -68,10 +68,10 @@ def steps_in(root: Path) -> list[int]:
 
 def tracked_step(root: Path) -> int:
     """Return the step that Bridge would load, the highest step if the tracker files are damaged, or else -1."""
-    tracker = root / TRAIN_STATE_TRACKER
-    if not tracker.exists():
+    try:
+        content = (root / TRAIN_STATE_TRACKER).read_bytes()
+    except FileNotFoundError:  # the deletion of the only checkpoint may remove it at any time
         return read_tracker(root) or -1
-    content = tracker.read_bytes()
     with suppress(Exception):  # torch raises many kinds for a damaged file
         return int(torch.load(io.BytesIO(content), weights_only=True)["step"])
     return read_tracker(root) or max(steps_in(root), default=-1)

@@ -1,6 +1,7 @@
 """A first load of Bridge whose tracker files name a checkpoint that is gone."""
 
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -53,3 +54,16 @@ def test_an_order_to_delete_another_save_of_the_step_keeps_the_tracker_files(tmp
     committed(tmp_path, 3)
     prune(tmp_path, SaveId(3, 5, 0), Tier.DURABLE, "", warn=pytest.fail)
     assert (tmp_path / TRAIN_STATE_TRACKER).exists()
+
+
+def test_the_tracker_files_may_be_removed_while_the_search_reads_them(search, tmp_path, monkeypatch):
+    save = committed(tmp_path, 3)
+    read_bytes = Path.read_bytes
+
+    def read_after_deletion(path):
+        monkeypatch.setattr(Path, "read_bytes", read_bytes)
+        prune(tmp_path, save, Tier.DURABLE, "", warn=pytest.fail)
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_after_deletion)
+    assert not search.tracks_rejected()
