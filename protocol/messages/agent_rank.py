@@ -339,11 +339,14 @@ class Finish(msgspec.Struct, frozen=True, tag="finish"):
 
     A process whose function returned, and a hot spare if `code` is 0, return from the decorated call. Other processes
     exit with `code`. With `exits`, all ranks have called `sys.exit`, so hot spares exit too.
+
+    world: the numbers of ranks and of nodes in the last round of the function that is complete.
     """
 
     code: int
     reason: str
     exits: bool = False
+    world: tuple[int, int] | None = None
 
 
 FromRank = (

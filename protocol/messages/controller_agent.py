@@ -474,6 +474,8 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """The ranks of `round` must report which step they could save; see `AskRescuable`."""
     first_world: tuple[int, int] | None = None
     """The numbers of ranks and of nodes with which the job's first processes were started."""
+    last_worlds: tuple[tuple[int, int, int], ...] = ()
+    """See `ScriptState.last_worlds`."""
     training_fields: str = ""
     """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
 

@@ -174,9 +174,11 @@ def test_a_late_hot_spare_does_not_set_the_second_functions_settings(launch):
         settings = {"active_world_size": 1, "granularity": "rank"}
         perdure.configure(settings)
         has_trained = perdure.resilient(lambda round: True)()
+        limit = 100
         if not has_trained:
+            limit = 200
             wait_flag("spare")
-        perdure.configure(settings | {"num_in_job_restarts": 100 * int(os.environ["WORLD_SIZE"])})
+        perdure.configure(settings | {"num_in_job_restarts": limit})
         if has_trained:
             wait_flag("rank")
         run(enter=lambda round: emit("inside", round, limit=round.settings.num_in_job_restarts))
@@ -187,4 +189,31 @@ def test_a_late_hot_spare_does_not_set_the_second_functions_settings(launch):
     job.wait_log("settings", "num_in_job_restarts = 200 instead of 100")
     job.set_flag("rank")
     assert job.wait_round(1, "inside")[0].more["limit"] == 100
+    assert job.finish() == 0
+
+
+def test_a_process_that_skips_a_function_has_the_sizes_of_its_ranks_afterwards(launch):
+    source = """
+        import perdure
+        from trainer_kit import wait_flag
+        perdure.configure({"active_world_size": 1, "granularity": "rank"})
+        perdure.resilient(lambda round: None)()
+        emit("between", variables=variables())
+
+        @perdure.resilient
+        def train(round):
+            emit("inside", round)
+            wait_flag("end", round)
+
+        train()
+        """
+    job = launch(source, head=HEAD, nproc=2)
+    first = job.wait_round(1, "inside")[0]
+    job.kill(first)
+    successor = job.wait_round(2, "inside")[0]
+    for process in (first, successor):
+        assert started(job, process)["WORLD_SIZE"] == "2"
+        between = job.wait_event("between", pid=process.pid).more["variables"]
+        assert (between["WORLD_SIZE"], between["ROLE_WORLD_SIZE"]) == ("1", "1")
+    job.set_flag("end")
     assert job.finish() == 0

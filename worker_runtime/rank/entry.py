@@ -26,7 +26,7 @@ from ..identity import same_run
 from ..shared import beat_page as beats
 from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
-from ..shared.torchrun_variables import FIRST_PORT
+from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .initial_random import InitialRandom
@@ -295,6 +295,8 @@ class _SupervisedCall:
             raise SystemExit(0)  # no rank runs the rest of the script, so a hot spare must not either
         if order.code != 0:
             _exit_with(order)
+        if order.world is not None:  # the script may derive the next function's configuration from these
+            os.environ.update(size_variables(*order.world))
         return None
 
     def _finish(self, round_run: RoundRun, order: Finish) -> Any:

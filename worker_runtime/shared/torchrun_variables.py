@@ -36,6 +36,11 @@ def torchrun_variables(enter: Enter) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
+def size_variables(ranks: int, nodes: int) -> dict[str, str]:
+    """Return the variables that are the same in all ranks of a world."""
+    return {"WORLD_SIZE": str(ranks), "ROLE_WORLD_SIZE": str(ranks), "GROUP_WORLD_SIZE": str(nodes)}
+
+
 def round_variables(enter: Enter) -> dict[str, str]:
     """Return the variables of a process that takes part in a round."""
     secret = {STORE_SECRET: enter.store_secret} if enter.store_secret else {}

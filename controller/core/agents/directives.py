@@ -154,6 +154,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         carried=job.saves.carried_saves,
         may_overwrite=round.restart.may_overwrite,
         first_world=job.script.first_world,
+        last_worlds=job.script.last_worlds,
     )
 
 

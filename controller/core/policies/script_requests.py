@@ -69,7 +69,7 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
                 _warn_of_unused(job, values)
             return
         script.open_function = event.function
-    elif job.phase is JobPhase.RELEASED:  # the ranks have the last round's WORLD_SIZE, which a hot spare may not have
+    elif job.phase is JobPhase.RELEASED:  # the ranks have the last function's result, which a hot spare lacks
         script.open_function = job.completed + 1
     if fields != script.training_fields:
         script.training_fields = fields

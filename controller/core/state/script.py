@@ -23,6 +23,9 @@ class ScriptState:
     """The JSON of the fields that determine the training, if an integration has sent them with `asked`."""
     first_world: tuple[int, int] | None = None
     """The numbers of ranks and of nodes with which the first processes were started."""
+    last_worlds: tuple[tuple[int, int, int], ...] = ()
+    """A resilient function's index, and the numbers of ranks and of nodes in its latest round. A function that has the
+    same numbers as the one before it is left out."""
     changed: dict[str, Value] = field(default_factory=dict[str, Value])
     """The current value of each setting that the script has ever changed. Every directive carries this dict, so it is
     replaced rather than modified."""
@@ -53,6 +56,9 @@ class ScriptState:
         """Fix what all later processes share with those of a round of `function`. world: see `first_world`"""
         self.open_function = max(self.open_function, function + 1)
         self.first_world = self.first_world or world
+        self.last_worlds = tuple(entry for entry in self.last_worlds if entry[0] < function)
+        if not self.last_worlds or self.last_worlds[-1][1:] != world:
+            self.last_worlds += ((function, *world),)
 
     def size_rules(self, settings: Settings) -> tuple[int, int | None]:
         """Return the number that must divide the world size, and the number that the world size must divide.

@@ -101,9 +101,13 @@ def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:
 
 def _release(local: LocalSlot, directive: Directive) -> list[Action]:
     """Let the process return from its resilient function."""
+    world = None
+    for function, size, nodes in directive.last_worlds:
+        if function <= local.state.functions:
+            world = size, nodes
     local.check_at = None
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
-    return [_send(local, Finish(0, "complete", directive.exits)), Report((local.state,))]
+    return [_send(local, Finish(0, "complete", directive.exits, world)), Report((local.state,))]
 
 
 def _leave_round(local: LocalSlot, last: int, cause: str) -> list[Action]:

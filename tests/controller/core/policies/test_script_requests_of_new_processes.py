@@ -1,6 +1,7 @@
 """New processes start like the first ones, and their settings do not replace the job's."""
 
 from perdure.controller.core.state.events import Opened, ScriptConfigured
+from perdure.controller.core.state.script import ScriptState
 from perdure.protocol.control.script_requests import TRAINING_FIELDS
 from perdure.protocol.settings import Settings
 
@@ -55,3 +56,10 @@ def test_between_two_functions_the_ranks_win_over_a_hot_spare():
     configure(core, 5.0, function=None)
     configure(core, 7.0, function=1)
     assert core.state.settings.soft_timeout == 5
+
+
+def test_the_job_remembers_the_last_world_of_each_function_that_changes_it():
+    script = ScriptState()
+    for function, size in ((0, 4), (0, 3), (1, 3), (2, 2), (3, 4), (3, 2)):
+        script.begin_round(function, (size, 1))
+    assert script.last_worlds == ((0, 3, 1), (2, 2, 1))
