@@ -34,7 +34,6 @@ from ...protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpath
 
 HANDOVER = "PERDURE_HANDOVER"
 """The variable that holds a `Handover` between a call of exec and the next program."""
-USAGE_ERROR = 78
 _DESCRIPTORS = ("PERDURE_RANK_FD", "PERDURE_BEAT_FD")
 _IGNORES_PYTHONPATH = re.compile(r"-[A-VYZa-z]*[IES].*")
 
@@ -151,7 +150,7 @@ def _process_variables() -> dict[str, str]:
 def refuse_in_round(call: Exec) -> NoReturn:
     why = (
         f"the script calls os.exec for `{shlex.join(call.words)}` inside a round, which would end the rank's runtime: "
-        "make that program the job's command, and set its variables before `perdure run`"
+        "move that call above the import of the framework, or make that program the job's command"
     )
     _perdure().forbid_restart(why)
     raise RuntimeError(why)
@@ -190,8 +189,8 @@ def arrive() -> None:
             _attach_to_child(handover.framework)
         return
     if program[:1] in ([], ["-"]):
-        warn(f"--framework {handover.framework} needs a script or a module, but os.exec has started Python without one")
-        os._exit(USAGE_ERROR)
+        warn(f"--framework {handover.framework} cannot follow os.exec to Python without a script: name the script")
+        return
     words = with_runner(handover.framework, [sys.executable, *interpreter[1:]], program)
     _execute(Exec(sys.executable, words, {**os.environ, HANDOVER: str(handover)}))
 

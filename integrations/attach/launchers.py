@@ -1,10 +1,13 @@
 """Runs a program that may replace itself with `os.exec*` before the first round, because exec would end a round.
 
-Whether the program is such a launcher is a guess from its source. If it begins to train instead, the process starts
-again and runs it in rounds, so a wrong guess costs only the time of the program's start.
+A launcher makes that call before it imports the framework. Whether the program is one is a guess from its source. If it
+imports the framework instead, the process starts again and runs it in rounds. So a wrong guess repeats only the code
+above that import, and not the script's preparations, which may take hours or work only once.
 """
 
 import ast
+import builtins
+import itertools
 import os
 import re
 import sys
@@ -12,7 +15,7 @@ import warnings
 from contextlib import suppress
 from typing import Any
 
-from ...protocol.frameworks import split_python_command, with_runner
+from ...protocol.frameworks import FRAMEWORKS, split_python_command, with_runner
 from ...protocol.patching.patches import PERMANENT
 from .early_imports import imported_by
 from .execs import Exec, ExecCarrier, before_trainer, warn
@@ -23,9 +26,9 @@ _NAMES_EXEC = re.compile(rb"\bexec[lv]p?e?\b")
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
-def may_exec(program: Program) -> bool:
-    """Whether the top-level code of the program or of the user's modules leads to `os.exec*`, judging by names."""
-    modules = _modules(program)
+def may_exec(program: Program, framework: str) -> bool:
+    """Whether the user's top-level code leads to `os.exec*` before it imports the framework, judging by names."""
+    modules = _modules(program, framework)
     if not any(_NAMES_EXEC.search(source) for source, _ in modules):
         return False
     used: set[str] = set()
@@ -55,14 +58,33 @@ def _names_in(statement: ast.stmt) -> set[str]:
     return names
 
 
-def _modules(program: Program) -> list[tuple[bytes, ast.Module]]:
-    """Return the source and the tree of the program, and then of the user's modules that it imports anywhere."""
+def _is_in_framework(module: str, framework: str) -> bool:
+    package = module.partition(".")[0]
+    return any(name.partition(".")[0] == package for name in FRAMEWORKS[framework])
+
+
+def _until_framework(tree: ast.Module, framework: str) -> ast.Module:
+    """Return the statements above the first one that imports the framework."""
+
+    def is_other(statement: ast.stmt) -> bool:
+        if not isinstance(statement, ast.Import | ast.ImportFrom):
+            return True
+        return not any(_is_in_framework(name, framework) for name, _ in imported_by(statement, ""))
+
+    return ast.Module(list(itertools.takewhile(is_other, tree.body)), [])
+
+
+def _modules(program: Program, framework: str) -> list[tuple[bytes, ast.Module]]:
+    """Return the source and the tree of the program, and then of the user's modules that it imports anywhere.
+
+    Each tree ends where it imports the framework.
+    """
     waiting = [(program.source(), program.package())]
     modules: list[tuple[bytes, ast.Module]] = []
     seen: set[str] = set()
     for source, package in waiting:  # this list grows
         with suppress(SyntaxError, ValueError, ImportError), warnings.catch_warnings(action="ignore"):
-            tree = ast.parse(source)
+            tree = _until_framework(ast.parse(source), framework)
             modules.append((source, tree))
             for name in _imported_modules(tree, package) - seen:
                 seen.add(name)
@@ -89,9 +111,16 @@ def run_as_launcher(program: Program, arguments: list[str], carrier: ExecCarrier
 
     def start_again() -> None:
         if os.getpid() == handover.pid:
-            warn("the script trains without the call of os.exec that its source has, so it starts again in a round")
+            warn("the script has not made the call of os.exec that its source has, so it starts again in a round")
             os.chdir(directory)
             carrier.replace_process(Exec(sys.executable, words, environ))
+
+    def import_module(
+        original: Any, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
+    ) -> Any:
+        if level == 0 and _is_in_framework(name, handover.framework):
+            start_again()
+        return original(name, globals, locals, fromlist, level)
 
     def create_group(original: Any, *args: Any, **kwargs: Any) -> Any:
         start_again()
@@ -101,5 +130,6 @@ def run_as_launcher(program: Program, arguments: list[str], carrier: ExecCarrier
         PERMANENT.wrap(module, "init_process_group", create_group, also_in=("torch",))
 
     PERMANENT.when_imported("torch.distributed", watch_groups)
-    before_trainer(PERMANENT, handover.framework, start_again)
+    before_trainer(PERMANENT, handover.framework, start_again)  # `importlib` does not call `__import__`
+    PERMANENT.wrap(builtins, "__import__", import_module)  # a finder would miss a framework that is preloaded
     program.run()

@@ -32,7 +32,7 @@ def run(framework: str, arguments: list[str], command: str) -> None:
         program.run()
         return
     has_replaced_itself = previous == carrier.handover
-    if not has_replaced_itself and may_exec(program) and is_rank():
+    if not has_replaced_itself and may_exec(program, framework) and is_rank():
         run_as_launcher(program, arguments, carrier)
         return
     EarlyImports(program).run(FRAMEWORKS[framework])

@@ -97,11 +97,11 @@ def test_a_process_of_the_fork_server_keeps_the_adapter(launch, tmp_path):
     assert "trained with ['again'] True" in job.output()
 
 
-def test_an_interpreter_without_perdure_ends_the_job_with_the_fix(launch, tmp_path):
+def test_an_interpreter_without_perdure_runs_and_names_the_fix(launch, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "other"], check=True, timeout=DEADLINE_S)
     (tmp_path / "start.py").write_text("import os\nos.execl('other/bin/python', 'other/bin/python', '-c', 'pass')")
     job = start(launch, tmp_path, "megatron", "start.py", env={"PYTHONPATH": ""})
-    assert job.wait_end(DEADLINE_S) == 78
+    assert job.wait_end(DEADLINE_S) == 0
     assert "install perdure there" in job.output()
 
 
@@ -111,6 +111,26 @@ def test_a_lost_adapter_is_logged_with_the_fix(launch, tmp_path):
     assert job.wait_end(DEADLINE_S) == 0
     assert "--framework huggingface has had no effect" in job.reason()
     assert "python -m perdure.integrations.attach huggingface SCRIPT" in job.reason()
+
+
+SKIPS_ITS_CALL = """
+import os, sys
+if "APPLIED" not in os.environ:
+    os.execv(sys.executable, [sys.executable, *sys.argv])
+import transformers
+os.mkdir("output")
+import torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+"""
+
+
+def test_a_script_that_skips_its_call_of_exec_prepares_its_training_once(launch, tmp_path):
+    (tmp_path / "train.py").write_text(SKIPS_ITS_CALL)
+    (tmp_path / "transformers.py").touch()
+    job = start(launch, tmp_path, "huggingface", "train.py", env={"APPLIED": "1"})
+    assert job.wait_end(DEADLINE_S) == 0, job.output()
+    assert not job.log("fault")
+    assert (tmp_path / "output").exists()
 
 
 LIGHTNING = """

@@ -31,6 +31,8 @@ if __name__ == "__main__":
         ("from os import execlp as start\nstart('sh')", True),
         ("def main():\n    from own_tools import setup\n    setup()\nmain()", True),
         ("import own_tools\nown_tools.other()", False),
+        ("import os\nos.execv('python', [])\nimport transformers", True),
+        ("import os\nfrom transformers import Trainer\nos.execv('upload', [])", False),
         ("'os.execv'  # os.execv", False),
         ("os.execv(", False),
     ],
@@ -42,4 +44,4 @@ def test_only_a_call_that_the_program_can_reach_counts(source, expected, tmp_pat
         monkeypatch.setattr(sys, name, list(getattr(sys, name)))
     monkeypatch.chdir(tmp_path)
     sys.path.insert(0, str(tmp_path))
-    assert may_exec(Program(["train.py"])) == expected
+    assert may_exec(Program(["train.py"]), "huggingface") == expected

@@ -28,12 +28,12 @@ def _attach_framework():
     try:
         __import__(name)
     except Exception as error:
+        del os.environ["PERDURE_HANDOVER"]
         if pid != str(os.getpid()):  # a shell's tool may use any interpreter
             return
         text = "perdure: --framework " + framework + " cannot follow os.exec to " + sys.executable
         sys.stderr.write(text + ", which cannot import perdure (" + str(error) + "): install perdure there\n")
-        sys.stderr.flush()
-        os._exit(78)
+        return
     sys.modules[name].arrive()
 
 
