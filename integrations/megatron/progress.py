@@ -45,10 +45,8 @@ class LoopProgress:
         """Whether all ranks have to save the latest step, for a stop or for `perdure checkpoint`."""
         self._round = round
         self._finished_steps = finished_steps
-        is_asked_for = settings.calc_ft_timeouts or DEFAULT_STEP_TIMEOUT not in settings.rank_section_timeouts.split(
-            ","
-        )
-        self._uses_sections = uses_sections or is_asked_for
+        has_step_timeout = DEFAULT_STEP_TIMEOUT not in settings.rank_section_timeouts.split(",")
+        self._uses_sections = uses_sections or settings.calc_ft_timeouts or has_step_timeout
         self._open: dict[str, AbstractContextManager[None]] = {}
         self._step: int | None = None
         self._has_unreported_step = False
@@ -113,6 +111,7 @@ class LoopProgress:
     def shutdown(self) -> None:
         """Megatron now closes its loggers, which may upload data."""
         self.on_train_end()
+        self._pause(self._round.settings.exit_timeout)
 
     def finish_step(self, step: int) -> bool:
         """Report that `step` is complete, and return whether all ranks stop after it."""

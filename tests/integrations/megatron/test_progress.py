@@ -34,6 +34,12 @@ def test_only_the_code_around_the_last_evaluations_follows_the_training():
     assert reports == [False, False, True, False, True]
 
 
+def test_the_upload_of_the_loggers_has_the_exit_timeout():
+    round = MagicMock(settings=Settings(exit_timeout=3600))
+    LoopProgress(round, lambda: 4, uses_sections=False).shutdown()
+    round.pause.assert_called_once_with(max=3600)
+
+
 @pytest.mark.parametrize(
     ("timeouts", "sections"),
     [

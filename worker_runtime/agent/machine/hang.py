@@ -22,7 +22,8 @@ to the automatic timestamp alone, so a step may take any length of time.
 - The `setup` timeout limits the time between two reports, which detects an endless loop in Python.
 - If the trainer uses sections, their timeouts take the place of that limit. `soft_timeout` then applies only if the
   user has set it, and only between sections and in the section `step`, or if the process is stopped.
-- The code after the training is treated like setup.
+  It also raises the default timeout of `step`.
+- The code after the training is treated like setup, unless the user has set a timeout that covers it.
 
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
@@ -208,6 +209,7 @@ class Limits:
         self.heartbeat_s = settings.rank_heartbeat_timeout
         self.sections = limits_of(settings.rank_section_timeouts)
         self.setup_s = self.sections.get("setup", OFF)
+        self.step_is_default = self.sections.get("step") == limits_of(_DEFAULTS.rank_section_timeouts)["step"]
         self.completion_s = settings.completion_timeout
         self.shortest_s = shortest_timeout(settings)
         """No timeout of an activity that starts now can expire sooner than this."""
@@ -297,6 +299,9 @@ def _activity_timeout(progress: RankProgress, limits: Limits, what: str) -> Runn
 
 def _timeout_after_training(progress: RankProgress, limits: Limits) -> RunningTimeout:
     setup = _activity_timeout(progress, limits, "in the code after the training")
+    if limits.outside_is_set and progress.uses_sections:
+        outside = _timeout(setup.since, limits.outside_s, limits, setup.what, "rank_out_of_section_timeout")
+        return _latest([setup, outside])
     if limits.setup_is_set:
         return setup
     return _latest([setup, _general_timeout(progress.last(with_ping=False), limits)])
@@ -366,6 +371,9 @@ def _section_timeout(section: RankSection, progress: RankProgress, limits: Limit
     limit_s = limits.of_section(section)
     is_warm = limit_s == limits.sections.get(section.name, OFF)
     setting = f"rank_section_timeouts: {section.name}" if is_warm else "section_warmup_timeout"
+    if progress.active is not None and section.name == "step" and limits.step_is_default and limits.soft_s > limit_s:
+        limit_s = limits.soft_s  # a default must not undercut the user's timeout
+        setting = "soft_timeout"
     since = max(section.entered, progress.pause_until)
     return _timeout(since, limit_s, limits, f"in section {section.name!r}", setting)
 

@@ -12,6 +12,9 @@ from .test_long_work import NOW, is_covered
 DEFAULT = Limits(Settings())
 SOFT_IS_SET = Limits(Settings(), soft_is_set=True)
 SHORT_SETUP = Limits(Settings(rank_section_timeouts="setup=100,step=180,checkpointing=420"))
+LONG_SOFT = Limits(Settings(soft_timeout=900, hard_timeout=930), soft_is_set=True)
+OWN_STEP = Limits(Settings(soft_timeout=900, hard_timeout=930, rank_section_timeouts="step=200"), soft_is_set=True)
+LONG_OUTSIDE = Limits(Settings(rank_out_of_section_timeout=1500), outside_is_set=True)
 
 TRAINING = RankProgress(auto=10, ping=1, pause_until=0, entered=0, active=10)
 FIRST_STEP = replace(TRAINING, ping=None)
@@ -38,11 +41,14 @@ def interrupted_at(progress, limits, *, runs_python):
         (FIRST_STEP, DEFAULT, 600, OFF),
         (IN_STEP, DEFAULT, 190, 190),
         (IN_STEP, SOFT_IS_SET, 70, 190),
+        (IN_STEP, LONG_SOFT, 910, 910),
+        (IN_STEP, OWN_STEP, 210, 210),
         (BETWEEN_SECTIONS, DEFAULT, 310, 310),
         (BETWEEN_SECTIONS, SOFT_IS_SET, 70, 310),
         (IN_SAVE, SOFT_IS_SET, 430, 430),
         (EXPORTING, SOFT_IS_SET, 610, OFF),
         (replace(EXPORTING, uses_sections=True), SOFT_IS_SET, 610, OFF),
+        (replace(EXPORTING, uses_sections=True), LONG_OUTSIDE, 1510, 1510),
         (EXPORTING, SHORT_SETUP, 110, 110),
     ],
 )
