@@ -8,6 +8,7 @@ Only the abort after a rank's failure does not wait for the disk (`need_sync`). 
          ├─ receive_signals           termination and preemption signals -> inbox
          ├─ _watch_owner              the death of the agent that started this controller -> inbox, or exit
          ├─ enforce_time_limits       the time at which the job must save and exit -> inbox
+         ├─ _read_cases               the rejected results of earlier jobs -> inbox
          ├─ _maintain                 checks the leadership and repairs the run directory, once per second
          ├─ JobMonitor.run            publishes the live status, once per second
          ├─ ExporterKeeper.run        the process that serves metrics and sends notifications
@@ -26,7 +27,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
-from msgspec.structs import replace
 
 from ..protocol.config.section_limits import LearnedLimits
 from ..protocol.control.signal_task import receive_signals
@@ -67,6 +67,8 @@ from .core.state.commands import (
 )
 from .core.state.events import (
     AllocationEnds,
+    CasesRead,
+    CasesSought,
     Event,
     InjectionMissed,
     Opened,
@@ -78,7 +80,7 @@ from .core.state.events import (
 from .core.state.phase import ENDING, JobPhase
 from .exporter.keeper import ExporterKeeper
 from .garbage import collect_garbage
-from .journal.cases_file import Cases, CasesFile
+from .journal.cases_file import CasesFile
 from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
@@ -113,7 +115,7 @@ GATHER_S = 0.05
 many seconds. Batching matters then, because each iteration with a Hello syncs the journal."""
 
 
-Item = Received | Disconnected | StopAsked | AllocationEnds | Orphaned | InjectionMissed | Tick
+Item = Received | Disconnected | StopAsked | AllocationEnds | Orphaned | InjectionMissed | CasesRead | Tick
 """An entry in the main loop's inbox."""
 
 
@@ -165,8 +167,8 @@ class Controller:
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
         self._read_limits = functools.lru_cache(1)(self._read_limits_file)
-        self._case_directories: set[str] = set()
-        """The checkpoint directories whose rejected results have been read."""
+        self._case_directories = set(memory.job.state.verdicts.read_directories)
+        """The checkpoint directories whose rejected results have been sought."""
         self._incarnation = memory.incarnation
         self._refusals = Refusals(logbook)
         self._monitor = JobMonitor(memory.job, directory.path, logbook)
@@ -326,8 +328,8 @@ class Controller:
 
     async def _main_loop(self, nursery: trio.Nursery) -> None:
         """Wait, decide and send, until the core has finished the job."""
-        opened = await self._opened()
-        await self._decide([opened], self._clock.now())
+        await self._decide([self._opened()], self._clock.now())
+        await self._decide(self._seek_cases(self._memory.job.state.settings, nursery), self._clock.now())
         self._start_tasks(nursery)
         self._woke_at = self._clock.now()
         while self._finished is None:
@@ -335,16 +337,15 @@ class Controller:
             if was_suspended:  # another controller may have taken over meanwhile
                 await self._memory.make_safe()
             now = self._woke_at  # a later reading of the clock could include a suspension
-            events = self._drain_inbox()
+            events = self._with_case_searches(self._drain_inbox(), nursery)
             events += self._receiver.detect_silence(now)
             await self._decide(events, now)
             self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
             self._refusals.connections(self._wire.refusals)
 
-    async def _opened(self) -> Opened:
+    def _opened(self) -> Opened:
         """Return the event with which this controller begins."""
         options = self._options
-        stored = await self._read_cases(options.settings)
         return Opened(
             job=options.job,
             attempt=options.attempt,
@@ -353,7 +354,7 @@ class Controller:
             settings=options.settings,
             wall=time.time(),
             sources=dict(options.sources),
-            past=replace(options.past, cases=(*options.past.cases, *stored)),
+            past=options.past,
             limits=options.limits,
             node=options.node,
             quoted_run_dir=self._directory.quoted,
@@ -414,7 +415,7 @@ class Controller:
 
     async def _decide(self, events: list[Event], now: float) -> None:
         """Journal the events, apply them to the job's state machine, sync the journal, and execute the commands."""
-        events = [await self._with_stored_cases(self._with_learned_timeouts(event)) for event in events]
+        events = [self._with_learned_timeouts(event) for event in events]
         decided_at = self._monitor.now()
         commands = self._memory.take(events, now)
         deadline = self._memory.job.deadline()
@@ -468,20 +469,25 @@ class Controller:
             return event
         return ScriptConfigured(event.values, event.ignored, self._read_limits(settings.ft_state_dir), event.function)
 
-    async def _with_stored_cases(self, event: Event) -> Event:
-        """Add the rejected results of earlier jobs to the script's settings, which may name their directory."""
-        state = self._memory.job.state
-        if type(event) is not ScriptConfigured or event.values == state.script.asked:
-            return event
-        return replace(event, cases=await self._read_cases(merged(state, event.values)))
+    def _with_case_searches(self, events: list[Event], nursery: trio.Nursery) -> list[Event]:
+        """Seek the rejected results of earlier jobs in each directory that the script's settings name."""
+        searches: list[Event] = []
+        for event in events:
+            if type(event) is ScriptConfigured:
+                searches += self._seek_cases(merged(self._memory.job.state, event.values), nursery)
+        return searches + events
 
-    async def _read_cases(self, settings: Settings) -> Cases:
-        """Return the rejected results in the checkpoint directory of `settings`, unless they were returned before."""
+    def _seek_cases(self, settings: Settings, nursery: trio.Nursery) -> list[Event]:
+        """Start reading the rejected results in a new checkpoint directory, and return the event for that."""
         directory = stored_cases.directory_of(settings)
         if directory is None or directory in self._case_directories:
-            return ()
+            return []
         self._case_directories.add(directory)
-        return await self._cases_file(directory).read()
+        nursery.start_soon(self._read_cases, directory)
+        return [CasesSought(directory)]
+
+    async def _read_cases(self, directory: str) -> None:
+        self._inbox.put(CasesRead(directory, await self._cases_file(directory).read()))
 
     def _cases_file(self, directory: str) -> CasesFile:
         return CasesFile(directory, lambda text: self._log.line(JournalEvent(text, level="warning")))
@@ -550,6 +556,7 @@ class Controller:
         cases = stored_cases.to_store(state)
         if directory is not None and cases is not None:
             await self._cases_file(directory).replace(cases)
+            self._clock.exclude_suspension(self._woke_at)  # waiting for the disk is no suspension
 
     def _inject_fault(self, order: SendFault) -> None:
         if not self._memory.is_safe:  # the next controller would not know about this fault, and would inject it again

@@ -52,6 +52,7 @@ from .policies import (
     stop_deadline,
     stop_rescue,
     stopping,
+    stored_cases,
     stragglers,
 )
 from .saves import framework, missed_saves, repeated_save, shard_replication, training
@@ -60,6 +61,8 @@ from .state.commands import Command
 from .state.events import (
     AllocationEnds,
     Attached,
+    CasesRead,
+    CasesSought,
     DirectoriesUnwritable,
     Event,
     InjectionMissed,
@@ -107,6 +110,8 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     StopAsked: evictions.on_stop_request,
     AllocationEnds: stop_deadline.on_allocation_end,
     ScriptConfigured: late_settings.on_settings,
+    CasesSought: stored_cases.on_sought,
+    CasesRead: stored_cases.on_read,
     RestartRestricted: script_requests.on_restriction,
     framework.FrameworkCheckpoint: framework.on_checkpoint,
     framework.OwnCheckpointsDeclared: framework.on_declared,

@@ -33,7 +33,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
             round.validation.unaccepted[key] = checked.device
         if known is None or case.verdict is not known.verdict:
             _log(job, record, key, case, checked.device, found)
-            if case.verdict is Verdict.PERSISTENT:
+            if case.verdict is Verdict.PERSISTENT and not case.from_other_job:
                 job.saves.doubted = True
             if not case.is_open:
                 readmit_cleared(job)
@@ -66,7 +66,9 @@ def readmit_cleared(job: JobState) -> None:
 def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: str, found: Rejection | None) -> None:
     """Log the diagnosis of a rejected result. Repeats of it on other ranks are logged at debug level."""
     alike = key.step, key.check, case.verdict
-    level = "error" if case.verdict is Verdict.PERSISTENT else "warning"
+    level = "warning"
+    if case.verdict is Verdict.PERSISTENT and not case.from_other_job:
+        level = "error"
     if alike in job.round.validation.logged:
         level = "debug"
     job.round.validation.logged.add(alike)
@@ -94,6 +96,9 @@ def _describe(case: Case, device: str, found: Rejection | None) -> str:
             return f"is {why}, also when the step ran again on {device}"
         case Verdict.TRANSIENT:
             return f"was {why or case.value}, and was accepted when the step ran again: transient"
+        case Verdict.PERSISTENT if case.from_other_job:
+            before = f"was {case.again} on {case.device} ({case.slot}) in an earlier job"
+            return f"is accepted on {device}, and {before}: unless the training has changed, that device is faulty"
         case Verdict.PERSISTENT:
             return f"is accepted on {device}: {case.device} ({case.slot}) or its memory is faulty, and is excluded"
         case Verdict.CORRECT if case.from_other_checkpoint:

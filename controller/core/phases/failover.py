@@ -29,6 +29,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.expected = event.expected or job.expected
     job.timers.clear()
     job.links.clear()
+    job.verdicts.awaited_directories.clear()  # the previous controller's reads have ended with it
     job.chaos.runs_since = None  # the old value is on the previous controller's clock
     _translate_start(job, event.wall, first=first)
     if first:

@@ -91,6 +91,9 @@ def start_when_complete(job: JobState) -> bool:
     if _durable_tier_unknown(job):
         job.timers.pop(Timer.STOCK, None)
         return job.is_due(Timer.FORMING) and _end_without_scan(job)
+    if job.verdicts.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
+        job.timers.pop(Timer.STOCK, None)
+        return False
     return _inventories_done(job) and (directories.refuse_unwritable_local_tier(job) or _begin(job))
 
 

@@ -14,7 +14,6 @@ def on_settings(job: JobState, event: ScriptConfigured) -> None:
     """Apply the script's settings, and end a round that has begun without them."""
     before = job.settings
     script_requests.on_settings(job, event)
-    job.verdicts.inherit(event.cases)
     is_late = job.settings != before and job.round.is_unmodified_script
     if is_late and not planned_restart.plan_growth(job, "applying the script's settings"):
         planned_restart.end_round(job)

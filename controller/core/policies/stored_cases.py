@@ -2,10 +2,18 @@
 
 Exit code 16 asks the user to start the job again on other nodes. A scheduler gives that job another ID, and so another
 run directory. The cases are therefore also stored beside the checkpoints, as Megatron stores them in its checkpoint.
+
+The controller reads them in the background, and the first round waits for that read, which has a deadline.
+
+The directory may have served another experiment or an earlier version of the script. So a stored case whose result is
+now accepted proves no fault, and does not make the job distrust its own state (`agents/results.py`).
 """
+
+from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
 from ....protocol.settings import Settings
+from ..state.events import CasesRead, CasesSought
 from ..state.job_state import JobState
 from ..state.verdicts import Case, CaseKey
 
@@ -21,13 +29,23 @@ def directory_of(settings: Settings) -> str | None:
     return directory
 
 
+def on_sought(job: JobState, event: CasesSought) -> None:
+    job.verdicts.awaited_directories.add(event.directory)
+
+
+def on_read(job: JobState, event: CasesRead) -> None:
+    job.verdicts.awaited_directories.discard(event.directory)
+    job.verdicts.read_directories.add(event.directory)
+    job.verdicts.inherit(tuple((key, replace(case, from_other_job=True)) for key, case in event.cases))
+
+
 def to_store(job: JobState) -> tuple[tuple[CaseKey, Case], ...] | None:
     """Return the cases that replace the stored ones at the end of the job, or None to leave those unchanged."""
-    cases = job.verdicts.for_next_attempt()
     if not job.round.assignments:
         return None
-    if job.code in REJECTED_RESULT_CODES:
-        return tuple((key, case) for key, case in cases if case.comes_again)
+    lasting = tuple((key, case) for key, case in job.verdicts.for_next_attempt() if case.comes_again)
+    if lasting and job.code in REJECTED_RESULT_CODES:
+        return lasting
     inherited = [case for case in job.verdicts.cases.values() if case.inherited]
     if not inherited:
         return None

@@ -214,17 +214,25 @@ class ReplicasCompared(msgspec.Struct, frozen=True, tag="replicas", omit_default
 
 
 class ScriptConfigured(msgspec.Struct, frozen=True, tag="script_settings"):
-    """The training script has called `perdure.configure`.
-
-    limits: the learned timeouts that its values select.
-    cases: the rejected results of earlier jobs, if its values name a checkpoint directory that has some.
-    """
+    """The training script has called `perdure.configure`. `limits` are the learned timeouts that its values select."""
 
     values: dict[str, Value]
     ignored: tuple[str, ...] = ()
     limits: tuple[LearnedLimits, ...] = ()
     function: int | None = None
     """See `ScriptSettings`."""
+
+
+class CasesSought(msgspec.Struct, frozen=True, tag="cases_sought"):
+    """The controller has begun to read the rejected results of earlier jobs in a checkpoint directory."""
+
+    directory: str
+
+
+class CasesRead(msgspec.Struct, frozen=True, tag="cases_read"):
+    """The read of `CasesSought` has ended. `cases` is also empty if it has failed or timed out."""
+
+    directory: str
     cases: tuple[tuple[CaseKey, Case], ...] = ()
 
 
@@ -261,6 +269,8 @@ Event = (
     | StragglersSearched
     | ReplicasCompared
     | ScriptConfigured
+    | CasesSought
+    | CasesRead
     | RestartRestricted
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared

@@ -69,6 +69,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     rounds: the number of rounds that could not accept it.
     inherited: whether an earlier attempt opened the case.
     from_other_checkpoint: whether the checkpoint that the last round resumed from was quarantined because of it.
+    from_other_job: whether it was found beside the checkpoints. The job that opened it may have trained something else.
     """
 
     verdict: Verdict
@@ -79,6 +80,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     rounds: int = 0
     inherited: bool = False
     from_other_checkpoint: bool = False
+    from_other_job: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -141,6 +143,9 @@ class Verdicts:
         """The number of checkpoints that were quarantined for each case."""
         self.left_out: list[SlotRecord] = []
         """Slots that a hot spare has replaced, so that a step is rerun on another device."""
+        self.awaited_directories: set[str] = set()
+        """The checkpoint directories whose stored cases are being read."""
+        self.read_directories: set[str] = set()
 
     def inherit(self, cases: tuple[tuple[CaseKey, Case], ...]) -> None:
         """Take over the rejected results of earlier attempts. This attempt may resume from any checkpoint again."""

@@ -7,11 +7,14 @@ import pytest
 import trio
 
 from perdure.controller.core.policies.stored_cases import directory_of, to_store
-from perdure.controller.core.state.events import ScriptConfigured
+from perdure.controller.core.saves.after_fault.trust import may_be_corrupted
+from perdure.controller.core.state.events import CasesRead, CasesSought, Opened, ScriptConfigured
+from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.journal.cases_file import NAME, CasesFile
+from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
-from ..core.agents.test_results import TWO, check, job, reject, verdicts
+from ..core.agents.test_results import STEP, TWO, check, job, reject, verdicts
 from ..core.harness import CoreHarness
 
 SAMPLE = Path(__file__).parents[2] / "stored" / "rejected-results-1"
@@ -27,8 +30,38 @@ def open_cases():
 
 def next_job():
     core = CoreHarness((1, 1), TWO)
-    core.do(ScriptConfigured({"trainer_save_dir": "/shared"}, cases=open_cases()))
+    core.do(ScriptConfigured({"trainer_save_dir": "/shared"}))
+    core.do(CasesRead("/shared", open_cases()))
     return core.form()
+
+
+def waiting_job():
+    core = CoreHarness((1, 1), TWO)
+    core.do(CasesSought("/shared"))
+    core.attach()
+    core.gate(*core.states)
+    return core
+
+
+def test_the_first_round_waits_for_the_read():
+    core = waiting_job()
+    assert core.phase is JobPhase.FORMING
+    core.do(CasesRead("/shared", open_cases()))
+    assert core.order("n1").doubted == (STEP,)
+
+
+def test_a_new_controller_does_not_wait_for_the_read_of_the_previous_one():
+    core = waiting_job()
+    core.do(Opened("job", 1, 2, 2, TWO))
+    core.attach()
+    assert core.phase is JobPhase.RUNNING
+
+
+def test_a_case_that_may_be_another_experiments_does_not_end_the_saves_at_a_fault():
+    core = next_job()
+    check(core, "n1/0", device="gpu of another node")
+    assert not may_be_corrupted(core.state)
+    assert "unless the training has changed" in core.logged("result")[0]
 
 
 def test_the_next_job_continues_the_case_and_stores_it_again():
@@ -52,6 +85,12 @@ def test_a_case_is_kept_until_a_job_has_settled_it():
 def test_a_job_without_cases_leaves_the_directory_alone():
     core = job()
     core.stop_at_once()
+    assert to_store(core.state) is None
+
+
+def test_a_ranks_own_code_16_leaves_the_directory_alone():
+    core = job()
+    core.state.end(ExitCode.RESUME_TO_DISAMBIGUATE, "a rank exited with this code")
     assert to_store(core.state) is None
 
 
