@@ -88,9 +88,12 @@ class PendingSaves:
         self._tracked = kept
 
     def _start_timing(self, request: SaveRequest, tiers: Iterable[Tier]) -> None:
-        """Time a checkpoint on the tiers that all ranks write. A rank may have missed the order for a spill."""
-        if request.plan.is_spill:
-            tiers = [Tier.LOCAL]
+        """Time a checkpoint on the tiers that all ranks write. A rank may have missed the order for a spill.
+
+        An automatic interval waits for the writes that it times, so a series of precautions would hold it back.
+        """
+        if request.plan.is_spill or request.plan.reason is SaveReason.PRECAUTION:
+            tiers = [tier for tier in tiers if tier is Tier.LOCAL]
         self._schedule.called(request.save, tiers, request.began)
 
     # ---- outcomes ---------------------------------------------------------------------------------------------

@@ -293,7 +293,7 @@ class Saver:
             return True
         if self._displace_precaution(context):
             return True
-        if Tier.DURABLE in request.plan.tiers:
+        if Tier.DURABLE in request.plan.tiers and request.plan.reason is not SaveReason.PRECAUTION:
             self._replace_queued(context)
         if when_busy is WhenBusy.WAIT_FOR_LOCAL:
             return any(Tier.DURABLE not in saving.tiers for saving in pipeline.pending.unfinished())

@@ -130,6 +130,10 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
         return is_periodic(self.reason, self.when_busy)
 
     @property
+    def is_precaution(self) -> bool:
+        return self.reason is SaveReason.PRECAUTION
+
+    @property
     def is_standby(self) -> bool:
         return self.reason is SaveReason.STANDBY
 
@@ -160,7 +164,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
             alone=len(self.tiers) == 1,
             last=self.reason is SaveReason.LAST,
             periodic=self.is_periodic,
-            is_precaution=self.reason is SaveReason.PRECAUTION,
+            is_precaution=self.is_precaution,
         )
 
     @property

@@ -14,6 +14,7 @@ Rules:
 - A cancelled checkpoint leaves the queue at once, or stops after the current chunk. Every tier still gets a result.
 - An error affects only its tier. A transient error on the durable tier is retried until the deadline, or until a newer
   checkpoint is waiting.
+- A precaution is deleted soon (`saving/precautions.py`), so it neither replaces a checkpoint nor ends its retries.
 - Written shards are reported directly to the agent, if there is one, so a checkpoint completes even if the rank freezes
   or dies.
 - After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
@@ -426,10 +427,10 @@ class ShardWriter:
             older = list(self._queues[Tier.DURABLE])
             if goes_on:
                 self._enqueue(task, Tier.DURABLE)
-        if goes_on:
-            self._supersede(older)
-        else:
+        if not goes_on:
             self._finish(task)
+        elif not task.order.is_precaution:
+            self._supersede(older)
 
     def _free_buffer(self, task: SaveTask, shard: WrittenShard) -> None:
         if len(self._queues[Tier.DURABLE]) >= MAX_QUEUED:
@@ -473,12 +474,16 @@ class ShardWriter:
         until = monotonic() + pause_s
         if until >= due:
             return f"the timeout of {task.order.deadline_s:g} s expires before the next try"
-        queue = self._queues[Tier.DURABLE]
         with self._changed:
-            self._changed.wait_for(lambda: queue or task.dropped, max(until - monotonic(), 0))
-            if queue and not task.dropped:
-                return f"superseded by {queue[0].order.save}"
+            self._changed.wait_for(lambda: self._successor() or task.dropped, max(until - monotonic(), 0))
+            successor = self._successor()
+            if successor is not None and not task.dropped:
+                return f"superseded by {successor.order.save}"
         return ""
+
+    def _successor(self) -> SaveTask | None:
+        """Return a waiting shard that makes up for the loss of the one that is being written to the durable tier."""
+        return next((task for task in self._queues[Tier.DURABLE] if not task.order.is_precaution), None)
 
     def _write(self, task: SaveTask, tier: Tier) -> ShardUnwritable | None:
         """Make one attempt to write the shard. Report success here, but return an error for the caller to report."""

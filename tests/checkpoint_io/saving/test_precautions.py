@@ -1,13 +1,19 @@
 """Which steps are saved because the next one evaluates, and that such a checkpoint is in no other's way."""
 
+import math
 import os
 import signal
+from types import SimpleNamespace
 
 import pytest
 
+from perdure.checkpoint_io.save_plan import SaveReason
 from perdure.checkpoint_io.saving import staging
+from perdure.checkpoint_io.saving.cadence import Cadence
 from perdure.checkpoint_io.saving.precautions import NO_WORK, Precautions
-from perdure.protocol.checkpoints import Tier
+from perdure.checkpoint_io.writer.messages import WriteSave
+from perdure.checkpoint_io.writer.process import ShardWriter
+from perdure.protocol.checkpoints import SaveId, Tier
 
 from .test_saver import DEADLINE_S, state_of, stopped
 from .test_saver import ranks as ranks
@@ -85,6 +91,28 @@ def test_a_step_that_is_stored_anyway_needs_none(tmp_path, ranks):
     assert saving.tiers == {Tier.LOCAL, Tier.DURABLE}
     assert saving.wait(DEADLINE_S)
     assert all(report.is_precaution for report in rank.reports)
+
+
+def test_a_write_is_retried_although_a_precaution_is_waiting(tmp_path):
+    def task(step, reason):
+        order = WriteSave(SaveId(step, 1, 0), 0, 1, 1, 0, 0.0, 1.0, (), None, str(tmp_path), reason=reason)
+        return SimpleNamespace(order=order, dropped=False)
+
+    writer = ShardWriter(None, None, None)
+    failing = task(10, SaveReason.INTERVAL)
+    writer._queues[Tier.DURABLE].append(task(14, SaveReason.PRECAUTION))
+    assert writer._wait_to_retry(failing, 0.0, math.inf) == ""
+    writer._queues[Tier.DURABLE].append(task(20, SaveReason.INTERVAL))
+    assert "superseded by step 20" in writer._wait_to_retry(failing, 0.0, math.inf)
+
+
+def test_an_automatic_interval_does_not_wait_for_a_precaution(tmp_path, ranks, monkeypatch):
+    awaited = []
+    monkeypatch.setattr(Cadence, "called", lambda self, save, now: awaited.append(save.step))
+    rank = ranks(tmp_path, save_interval="auto")
+    assert rank.saver.save(1, state_of(1)).wait(DEADLINE_S)
+    assert rank.saver.save(2, state_of(2), is_precaution=True).wait(DEADLINE_S)
+    assert awaited == [1]
 
 
 @pytest.mark.slow

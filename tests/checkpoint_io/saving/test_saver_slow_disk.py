@@ -91,6 +91,24 @@ def test_without_a_local_tier_the_newest_checkpoint_takes_the_buffer_of_a_period
     assert newest.failures == {} if is_replaced else newest is None
 
 
+@pytest.mark.parametrize("has_local_tier", [False, True])
+def test_a_precaution_replaces_no_periodic_checkpoint(slow, tmp_path, has_local_tier):
+    tiers = {}
+    if has_local_tier:
+        tiers["local"] = str(tmp_path / "local")
+    saver, reports = slow(save_interval=10, **tiers)
+    save_locally(saver, 10)
+    waiting = save_locally(saver, 20)
+    next(report for report in reports if report.write_s > 2 * process.SLOW_S)
+    precaution = saver.save(24, STATE, is_precaution=True)
+    if has_local_tier:
+        next(report for report in reports if (report.save.step, report.tier) == (24, Tier.DURABLE))
+    (tmp_path / "fast").touch()
+    assert saver.finish() == []
+    assert waiting.failures == {}
+    assert (precaution is not None) == has_local_tier
+
+
 def test_the_queue_of_checkpoints_that_are_not_replaced_is_bounded(slow, tmp_path):
     saver, reports = slow(local=str(tmp_path / "local"), save_interval=1000)
     save_locally(saver, 1)
