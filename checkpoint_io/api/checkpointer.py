@@ -176,11 +176,11 @@ class Checkpointer:
         """See `Saver.needs_precaution`. Call this after `due`, and instead of a `save` that is only due."""
         return self.saver.needs_precaution(step)
 
-    def save_precaution(self, step: int, state: Mapping[str, Any]) -> None:
+    def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None:
         """Save the checkpoint that `needs_precaution` has asked for."""
         self.restorer.check_rollback(step)
         save = partial(self.saver.save, step, state, before_copy=self._calls.note_copy, is_precaution=True)
-        self.observer.run_save(save)
+        return self.observer.run_save(save)
 
     def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
         """See `Standbys.stage`."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol, cast
 
 import torch.distributed as dist
 
-from ... import Round
+from ... import Round, Saving
 from ..pytorch.random_state import RandomSnapshot, get_random
 
 
@@ -122,9 +122,9 @@ class MarkedUpdates:
             return False
         return cast("Any", self._round.checkpointer).needs_precaution(step)
 
-    def save_precaution(self, step: int, state: Mapping[str, Any]) -> None:
+    def save_precaution(self, step: int, state: Mapping[str, Any]) -> Saving | None:
         """Save the checkpoint that `needs_precaution` has asked for. It also serves a local interval that is due."""
-        cast("Any", self._round.checkpointer).save_precaution(step, state)
+        return cast("Any", self._round.checkpointer).save_precaution(step, state)
 
     def abandon(self) -> None:
         """Leave a block that will not reach its boundary. Its step is not rescued."""

@@ -103,6 +103,8 @@ class PerdureWriter:
         self._is_checked = False
         self._precaution_step: int | None = None
         """The latest step that was saved before an evaluation. That checkpoint also serves as a local one."""
+        self._precaution: Saving | None = None
+        """Its handle, unless this rank has skipped it."""
 
     def around(self, default: Any) -> "PerdureWriter":
         self._default = default
@@ -197,7 +199,7 @@ class PerdureWriter:
         elif self._round.must_save(step):
             self._save(source, is_persistent=True)
         elif self._updates.needs_precaution(step) and not self._does_bridge_save(step):
-            self._updates.save_precaution(step, self._assemble(source))
+            self._precaution = self._updates.save_precaution(step, self._assemble(source))
             self._precaution_step = step
 
     def _does_bridge_save(self, step: int) -> bool:
@@ -231,6 +233,8 @@ class PerdureWriter:
         saving = None
         if is_persistent or step != self._precaution_step:
             saving = round.checkpointer.save(step, self._assemble(source), last=is_persistent and not is_due)
+        if saving is None and step == self._precaution_step:  # Bridge exits here, and the step is not written twice
+            saving = self._precaution
         with round.section("checkpointing"):
             if not is_persistent:
                 fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
