@@ -4,8 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from ..pytorch.dealing import length_of
-from ..pytorch.loader import ResumableLoader
+from ..pytorch.loader import ResumableLoader, recorded_length
 
 
 def is_one_shot(loader: object) -> bool:
@@ -49,7 +48,7 @@ class StepBatches:
             if self._running is None:
                 self._set_epoch()
                 self._running = iter(loader)
-                self._expected_length = length_of(loader) or self._expected_length
+                self._expected_length = recorded_length(loader) or self._expected_length
             index = loader.position
             batches = list(islice(self._running, count))
             if len(batches) < count:

@@ -176,7 +176,8 @@ class EpochReader:
     def resume(self) -> None:
         """Advance the loader to the position that `load` has chosen. Raises DataMismatch."""
         saved_size = self.at.shape.world_size
-        now = self._describe()
+        with self.parts.using({}):  # a sampler may draw random numbers in `len`
+            now = self._describe()
         at = _with_own_streams(self.at, {**global_seeds(), **self._seeds} if launched_rank() >= saved_size else {})
         at = self.at = replace(
             at,

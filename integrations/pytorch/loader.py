@@ -320,3 +320,8 @@ class FrameworkLoader(ResumableLoader[T]):
         self._watch = PrefetchWatch(is_declared=True)
         if is_undivided:
             self._reader.readers = 1
+
+
+def recorded_length(loader: ResumableLoader[Any]) -> int | None:
+    """Return the length of the running epoch without a call of `len`, in which a sampler may draw random numbers."""
+    return loader._reader.at.shape.length  # pyright: ignore[reportPrivateUsage]

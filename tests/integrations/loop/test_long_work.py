@@ -1,5 +1,7 @@
 """The steps for which `round.steps` expects an evaluation or the end of an epoch."""
 
+import random
+
 import pytest
 
 from perdure.integrations.common.updates import LongWork
@@ -51,3 +53,24 @@ def test_the_end_of_an_epoch_follows_from_the_length_or_the_previous_epoch(loade
         if forecast.work_after(step) is LongWork.END_OF_EPOCH:
             found.append(step)
     assert found == expected
+
+
+class Packed:
+    """A loader that has to pack its samples at random to know its length."""
+
+    def __len__(self):
+        random.random()
+        return 4
+
+    def __iter__(self):
+        return iter(range(4))
+
+
+def test_the_forecast_draws_no_random_number_after_a_resume():
+    first = StepBatches(Packed(), None)
+    first.take(1)
+    resumed = StepBatches(Packed(), None)
+    resumed.loader.load_state_dict(first.loader.state_dict())
+    restored = random.getstate()
+    assert resumed.take(1) == [1]
+    assert random.getstate() == restored
