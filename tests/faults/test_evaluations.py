@@ -29,7 +29,7 @@ def test_a_stop_interrupts_the_ranks_only_after_the_last_one_has_left_its_evalua
 
         train()
         """
-    job = launch(source, nproc=2, save=tmp_path / "saves", preempt_time=36)
+    job = launch(source, nproc=2, save=tmp_path / "saves", preempt_time=70)  # leaves 6 s for an answer
     job.wait_round(0, "holds")
     job.wait_log("running")
     job.agents["n0"].send_signal(signal.SIGTERM)

@@ -11,8 +11,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("integrations")]
     "framework", ["huggingface", "lightning", pytest.param("torchtitan", marks=[pytest.mark.release, *ON_GPUS])]
 )
 def test_the_step_before_an_evaluation_and_before_a_save_is_kept(script, framework):  # noqa: F811
-    """Each precaution is the first checkpoint of its process, so no measured time decides about it."""
-    run = script(framework, 1)
+    run = script(framework, 1, precautions=True)
     run.run_job({"evaluation 6": "kill 0", "save 10": "kill 0"}, save_interval=100)
     assert run.first_steps() == [1, 6, 10]
     assert run.digests() == run.run_alone()

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 import perdure
-from perdure.checkpoint_io.saving import cadence, interval, overlap, saver
+from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
 from perdure.tests.faults import standby_kit
 from perdure.worker_runtime.rescue import updates
 
@@ -26,6 +26,7 @@ SAVE_EVERY = 10
 SLOW_S = 6.0
 
 updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+precautions.pays = lambda stakes: OPTIONS.get("precautions", False)  # no measured time decides which steps are saved
 
 
 def enter_directory():

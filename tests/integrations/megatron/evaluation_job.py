@@ -6,6 +6,7 @@ import signal
 import sys
 
 import perdure.megatron  # noqa: F401  (the launcher looks for this import)
+from perdure.checkpoint_io.saving import precautions
 from perdure.tests.integrations.megatron import tiny_bridge
 
 # isort: split
@@ -27,5 +28,6 @@ class InEvaluation(Callback):
 
 
 if __name__ == "__main__":
+    precautions.pays = lambda stakes: True
     given = json.loads(sys.argv[1])
     tiny_bridge.main(given, [InEvaluation(given["faults"])])

@@ -42,7 +42,7 @@ def save(job, step, *words):
 
 
 def saved(job, event):
-    return [line["step"] for line in job.log(event) if "precaution" not in line["text"]]
+    return [line["step"] for line in job.log(event)]
 
 
 def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(pretrain, undisturbed, tmp_path):
@@ -64,7 +64,7 @@ def test_bridge_obeys_all_commands_and_ends_with_the_bits_of_an_undisturbed_run(
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert (resumed_from(job), weights(job)) == ([0, 3], undisturbed())
     assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 4, 10, 10, 20], [3, 20])
-    assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 8, 10, 14, 17, 20}
+    assert {7, 14} <= set(saved(job, "local_save")) <= {3, 4, 7, 10, 14, 20}
 
 
 @pytest.mark.release

@@ -30,10 +30,12 @@ from megatron.bridge.training.pretrain import pretrain
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.num_microbatches_calculator import get_num_microbatches
 
+from perdure.checkpoint_io.saving import precautions
 from perdure.examples.megatron_bridge import tiny_gpt
 from perdure.worker_runtime.rescue import updates
 
 updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+precautions.pays = lambda stakes: False  # no measured time decides which steps are saved
 
 if template := sys.modules.get(f"{bridge_imports.__package__}.bridge_template"):
     template.finish_import()
