@@ -33,6 +33,11 @@ def pack_files(files: Mapping[str, bytes]) -> dict[str, str]:
     return {name: base64.b64encode(zlib.compress(content)).decode() for name, content in files.items()}
 
 
+def unpack_files(packed: Mapping[str, str]) -> dict[str, bytes]:
+    """The inverse of `pack_files`."""
+    return {str(name): zlib.decompress(base64.b64decode(text)) for name, text in packed.items()}
+
+
 def read_extra_files(directory: Location, items: Iterable[Item]) -> dict[str, bytes]:
     """Return the files that rank 0 has saved, given the items of its shard. Raises OSError or BadFormat."""
     item = next((each for each in items if each.fqn == EXTRA_FILES), None)
@@ -44,8 +49,7 @@ def read_extra_files(directory: Location, items: Iterable[Item]) -> dict[str, by
     if digest_of(data) != item.digest:
         raise BadFormat(f"{EXTRA_FILES} in {path} is corrupt: its digest differs")
     try:
-        packed = _StringUnpickler(io.BytesIO(_pickle_in(data))).load()
-        files = {str(name): zlib.decompress(base64.b64decode(text)) for name, text in packed.items()}
+        files = unpack_files(_StringUnpickler(io.BytesIO(_pickle_in(data))).load())
     except Exception as error:
         raise BadFormat(f"{EXTRA_FILES} in {path} holds no files: {error}") from error
     if outside := [name for name in files if name.startswith("/") or ".." in PurePosixPath(name).parts]:

@@ -12,16 +12,15 @@ import functools
 import logging
 import os
 from collections.abc import Callable
-from dataclasses import is_dataclass
 from importlib import import_module
 from inspect import signature
-from typing import Any, cast
+from typing import Any
 
 from ... import Round, configure, resilient
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .autograd_graphs import RoundGraphs
-from .bridge_checkpoints import BridgeCheckpoints
+from .bridge_checkpoints import Bridge, stage_of
 from .checkpoint_origin import current_split, is_evaluation
 from .commands import SAVE_NOW, LoopCommands
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
@@ -29,6 +28,7 @@ from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refu
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
 from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
+from .snapshots import ConfigSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
 
@@ -120,9 +120,9 @@ def _run_resiliently(
     config = state.cfg
     blocks = {name: getattr(config, name, None) for name in BLOCKS}
     sizes = allowed_sizes(*(getattr(config, name, None) for name in ("model", "train", "validation", "ddp", "dist")))
-    checkpoints = BridgeCheckpoints(config, given.get("callback_manager"))
+    stage = stage_of(config, given.get("callback_manager"))
     fields = TrainingFields({name: getattr(config, name, None) for name in FIELDS}, config.checkpoint.save)
-    configure(script_settings(blocks) | sizes | checkpoints.settings() | fields.settings())
+    configure(script_settings(blocks) | sizes | stage.settings() | fields.settings())
     first_size = first_world_size()
     snapshot = ConfigSnapshot(config)
 
@@ -152,9 +152,11 @@ def _run_resiliently(
                 check_data_order(patches, import_module(LOADERS), round, first_size, functools.partial(_loaded, latest))
             latest.cfg = config
             latest.start_time = state.start_time
-            with checkpoints.in_round(round, latest, callbacks):
-                finalize_config(config)
-                original(**given | {"state": latest, "callback_manager": callbacks})
+            bridge = Bridge(latest, callbacks)
+            if checkpoints := stage.begin_round(round, bridge):
+                bridge.connect(checkpoints, patches)
+            finalize_config(config)
+            original(**given | {"state": latest, "callback_manager": callbacks})
 
     try:
         pretrain()
@@ -237,27 +239,3 @@ def _leave_faults_to_perdure(patches: Patches) -> None:
     logger = logging.getLogger(pretrain.__name__)
     logger.addFilter(is_kept)
     patches.callback(logger.removeFilter, is_kept)
-
-
-class ConfigSnapshot:
-    """The contents of a tree of dataclasses, lists and dicts, which can be restored in place.
-
-    The script may hold references into the tree, so it is not replaced by a copy. Other objects are not looked into.
-    """
-
-    def __init__(self, root: object) -> None:
-        self._contents: dict[int, tuple[Any, Any]] = {}
-        waiting = [root]
-        while waiting:
-            node = waiting.pop()
-            if is_dataclass(node) and not isinstance(node, type):
-                node = getattr(node, "__dict__", None)
-            if type(node) in (dict, list) and id(node) not in self._contents:
-                container = cast(Any, node)
-                self._contents[id(node)] = container, container.copy()
-                waiting += container.values() if hasattr(container, "values") else container
-
-    def restore(self) -> None:
-        for container, contents in self._contents.values():
-            container.clear()
-            container.update(contents) if hasattr(container, "update") else container.extend(contents)

@@ -1,193 +1,294 @@
-"""Connects the checkpoints of Megatron Bridge to the job. See docs/megatron-checkpoints.md.
+"""Routes Megatron Bridge's loads and saves to the round's checkpoints (`checkpoint_stage.py`)."""
 
-Each round has a `BridgeLoad` that decides what Bridge loads, a `BridgeSaves` that commits what Bridge writes, and
-usually a `PerdureWriter` that saves in Bridge's place. By default it gets Bridge's directory as an optional `save`, so
-that it ends no job which Bridge's writer could serve.
-"""
-
+import inspect
 import os
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from functools import partial
 from importlib import import_module
-from typing import Any, ClassVar
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 from ... import Round
-from ...protocol.patching.internals import Internals, parts_of
-from ...protocol.patching.patches import Patches
+from ...checkpoint_io.format.names import committed_name
+from ...protocol.patching.internals import Internals
+from ...protocol.patching.patches import Patches, argument
 from ..common.files import is_url
-from .checkpoint_loads import BridgeLoad
-from .checkpoint_option import (
-    AS_DEFAULT,
-    CHECKPOINTING,
-    MANAGER,
-    RoundManager,
-    has_foreign_manager,
-    objection_to_default,
+from .bridge_state import STATE_SEAMS, BridgeState
+from .checkpoint_directory import RUN_CONFIG, save_roots
+from .checkpoint_option import MANAGER, RoundManager, WriterChoice, objection_to_default
+from .checkpoint_origin import (
+    FULL_LOAD,
+    Origin,
+    ResumeCandidate,
+    first_load_options,
+    is_evaluation,
+    omitted_state,
+    origin_of,
 )
-from .checkpoint_origin import Origin, is_evaluation, is_same_directory, omitted_state, origin_of
-from .checkpoint_saves import BridgeSaves
-from .checkpoint_writer import SETUP, WRITER_INTERNALS, PerdureWriter, log_delegation
-from .commands import OWN_ROLLBACK, declare_limits
-from .settings import warn_once
+from .checkpoint_ranks import from_rank_zero
+from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
+from .checkpoint_state import WrittenState
+from .checkpoint_versions import CHECKPOINTING, bridge_release, is_tested_version, unknown_interface, unknown_option
+from .checkpoint_writer import PerdureWriter
+from .framework import Framework
 
 TRAIN = "megatron.bridge.training.train"
-LOAD_SEAMS = (
-    "init_checkpointing_context(checkpoint_config)",
-    "load_checkpoint(state, model, opt_param_scheduler, checkpointing_context)",
-)
-SAVE_SEAMS = (
-    "save_checkpoint(state, model, optimizer, non_persistent_ckpt)",
-    "schedule_async_save(global_state, async_request)",
-    "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
-    "get_checkpoint_train_state_filename(checkpoints_path, prefix)",
-    "get_checkpoint_tracker_filename",
-)
+SETUP = "megatron.bridge.training.setup"
+IMPORTERS = ("megatron", "__main__")
 CHECKPOINT_INTERNALS = Internals(
     "perdure.megatron with checkpoint.save",
     "Megatron Bridge",
-    {CHECKPOINTING: (*LOAD_SEAMS, *SAVE_SEAMS)},
+    {
+        CHECKPOINTING: (
+            "init_checkpointing_context(checkpoint_config)",
+            "load_checkpoint(state, model, opt_param_scheduler, checkpointing_context)",
+            "save_checkpoint(state, model, optimizer, non_persistent_ckpt)",
+            "schedule_async_save(global_state, async_request)",
+            "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
+            "get_checkpoint_train_state_filename(checkpoints_path, prefix)",
+            "get_checkpoint_tracker_filename",
+        )
+    },
     "Use a version that perdure is tested with (0.3.1 or 0.8.0)",
+)
+WRITER_INTERNALS = Internals(
+    "perdure's writer",
+    "Megatron Bridge",
+    {
+        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils"),
+        SETUP: ("create_checkpoint_manager",),
+    },
+    "It is tested with 0.8.0",
 )
 
 
-class BridgeCheckpoints:
-    """The checkpoints of one call of `pretrain()`, which is a *stage* of the script."""
+def stage_of(config: Any, callbacks: Any) -> StageCheckpoints:
+    """Return the checkpoints of a call of `pretrain()` with this configuration and `CallbackManager`."""
+    manager = getattr(config.checkpoint, "custom_manager_class", None)
+    if manager == MANAGER:
+        choice = WriterChoice.ASKED_FOR
+    elif manager is None and not is_evaluation(config):
+        choice = WriterChoice.DEFAULT
+    else:
+        choice = WriterChoice.OTHER
 
-    _stages: ClassVar[list[object]] = []
-    """The `save` of each stage so far."""
-    _job_save: ClassVar[str | None] = None
-    """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
-
-    def __init__(self, config: Any, callbacks: Any) -> None:
-        checkpoint = self._checkpoint = config.checkpoint
-        self._save = checkpoint.save
-        self._load = checkpoint.load
-        self._earlier = list(self._stages)
-        manager = getattr(checkpoint, "custom_manager_class", None)
-        self._is_asked_for = manager == MANAGER
-        self._is_default = manager is None and not is_evaluation(config)
-        self._objection = self._find_objection(config, callbacks) if self._is_asked_for or self._is_default else ""
-        self._stages.append(self._save)
-        if self._is_asked_for and self._save and not is_url(self._save) and not self._objection:
-            BridgeCheckpoints._job_save = os.path.abspath(self._save)
-
-    def _find_objection(self, config: Any, callbacks: Any) -> str:
-        """Return why perdure's writer is not used, as far as that is known before the first round."""
-        if self._earlier:
-            return "perdure's writer serves only the script's first call of pretrain()"
-        if self._is_default and (why := objection_to_default(config, callbacks)):
+    def find_objection() -> str:
+        if choice is WriterChoice.DEFAULT and (why := _objection_to_default(config, callbacks)):
             return why
-        missing = WRITER_INTERNALS.missing()
-        return WRITER_INTERNALS.describe(missing[:1]) if missing else ""
+        if missing := WRITER_INTERNALS.missing():
+            return WRITER_INTERNALS.describe(missing[:1])
+        return ""
 
-    def settings(self) -> dict[str, Any]:
-        """Return this stage's additions to the argument of `perdure.configure`."""
-        checkpoint = self._checkpoint
-        settings = dict[str, Any]()
-        local_interval = checkpoint.non_persistent_ckpt_type == "local" and checkpoint.non_persistent_save_interval
-        if self._save and local_interval:  # the controller cannot fall back to what Bridge has written
-            settings["on_partial_checkpoint"] = "start_over"
-        if self._job_save is not None:
-            settings["save"] = self._job_save.replace("$", "$$")
-        if is_offered := self._is_default and not self._objection:
-            settings |= AS_DEFAULT
-            if self._save and not is_url(self._save):
-                settings["save"] = os.path.abspath(self._save).replace("$", "$$")
-        if is_offered or (self._is_asked_for and is_same_directory(self._save, self._job_save)):
-            if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
-                settings["on_busy"] = "wait"  # Bridge never skips a checkpoint
-            if (checkpoint.save_interval or 0) > (local_interval or 0):
-                settings["save_interval"] = checkpoint.save_interval
-            if (checkpoint.most_recent_k or 0) > 0:
-                settings["most_recent_k"] = checkpoint.most_recent_k
-        return settings
+    return StageCheckpoints(config.checkpoint, choice, find_objection)
 
-    @contextmanager
-    def in_round(self, round: Round, state: Any, callbacks: Any) -> Generator[None]:
-        """Manage the checkpoints of a round, whose configuration has adopted the job's settings.
 
-        state, callbacks: the round's own `GlobalState` and `CallbackManager`. Raises UnsupportedVersion.
-        """
-        checkpoint = self._checkpoint
-        if is_same_directory(round.settings.save, self._job_save):  # that setting is not the launcher's
-            checkpoint.save = self._save
-            checkpoint.load = self._load
-        with Patches() as patches:
-            if checkpoint.save or checkpoint.non_persistent_ckpt_type == "local":
-                CHECKPOINT_INTERNALS.require()
-                self._attach(round, state, callbacks, patches)
-            else:
-                declare_limits(round, checkpoint, {}, saves_itself=True)
-            yield
+def _objection_to_default(config: Any, callbacks: Any) -> str:
+    new_option = ""
+    if not is_tested_version():
+        new_option = unknown_option(bridge_release(), config.checkpoint)
+    callback = ""
+    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):
+        callback = "on_checkpoint_save"
+    return unknown_interface() or objection_to_default(
+        config,
+        config.checkpoint,
+        derived=_derived_fields(config),
+        new_option=new_option,
+        callback=callback,
+        consent=f'; to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"',
+    )
 
-    def _attach(self, round: Round, state: Any, callbacks: Any, patches: Patches) -> None:
-        checkpoint = self._checkpoint
-        is_restart = round.index > len(self._earlier)
-        stage = sum(is_same_directory(each, self._save) for each in self._earlier)
-        origin = origin_of(state.cfg, stage, f"{round.attempt_id:x}/{len(self._earlier)}", round.settings.rollback_id)
-        load = BridgeLoad(round, state, origin, is_restart=is_restart)
-        saves = BridgeSaves(round, state, origin)
-        for handler, seams in ((load, LOAD_SEAMS), (saves, SAVE_SEAMS)):
-            for name, _ in map(parts_of, seams):
-                importers = () if name.startswith("get_") else ("megatron", "__main__")
-                patches.wrap(import_module(CHECKPOINTING), name, getattr(handler, name), also_in=importers)
-        if hasattr(import_module(CHECKPOINTING), "print_rank_0"):
-            patches.wrap(import_module(CHECKPOINTING), "print_rank_0", saves.lines.print_rank_0)
-        writer = self._writer(round, state, origin, saves, patches) if self._is_asked_for or self._is_default else None
-        self._declare_limits(round, has_writer=writer is not None, is_restart=is_restart)
-        for part in omitted_state(checkpoint) if checkpoint.non_persistent_ckpt_type != "local" else ():
-            text = "no exact resume is possible, so a fault after the first save ends the job"
-            warn_once(round, f"checkpoint.save_{part} = False: {text}; set it to True, or use local checkpoints")
+
+def _derived_fields(config: Any) -> dict[str, object]:
+    """Predict the covered fields that Bridge sets when it finalizes the configuration."""
+    precision = config.mixed_precision or config.model
+    if isinstance(precision, str):
+        precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(precision)
+    fields: dict[str, object] = {f"model.{name}": getattr(precision, name, None) for name in ("bf16", "fp8", "fp4")}
+    is_distributed = config.optimizer.use_distributed_optimizer or config.ddp.use_distributed_optimizer
+    return fields | {"optimizer.use_distributed_optimizer": is_distributed}
+
+
+class Bridge(Framework):
+    """One round of Bridge, with the round's own `GlobalState` and `CallbackManager`."""
+
+    name = "Bridge"
+    full_load = FULL_LOAD | {"load_main_params_from_ckpt": False}
+
+    def __init__(self, state: Any, callbacks: Any) -> None:
+        self.config = state.cfg
+        self._state = state
+        self._callbacks = callbacks
+        self._bridge: Any = import_module(CHECKPOINTING)
+
+    @property
+    def step(self) -> int:
+        return self._state.train_state.step
+
+    @property
+    def evaluates(self) -> bool:
+        return self._state.train_state.do_valid
+
+    def option(self, name: str, value: object = None) -> str:
+        if value is None:
+            return f"checkpoint.{name}"
+        return f"checkpoint.{name}={value}"
+
+    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
+        return origin_of(self.config, stage, f"{round.attempt_id:x}/{call}", round.settings.rollback_id)
+
+    def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
+        bridge = self._bridge
+        found: list[ResumeCandidate] = []
+        for root in filter(is_url, save_roots(self.config.checkpoint)):
+            tracker = bridge.get_checkpoint_train_state_filename(root, prefix="latest")
+            if from_rank_zero(partial(bridge.file_exists, tracker)):
+                step = bridge.read_train_state(tracker).step
+                run_config = bridge.read_run_config(f"{bridge.get_checkpoint_name(root, step)}/{RUN_CONFIG}")
+                found.append(ResumeCandidate(step, _origin_from(run_config, current), root))
+        return found
+
+    def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:
+        common = {"checkpoint_version": origin.checkpoint_version}
+        return WrittenState(round, model, common, self._bridge.TrainState().state_dict())
+
+    def state(self, context: Any, origin: Origin, rank: int) -> BridgeState:
+        return BridgeState(context, origin, rank)
+
+    def start_workers(self) -> None:
+        if self.config.checkpoint.async_save and self._state.async_calls_queue is None:
+            self._state.initialize_async_checkpoint_worker()
+
+    def notify_callbacks(self, context: Any, step: int) -> None:
+        self._fire_saved(self._callbacks, self._state, context.model, context.optimizer)
+
+    def _fire_saved(self, callbacks: Any, state: Any, model: Any, optimizer: Any) -> None:
+        if callbacks is not None:
+            fields = {"state": state, "model": self._bridge.unwrap_model(model), "optimizer": optimizer}
+            callbacks.fire(
+                "on_checkpoint_save", self._bridge.CallbackContext(user_state=callbacks.user_state, **fields)
+            )
+
+    def notify_loggers(self, round: Round, step: int) -> None:
+        bridge = self._bridge
+        state = self._state
+        root = self.config.checkpoint.save
+        if round.rank == 0 and self.config.logger.log_progress and self.config.checkpoint.async_save:
+            bridge.append_to_progress_log(root, f"Saved async checkpoint\tIteration: {step}", barrier=False)
+        path = Path(root, committed_name(step))
+        if round.rank == round.world_size - 1 and path.exists():
+            bridge.wandb_utils.on_save_checkpoint_success(str(path), root, step, wandb_writer=state.wandb_logger)
+            if self.config.logger.mlflow_log_artifacts:
+                bridge.mlflow_utils.on_save_checkpoint_success(str(path), root, step, mlflow_logger=state.mlflow_logger)
+            bridge.comet_utils.on_save_checkpoint_success(str(path), root, step, comet_logger=state.comet_logger)
+
+    # ---- Bridge's functions ---------------------------------------------------------------------------------------
+
+    def connect(self, checkpoints: RoundCheckpoints, patches: Patches) -> None:
+        """Route Bridge's functions to `checkpoints` until `patches` ends. Raises UnsupportedVersion."""
+        CHECKPOINT_INTERNALS.require()
+
+        def init_checkpointing_context(original: object, checkpoint_config: object) -> dict[str, Any]:
+            return checkpoints.load.begin()
 
         def on_train_start(context: Any) -> None:
-            load.on_train_start(context)
-            if (chosen := load.chosen) and (
-                chosen.root == str(checkpoint.save) or (not chosen.root and round.resume and round.resume.durable)
-            ):
-                saves.saved_step = chosen.step
-            if writer is not None:
-                saves.lines.on_resume()
-                writer.on_train_start(context, callbacks, chosen)
-                if chosen is not None:
-                    writer.repeat_lost_save()
+            checkpoints.finish_load()
+            checkpoints.start_writer(context)
 
-        callbacks.register("on_train_start", on_train_start)
+        bridge = self._bridge
+        patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)
+        patches.wrap(bridge, "load_checkpoint", partial(self._load, checkpoints), also_in=IMPORTERS)
+        patches.wrap(bridge, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
+        cleanup = checkpoints.saves.cleanup_old_non_persistent_checkpoint
+        patches.wrap(bridge, "cleanup_old_non_persistent_checkpoint", cleanup, also_in=IMPORTERS)
+        checkpoints.saves.connect(bridge, patches)
+        self._callbacks.register("on_train_start", on_train_start)
+        if checkpoints.writer is not None:
+            self._connect_writer(checkpoints.writer, checkpoints, patches)
 
-    def _declare_limits(self, round: Round, *, has_writer: bool, is_restart: bool) -> None:
-        """Declare the limits that are known before Bridge's setup. perdure's writer replaces them when it starts."""
-        checkpoint = self._checkpoint
-        refusals = dict[str, str]()
-        if has_writer:
-            refusals["rollback"] = f"Bridge has not begun to train: try again, or {OWN_ROLLBACK}"
-        if has_foreign_manager(checkpoint):
-            why = f"perdure cannot follow what {checkpoint.custom_manager_class} saves and deletes"
-            refusals["checkpoint"] = f"{why}: use `perdure stop`, or change save_interval"
-            refusals["most_recent_k"] = f"{why}: stop the job, and change the script's options"
-        if not (has_writer and is_restart):
-            declare_limits(round, checkpoint, refusals, saves_itself=not has_writer)
+    def _connect_writer(self, writer: PerdureWriter, checkpoints: RoundCheckpoints, patches: Patches) -> None:
+        def around(default: Any) -> _WriterManager:
+            writer.after_initialization()
+            return _WriterManager(default, writer, partial(self._is_trainings, checkpoints))
 
-    def _writer(
-        self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, patches: Patches
-    ) -> PerdureWriter | None:
-        save = self._checkpoint.save
-        if self._objection:
-            why = self._objection
-        elif not save or is_url(save):
-            why = f"checkpoint.save = {save} is not a directory"
-        elif round.settings.save is None and self._is_default:
-            return None  # the controller has logged why
-        elif round.settings.save is None:
-            why = "the launcher has turned save off"
-        elif not is_same_directory(save, round.settings.save):
-            why = f"the job began with save = {round.settings.save}"
+        def create_checkpoint_manager(original: Callable[..., Any], *args: Any, **kwargs: Any) -> _WriterManager:
+            return around(original(*args, **kwargs))
+
+        if self.config.checkpoint.custom_manager_class is None:
+            patches.wrap(import_module(SETUP), "create_checkpoint_manager", create_checkpoint_manager)
         else:
-            writer = PerdureWriter(round, state, origin, saves, is_default=self._is_default)
-            if self._is_default:
-                patches.wrap(import_module(SETUP), "create_checkpoint_manager", writer.create_checkpoint_manager)
-            else:
-                patches.enter_context(RoundManager.created_by(writer.around))
-            patches.before(import_module(TRAIN), "checkpoint_and_decide_exit", writer.at_step_boundary)
-            patches.callback(writer.close)
-            return writer
-        log_delegation(round, why)
-        return None
+            patches.enter_context(RoundManager.created_by(around))
+        writer.connect(import_module(TRAIN), patches)
+
+    def _is_trainings(self, checkpoints: RoundCheckpoints, state: Any) -> bool:
+        """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
+        return state is self._state and state.cfg.checkpoint.save == checkpoints.saves.root
+
+    def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        load = checkpoints.load
+        if not load.is_pending or argument(original, "state", args, kwargs) is not self._state:
+            return original(*args, **kwargs)
+        model = argument(original, "model", args, kwargs)
+        scheduler = argument(original, "opt_param_scheduler", args, kwargs)
+        result = load.run(partial(original, *args, **kwargs), model, scheduler)
+        context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs) or {}
+        if loader_states := context.get("dataloader_state_dir"):  # those of all kinds of checkpoints are in `save`
+            context["dataloader_state_dir"] = os.path.join(self.config.checkpoint.save, os.path.basename(loader_states))
+        load.check_step()
+        return result
+
+    def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        state = given["state"]
+        config = state.cfg.checkpoint
+        is_persistent = not given.get("non_persistent_ckpt")
+        if config.async_save and state.async_calls_queue is None:  # perdure's writer does not start it
+            state.initialize_async_checkpoint_worker()
+        if not is_persistent and config.non_persistent_ckpt_type == "local":
+            checkpoints.saves.save_locally(partial(original, **given), config, given["optimizer"])
+            return
+        callbacks = given.pop("callback_manager", None)
+        checkpoints.saves.save_durably(
+            partial(original, **given),
+            config,
+            state.train_state.step,
+            is_persistent=is_persistent,
+            is_trainings=self._is_trainings(checkpoints, state),
+            after_commit=partial(self._fire_saved, callbacks, state, given["model"], given["optimizer"]),
+        )
+
+
+def _origin_from(run_config: Mapping[str, Any], current: Origin) -> Origin:
+    """Derive the origin of a checkpoint at a URL, where perdure stores none, from its run_config.yaml."""
+    saved = SimpleNamespace(**run_config["checkpoint"])
+    options = first_load_options(saved, current.options.get("stage", 0), current.options.get("rollback_id"))
+    if "layout" in current.options:
+        options["layout"] = current.options["layout"]
+    return Origin(options, lacks=omitted_state(saved))
+
+
+class _WriterManager:
+    """Implements Bridge's `CheckpointManager` with perdure's writer. Bridge's default manager does all the rest."""
+
+    def __init__(self, default: Any, writer: PerdureWriter, is_trainings: Callable[[Any], bool]) -> None:
+        self._default = default
+        self._writer = writer
+        self._is_trainings = is_trainings
+
+    @property
+    def checkpointing_context(self) -> dict[str, Any]:
+        return self._default.checkpointing_context
+
+    def load(self, ctx: Any) -> tuple[int, int]:
+        return self._default.load(ctx)
+
+    def save(self, ctx: Any, callback_manager: Any) -> None:
+        if self._writer.is_active and self._is_trainings(ctx.state):
+            self._writer.save(is_persistent=not ctx.non_persistent_ckpt)
+        else:
+            self._default.save(ctx, callback_manager)
+
+    def finalize_async_saves(self, state: Any, blocking: bool = False, terminate: bool = False) -> None:
+        self._default.finalize_async_saves(state, blocking, terminate)
+        self._writer.finalize(blocking=blocking)

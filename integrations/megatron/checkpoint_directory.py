@@ -1,4 +1,4 @@
-"""Inspects and maintains a directory of Megatron Bridge's durable checkpoints.
+"""Inspects and maintains a directory of Megatron's durable checkpoints.
 
 Only a missing file or wrong contents count as damage. Any other file system error is raised, because it may pass.
 """
@@ -35,7 +35,9 @@ from ..common.files import remove
 from .checkpoint_origin import ORIGIN_FILE, Origin, decode_origin
 
 RUN_CONFIG = "run_config.yaml"
-"""A file that Bridge writes after all shards of a checkpoint."""
+"""A file that Megatron writes after all shards of a checkpoint."""
+LAST_FILES = (RUN_CONFIG, ORIGIN_FILE)
+"""Either of these files shows that a checkpoint was written to its end."""
 LOAD_FAILED = ".perdure-load-failed"
 """Marks a checkpoint whose contents are verified before it is loaded again."""
 SUPERSEDED = "superseded"
@@ -67,7 +69,7 @@ def steps_in(root: Path) -> list[int]:
 
 
 def tracked_step(root: Path) -> int:
-    """Return the step that Bridge would load, the highest step if the tracker files are damaged, or else -1."""
+    """Return the step that Megatron would load, the highest step if the tracker files are damaged, or else -1."""
     try:
         content = (root / TRAIN_STATE_TRACKER).read_bytes()
     except FileNotFoundError:  # the deletion of the only checkpoint may remove it at any time
@@ -79,7 +81,7 @@ def tracked_step(root: Path) -> int:
 
 def point_trackers(root: Path, step: int) -> None:
     if not copy_train_state(root, step) and not (root / committed_name(step) / TRAIN_STATE).exists():
-        (root / TRAIN_STATE_TRACKER).unlink(missing_ok=True)  # Megatron-LM has written that checkpoint
+        (root / TRAIN_STATE_TRACKER).unlink(missing_ok=True)  # an older Megatron-LM has written that checkpoint
     write_atomic(root / TRACKER, str(step).encode())
     sync_directory(root)
 
@@ -146,15 +148,16 @@ def _required_files(checkpoint: Path) -> list[str]:
     names = os.listdir(checkpoint)
     has_common_entry = _COMMON_ENTRY in (checkpoint / DCP_METADATA).read_bytes()
     is_torch_dist = has_common_entry or MCORE_METADATA in names or COMMON in names
-    is_bridges = (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or MANIFEST in names  # Megatron-LM writes neither
+    # Before version 0.21, Megatron-LM writes neither train_state.pt nor run_config.yaml.
+    has_train_state = (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or MANIFEST in names
     required: list[str] = []
     if is_torch_dist:
         required.append(MCORE_METADATA)
     if is_torch_dist and not has_common_entry:
         required.append(COMMON)
-    if is_bridges:
+    if has_train_state:
         required.append(TRAIN_STATE)
-    if is_bridges and is_torch_dist:
+    if has_train_state and is_torch_dist:
         required.append(RUN_CONFIG)
     return required
 
@@ -174,7 +177,7 @@ def content_damage(checkpoint: Path, rank: int, world_size: int) -> str:
 
 
 def _records_by_file(checkpoint: Path) -> dict[str, list[tuple[int, int]]]:
-    """Return the offset and length of each record in each shard. Bridge is about to unpickle the same file."""
+    """Return the offset and length of each record in each shard. Megatron is about to unpickle the same file."""
     content = (checkpoint / DCP_METADATA).read_bytes()
     try:
         places: list[Any] = list(pickle.loads(content).storage_data.values())
@@ -209,7 +212,7 @@ def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> li
     paths = {step: path for step, path in paths.items() if not is_kept(path)}
     counted: list[int] = []
     for step, path in paths.items():
-        if step > newest or not (path / RUN_CONFIG).exists():
+        if step > newest or not any((path / name).exists() for name in LAST_FILES):
             continue
         may_be_rescue = step != newest and step % every != 0 and is_perdures(path)
         if not may_be_rescue:
@@ -220,20 +223,21 @@ def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> li
 
 
 def delete_checkpoints(checkpoints: list[Path]) -> None:
-    """Delete checkpoints. Like Bridge, leave those that are symbolic links."""
+    """Delete checkpoints. Like Megatron, leave those that are symbolic links."""
     for checkpoint in checkpoints:
         if not checkpoint.is_symlink():
-            (checkpoint / RUN_CONFIG).unlink(missing_ok=True)  # first, so that a partly deleted one is incomplete
+            for name in LAST_FILES:  # first, so that a partly deleted one is incomplete
+                (checkpoint / name).unlink(missing_ok=True)
             shutil.rmtree(checkpoint, ignore_errors=True)
 
 
-def bridges_steps_after(root: Path, step: int) -> list[int]:
-    """Return the later steps that Bridge has written or begun. perdure's writer could not commit these steps."""
+def megatrons_steps_after(root: Path, step: int) -> list[int]:
+    """Return the later steps that Megatron has written or begun. perdure's writer could not commit these steps."""
     return [later for later in steps_in(root) if later > step and not is_perdures(root / committed_name(later))]
 
 
 def set_aside(root: Path, step: int) -> Path:
-    """Move a checkpoint that Bridge would overwrite into a subdirectory, and return its new path."""
+    """Move a checkpoint that Megatron would overwrite into a subdirectory, and return its new path."""
     target = root / SUPERSEDED / committed_name(step)
     target.parent.mkdir(exist_ok=True)
     remove(target)

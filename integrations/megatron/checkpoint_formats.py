@@ -12,8 +12,7 @@ from typing import Any
 
 from ... import Round
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.names import DCP_METADATA, TRACKER, committed_name
-from ...protocol.host.files import write_atomic
+from ...checkpoint_io.format.names import DCP_METADATA, TRACKER
 from ..common.checkpoint_choice import Candidate, NativeCheckpointFormat, Relation
 from ..common.files import is_url
 from .checkpoint_directory import (
@@ -33,44 +32,18 @@ from .checkpoint_ranks import first_of_any_rank, from_rank_zero
 from .checkpoint_rules import as_candidate, is_own
 
 UNCOMMITTED = ".uncommitted"
-"""The suffix of the tracker files that Bridge writes, until the commit renames them."""
+"""The suffix of the tracker files that Megatron writes, until the commit renames them."""
+LEGACY_SHARDS = "mp_rank_*"
+"""The directories in a checkpoint of Megatron-LM's format `torch`."""
 
 
-class MegatronLMFormat(NativeCheckpointFormat[ResumeCandidate]):
-    """The checkpoints of Megatron-LM, which writes its tracker file itself. They are not examined for damage.
-
-    Args:
-        config: The checkpoint options.
-        current: The origin of this round's checkpoints.
-    """
-
-    def __init__(self, config: Any, current: Origin) -> None:
-        self._config = config
-        self._current = current
-
-    def list_candidates(self) -> list[Candidate[ResumeCandidate]]:
-        candidates: list[Candidate[ResumeCandidate]] = []
-        for root in save_roots(self._config):
-            step = tracked_step(Path(root))
-            if step > 0:
-                origin = read_origin(Path(root, committed_name(step)))
-                candidates.append(as_candidate(ResumeCandidate(step, origin, root), self._current))
-        return candidates
-
-    def commit(self, checkpoint: ResumeCandidate) -> None:
-        """Store the origin. Call this just before Megatron-LM writes its tracker file."""
-        assert checkpoint.origin is not None
-        if os.path.isdir(checkpoint.path):
-            write_atomic(checkpoint.path / ORIGIN_FILE, checkpoint.origin.to_json().encode())
-
-
-class BridgeFormat(NativeCheckpointFormat[ResumeCandidate]):
-    """The checkpoints that Bridge can load from its directories, whichever writer has saved them.
+class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
+    """The checkpoints that Megatron can load from its directories, whichever writer has saved them.
 
     Args:
-        config: Bridge's `CheckpointConfig`.
+        config: Megatron's `CheckpointConfig`.
         current: The origin of this round's checkpoints.
-        restores: perdure can restore the controller's choice, so Bridge need not read any of perdure's checkpoints.
+        restores: perdure can restore the controller's choice, so Megatron need not read any of perdure's checkpoints.
 
     Attributes:
         intact: On rank 0, the newest intact checkpoint in each directory, as of the latest listing.
@@ -116,8 +89,9 @@ class BridgeFormat(NativeCheckpointFormat[ResumeCandidate]):
     def _looks_intact(self, checkpoint: ResumeCandidate) -> bool:
         if checkpoint.path in self.damage:
             return False
-        if has_foreign_manager(self._config) and not (checkpoint.path / DCP_METADATA).exists():
-            return True  # that manager has a format of its own
+        may_have_own_format = has_foreign_manager(self._config) or any(checkpoint.path.glob(LEGACY_SHARDS))
+        if may_have_own_format and not (checkpoint.path / DCP_METADATA).exists():
+            return True  # nothing lists the files of such a checkpoint
         why = visible_damage(checkpoint.path)
         if why:
             self._note_damage(checkpoint, why)
@@ -136,7 +110,7 @@ class BridgeFormat(NativeCheckpointFormat[ResumeCandidate]):
     # ---- validating -----------------------------------------------------------------------------------------------
 
     def validate(self, checkpoint: ResumeCandidate) -> bool:
-        """Verify the checksums that Bridge's reader ignores: those of perdure's writer, and all after a failed load."""
+        """Verify the checksums that Megatron ignores: those of perdure's writer, and all after a failed load."""
         round = self._round
         if not checkpoint.root or is_url(checkpoint.root):
             return True
@@ -154,7 +128,7 @@ class BridgeFormat(NativeCheckpointFormat[ResumeCandidate]):
     # ---- committing -----------------------------------------------------------------------------------------------
 
     def commit(self, checkpoint: ResumeCandidate) -> None:
-        """Store the origin, and rename the tracker files that Bridge has written with the suffix `UNCOMMITTED`."""
+        """Store the origin, and rename the tracker files that Megatron has written with the suffix `UNCOMMITTED`."""
         assert checkpoint.origin is not None
         root = Path(checkpoint.root)
         (checkpoint.path / ORIGIN_FILE).write_text(checkpoint.origin.to_json())
@@ -166,19 +140,24 @@ class BridgeFormat(NativeCheckpointFormat[ResumeCandidate]):
         (root / (TRACKER + UNCOMMITTED)).write_text(str(checkpoint.step))
         for name in (TRAIN_STATE_TRACKER, TRACKER):
             uncommitted = root / (name + UNCOMMITTED)
-            _sync(uncommitted)
-            uncommitted.replace(root / name)
+            if uncommitted.exists():
+                _sync(uncommitted)
+                uncommitted.replace(root / name)
+            else:  # older versions of Megatron-LM write only the text file
+                (root / name).unlink(missing_ok=True)
         _sync(root)
 
     def untrack_damaged(self) -> None:
-        """On rank 0, point the tracker files away from the training's damaged steps, which Bridge will overwrite."""
+        """On rank 0, point the tracker files away from the training's damaged steps, which Megatron will overwrite."""
         if any(candidate.relation is Relation.OWN for candidate in self._damaged):
             for checkpoint in self.intact:
                 point_trackers(Path(checkpoint.root), checkpoint.step)
 
 
 def _needs_verification(checkpoint: Path) -> bool:
-    return is_perdures(checkpoint) or (checkpoint / LOAD_FAILED).exists()
+    if is_perdures(checkpoint):
+        return True
+    return (checkpoint / LOAD_FAILED).exists() and (checkpoint / DCP_METADATA).exists()
 
 
 def _sync(path: Path) -> None:

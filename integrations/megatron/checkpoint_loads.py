@@ -1,11 +1,10 @@
-"""Makes Megatron Bridge load the checkpoint that `ResumeSearch` has chosen, in full, and checks that it did.
+"""Makes Megatron load the checkpoint that `ResumeSearch` has chosen, in full, and checks that it did.
 
-Bridge's own code does the loading, because it knows how to apply a state to the model, the optimizer and the scheduler.
-It is steered through its configuration, which gets the user's values back when training starts. To Bridge, each
+Megatron's own code does the loading, because it knows how to apply a state to the model, the optimizer and the
+scheduler. It is steered through its options, which get the user's values back before training starts. To Megatron, each
 checkpoint that perdure restores is a local checkpoint, whichever tier it comes from.
 """
 
-import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -15,7 +14,7 @@ import torch.distributed.checkpoint
 
 from ... import Round, report_checkpoint
 from ...checkpoint_io.format.names import committed_name
-from ...protocol.patching.patches import Patches, argument
+from ...protocol.patching.patches import Patches
 from .checkpoint_directory import LOAD_FAILED
 from .checkpoint_option import has_foreign_manager
 from .checkpoint_origin import FULL_LOAD, ORIGIN, Origin, ResumeCandidate, is_evaluation
@@ -23,53 +22,65 @@ from .checkpoint_ranks import CannotResume, from_rank_zero, gathered, refuse_res
 from .checkpoint_rules import Verdict, judge
 from .checkpoint_search import ResumeSearch
 from .checkpoint_state import WrittenState
+from .framework import Framework
 
 LOCAL_MANAGER = "local_checkpoint_manager"
-STEERED = (
-    *FULL_LOAD,
-    *("load", "pretrained_checkpoint", "load_main_params_from_ckpt", "non_persistent_ckpt_type"),
-    *("save_optim", "save_rng"),
-)
+STEERED = ("load", "pretrained_checkpoint", "non_persistent_ckpt_type", "save_optim", "save_rng")
+"""The options that a load changes, besides `Framework.full_load`."""
 _DcpError: type[BaseException] = vars(torch.distributed.checkpoint)["CheckpointException"]
 
 
-class BridgeLoad:
-    """The load of one round.
+class CheckpointLoad:
+    """The load of one round. An adapter calls `begin`, then `run` if the load is pending, and then `finish`.
 
     Attributes:
         chosen: The checkpoint that the round resumes from; None for a first load.
+        is_pending: Whether Megatron has yet to load `chosen`.
     """
 
-    def __init__(self, round: Round, state: Any, origin: Origin, *, is_restart: bool) -> None:
+    def __init__(self, round: Round, framework: Framework, origin: Origin, *, is_restart: bool) -> None:
         self._round = round
-        self._state = state
+        self._framework = framework
+        self._config = framework.config
         self._origin = origin
         self._is_restart = is_restart
         self.chosen: ResumeCandidate | None = None
+        self.is_pending = False
         self._users: dict[str, Any] = {}
-        """The user's values of the `STEERED` fields, from the search on."""
-        self._is_pending = False
-        """Whether Bridge has yet to load `chosen`."""
+        """The user's values of the options that the load changes, from the search on."""
+        self._local: _LocalCheckpoints | None = None
 
-    def init_checkpointing_context(self, original: object, checkpoint_config: Any) -> dict[str, Any]:
-        """Choose the checkpoint. Bridge calls this once the process groups exist, and before it builds the model."""
+    @property
+    def source(self) -> str:
+        """The value of `load` for `chosen`. For perdure's checkpoint, it names nothing that Megatron could prefer."""
+        assert self.chosen is not None
+        return self.chosen.root or f"perdure's step {self.chosen.step}"
+
+    def begin(self) -> dict[str, Any]:
+        """Choose the checkpoint, and return the entries of Megatron's checkpointing context.
+
+        Call this once the process groups exist, and before Megatron builds the model.
+        """
         if not self._users:
             self._choose()
-        context: dict[str, Any] = {}
-        if self._users["non_persistent_ckpt_type"] == "local" or (self.chosen and not self.chosen.root):
-            context[LOCAL_MANAGER] = _LocalCheckpoints(self._round, self._origin, self.chosen)
-        return context
+        if self._local is None:
+            return {}
+        return {LOCAL_MANAGER: self._local}
 
     def _choose(self) -> None:
         round = self._round
-        checkpoint = self._state.cfg.checkpoint
-        self._users = {name: getattr(checkpoint, name) for name in STEERED}
-        self._origin.last_step = self._state.cfg.train.train_iters  # Bridge has derived it from train_samples
-        search = ResumeSearch(round, self._state.cfg, self._origin)
+        checkpoint = self._config.checkpoint
+        steered = (*STEERED, *self._framework.full_load)
+        self._users = {name: getattr(checkpoint, name) for name in steered if hasattr(checkpoint, name)}
+        self._origin.last_step = self._config.train.train_iters  # Bridge has derived it from train_samples
+        search = ResumeSearch(round, self._framework, self._origin)
         found = search.run()
         if found is not None and self._accepts(found):
             self.chosen = found
-        if self.chosen is not None or checkpoint.non_persistent_ckpt_type == "local":
+        has_local = checkpoint.non_persistent_ckpt_type == "local"
+        if has_local or (self.chosen is not None and not self.chosen.root):
+            self._local = _LocalCheckpoints(round, self._origin, self.chosen)
+        if has_local or self.chosen is not None:
             checkpoint.non_persistent_ckpt_type = None  # PEFT would look there for its base weights
         if self.chosen is None:
             self._prepare_first_load(search)
@@ -82,98 +93,104 @@ class BridgeLoad:
 
     def _accepts(self, found: ResumeCandidate) -> bool:
         """Return whether the round resumes from `found`, rather than doing the first load. Raises CannotResume."""
+        option = self._framework.option
         verdict = from_rank_zero(partial(self._judge, found))
         saved = found.origin or Origin()
         if verdict is Verdict.REFUSE_SIBLING:
-            save = self._state.cfg.checkpoint.save
-            fix = "put $SLURM_ARRAY_TASK_ID into checkpoint.save, or pass --job NAME if the elements are one training"
+            save = self._config.checkpoint.save
+            fix = f"put $SLURM_ARRAY_TASK_ID into {option('save')}, or pass --job NAME if the elements are one training"
             raise refuse_resume(f"{save} holds the training of array element {saved.element[1]}: {fix}")
         if verdict is Verdict.REFUSE_INEXACT:
-            not_saved = " and ".join(f"save_{part}=False" for part in saved.lacks)
-            not_loaded = " and ".join(f"load_{part}=False" for part in saved.lacks)
+            not_saved = " and ".join(option(f"save_{part}", value=False) for part in saved.lacks)
+            not_loaded = " and ".join(option(f"load_{part}", value=False) for part in saved.lacks)
             raise refuse_resume(
                 f"step {found.step} was saved with {not_saved}, so the training cannot continue exactly; to continue "
-                f"without that state, start a job with checkpoint.load={found.root} and {not_loaded}"
+                f"without that state, start a job with {option('load', found.root)} and {not_loaded}"
             )
         return verdict is Verdict.RESUME
 
     def _judge(self, found: ResumeCandidate) -> Verdict:
-        config = self._state.cfg
-        if is_evaluation(config):  # it always loads what its options name
+        if is_evaluation(self._config):  # it always loads what its options name
             return Verdict.FIRST_LOAD if self._origin.options else Verdict.RESUME
-        return judge(found, self._origin, is_restart=self._is_restart, last_step=config.train.train_iters)
+        return judge(found, self._origin, is_restart=self._is_restart, last_step=self._config.train.train_iters)
 
     def _prepare_first_load(self, search: ResumeSearch) -> None:
         round = self._round
+        framework = self._framework
         if search.tracks_rejected():
-            self._state.cfg.checkpoint.load = None
+            self._config.checkpoint.load = None
         if round.resume is not None and round.rank == 0:
-            round.log(f"Bridge starts as checkpoint.load and its options say, not from step {round.resume.step}")
+            load = framework.option("load")
+            round.log(f"{framework.name} starts as {load} and its options say, not from step {round.resume.step}")
 
     def _steer_to(self, chosen: ResumeCandidate) -> None:
-        config = self._state.cfg
-        checkpoint = config.checkpoint
-        self._is_pending = True
-        checkpoint.__dict__.update(FULL_LOAD, load_main_params_from_ckpt=False)
+        checkpoint = self._config.checkpoint
+        self.is_pending = True
+        for name, value in self._framework.full_load.items():
+            if name in self._users:
+                setattr(checkpoint, name, value)
         if chosen.origin is not None:
             for part in chosen.origin.lacks:  # only if no step is left to train
                 setattr(checkpoint, f"load_{part}", False)
         if chosen.root:
             checkpoint.load = chosen.root
             checkpoint.ckpt_step = chosen.step
-        elif config.peft is not None:  # Bridge then loads only if `load` has a checkpoint
+        elif self._config.peft is not None:  # Bridge then loads only if `load` has a checkpoint
             checkpoint.load = checkpoint.pretrained_checkpoint
 
     def _log_choice(self, chosen: ResumeCandidate) -> None:
         options = self._origin.options
         if not options and not chosen.root:
             return
-        text = f"Bridge resumes from step {chosen.step}"
+        text = f"{self._framework.name} resumes from step {chosen.step}"
         if chosen.root:
             text += f" in {chosen.root}"
         if options:
             given = ", ".join(f"{name} = {value}" for name, value in options.items())
             text += f"; the options for the first load ({given}) were applied before that checkpoint"
         if options and not self._is_restart:
-            self._round.log(f"{text}. To start over, set another checkpoint.save", "warning")
+            self._round.log(f"{text}. To start over, set another {self._framework.option('save')}", "warning")
         else:
             self._round.log(text, "info")
 
-    def load_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def run(self, load: Callable[[], Any], model: list[Any], scheduler: Any) -> Any:
+        """Call `load`, which is Megatron's `load_checkpoint` for this model and scheduler, and return its result."""
         chosen = self.chosen
-        checkpoint = self._state.cfg.checkpoint
-        if chosen is None or not self._is_pending or argument(original, "state", args, kwargs) is not self._state:
-            return original(*args, **kwargs)
-        self._is_pending = False
+        assert chosen is not None
+        checkpoint = self._config.checkpoint
+        self.is_pending = False
         checkpoint.pretrained_checkpoint = None
-        context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs) or {}
+        checkpoint.load = self.source
         if not chosen.root:
-            # `load` has no checkpoint that Bridge could prefer, but PEFT needs it to be set.
-            checkpoint.load = f"perdure's step {chosen.step}"
-            checkpoint.non_persistent_ckpt_type = "local"
-            context[LOCAL_MANAGER].model = argument(original, "model", args, kwargs)
-        if not chosen.root and chosen.origin is not None:
-            checkpoint.save_optim = checkpoint.save_rng = True
+            self._offer_as_local(chosen.origin, model)
         try:
-            with self._keeping_schedule(argument(original, "opt_param_scheduler", args, kwargs), chosen.origin):
-                result = original(*args, **kwargs)
+            with self._keeping_schedule(scheduler, chosen.origin):
+                return load()
         except SystemExit as error:  # with code 0, if the random state cannot be restored
-            raise CannotResume(f"Bridge has exited while it loaded step {chosen.step}; see rank 0's output") from error
+            name = self._framework.name
+            raise CannotResume(f"{name} has exited while it loaded step {chosen.step}; see rank 0's output") from error
         except (Exception, _DcpError):
             if chosen.root:
                 with suppress(OSError):
                     (chosen.path / LOAD_FAILED).touch()
             raise
-        if loader_states := context.get("dataloader_state_dir"):  # those of all kinds of checkpoints are in `save`
-            context["dataloader_state_dir"] = os.path.join(checkpoint.save, os.path.basename(loader_states))
-        self._check_step()
-        return result
+
+    def _offer_as_local(self, saved: Origin | None, model: list[Any]) -> None:
+        checkpoint = self._config.checkpoint
+        checkpoint.non_persistent_ckpt_type = "local"
+        if saved is None:
+            return
+        checkpoint.save_optim = True
+        checkpoint.save_rng = True
+        if saved.layout:
+            assert self._local is not None
+            self._local.written = self._framework.written_state(self._round, saved, model)
 
     @contextmanager
     def _keeping_schedule(self, scheduler: Any, saved: Origin | None) -> Generator[None]:
         """Keep the saved position of the learning rate schedule, unless the user has changed the recipe.
 
-        With `override_opt_param_scheduler`, which the recipes set, Bridge moves it to the count of consumed samples.
+        With `override_opt_param_scheduler`, which the recipes set, Megatron moves it to the count of consumed samples.
         That count includes skipped steps, which have not advanced the schedule.
         """
         positions: list[int] = []
@@ -186,21 +203,21 @@ class BridgeLoad:
             scheduler.num_steps = positions[-1]
             scheduler.step(increment=0)
 
-    def on_train_start(self, context: object) -> None:
-        checkpoint = self._state.cfg.checkpoint
-        self._check_step()
-        checkpoint.__dict__.update(self._users)
-        self._origin.last_step = self._state.cfg.train.train_iters  # Bridge has derived it from num_epochs
+    def finish(self) -> None:
+        """Check what Megatron has loaded, and give the options the user's values again. Raises CannotResume."""
+        self.check_step()
+        for name, value in self._users.items():
+            setattr(self._config.checkpoint, name, value)
+        self._origin.last_step = self._config.train.train_iters  # Megatron has derived it from epochs or samples
         if self.chosen is None:
             self._check_first_load()
 
     def _check_first_load(self) -> None:
-        checkpoint = self._state.cfg.checkpoint
-        steps = set(gathered(self._state.train_state.step))
+        checkpoint = self._config.checkpoint
+        steps = set(gathered(self._framework.step))
         if len(steps) > 1:
-            raise refuse_resume(
-                f"the ranks have loaded the steps {sorted(steps)}; give all ranks the same checkpoint.load"
-            )
+            load = self._framework.option("load")
+            raise refuse_resume(f"the ranks have loaded the steps {sorted(steps)}; give all ranks the same {load}")
         repeated: list[str] = []
         if "load" not in self._origin.options:
             repeated = sorted(self._origin.options.keys() & FULL_LOAD.keys())
@@ -210,17 +227,23 @@ class BridgeLoad:
                 "to the job's own checkpoint; start the job again without these options"
             )
 
-    def _check_step(self) -> None:
-        step = self._state.train_state.step
+    def check_step(self) -> None:
+        """Raise CannotResume unless Megatron is at the step of the chosen checkpoint."""
+        step = self._framework.step
         if self.chosen is not None and step != self.chosen.step:
             raise CannotResume(
-                f"rank {self._round.rank} is at step {step} after Bridge's load, but the round resumes from step "
-                f"{self.chosen.step}; check that checkpoint's train_state.pt, and callbacks that change the step"
+                f"rank {self._round.rank} is at step {step} after {self._framework.name}'s load, but the round resumes "
+                f"from step {self.chosen.step}; check that this checkpoint has not been renamed, its train_state.pt, "
+                "and callbacks that change the step"
             )
 
 
 class _LocalCheckpoints:
-    """Bridge's local checkpoint manager. It needs nvidia-resiliency-ext only for states that Bridge packs itself."""
+    """Megatron's local checkpoint manager. It needs nvidia-resiliency-ext only for states that Megatron packs itself.
+
+    Attributes:
+        written: The chosen checkpoint, if perdure's writer has saved it.
+    """
 
     def __init__(self, round: Round, origin: Origin, chosen: ResumeCandidate | None) -> None:
         self._round = round
@@ -229,14 +252,14 @@ class _LocalCheckpoints:
         if chosen is not None and not chosen.root:
             self._chosen = chosen
         self.local_ckpt_dir = round.checkpointer.settings.local
-        self.model: Any = None
+        self.written: WrittenState | None = None
 
     def find_latest(self) -> int:
         return -1 if self._chosen is None else self._chosen.step
 
     def load(self) -> tuple[Any, object]:
-        if self._chosen and self._chosen.origin and self._chosen.origin.layout:
-            return WrittenState(self._round, self._chosen.origin, self.model), committed_name(self._chosen.step)
+        if self.written is not None:
+            return self.written, committed_name(self.find_latest())
         return self._manager().load()
 
     def save(self, state_dict: Any, iteration: int, is_async: bool = False) -> Any:

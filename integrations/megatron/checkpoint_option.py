@@ -1,15 +1,15 @@
-"""Chooses between perdure's writer and Megatron Bridge's, and lists the configurations that perdure's covers."""
+"""Chooses between perdure's writer and Megatron's, and lists the configurations that perdure's covers."""
 
 import os
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
+from enum import Enum, auto
 from importlib import import_module
 from typing import Any, ClassVar
 
 from ...protocol.control.script_requests import OPTIONAL_SAVE, SCRIPT_SAVE, TRAINING_FIELDS
 from ...protocol.patching.patches import PERMANENT
-from .checkpoint_versions import CHECKPOINTING as CHECKPOINTING
-from .checkpoint_versions import unknown_interface, unknown_option
+from .checkpoint_versions import CHECKPOINTING
 
 MANAGER = "perdure.megatron.CheckpointManager"
 BRIDGES_MANAGER = f"{CHECKPOINTING}.DefaultCheckpointManager"
@@ -41,6 +41,8 @@ COVERED: dict[str, tuple[object, ...]] = {
     "model.cuda_graph_impl": (None, "none"),
     "model.context_parallel_size": (1,),
     "model.virtual_pipeline_model_parallel_size": (None, 1),
+    "model.gtp_weight_remat_size": (None, 1),
+    "model.expert_gtp_weight_remat_size": (None, 1),
     "model.restore_modelopt_state": _OFF,
     "optimizer.optimizer": ("adam",),
     "optimizer.use_distributed_optimizer": (True,),
@@ -49,13 +51,26 @@ COVERED: dict[str, tuple[object, ...]] = {
     "optimizer.chunked_optimizer_state_offload": _OFF,
     "optimizer.optimizer_cuda_graph": _OFF,
     "rng.te_rng_tracker": _OFF,
+    "train.freeze_all_layers": _OFF,
+    "train.vision_pretraining_type": (None, "classify", "inpaint"),
 }
 """The values with which perdure's writer is used, by field of Bridge's configuration."""
 TUNING = (
     *("fully_parallel_save", "storage_writers_per_rank", "async_ckpt_cpu_priority", "async_ckpt_io_priority"),
     *("ckpt_pg_tensors_cache_path", "ckpt_drop_redundant_extra_state"),
 )
-"""The fields of `CheckpointConfig` that only Bridge's writer obeys."""
+"""The fields of `CheckpointConfig` that only Megatron's own writer obeys."""
+
+
+class WriterChoice(Enum):
+    """Which writer a script asks for."""
+
+    DEFAULT = auto()
+    """None in particular. perdure's is used where it overrides nothing."""
+    ASKED_FOR = auto()
+    """perdure's, by naming `CheckpointManager`."""
+    OTHER = auto()
+    """The framework's or its own, or the script only evaluates."""
 
 
 class CheckpointManager:
@@ -126,34 +141,35 @@ def has_foreign_manager(checkpoint: Any) -> bool:
     return getattr(checkpoint, "custom_manager_class", None) not in (None, MANAGER, BRIDGES_MANAGER)
 
 
-def objection_to_default(config: Any, callbacks: Any) -> str:
-    """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized."""
-    checkpoint = config.checkpoint
-    if why := unknown_interface():
-        return why
+def objection_to_default(
+    config: Any,
+    checkpoint: Any,
+    *,
+    new_option: str,
+    callback: str,
+    derived: Mapping[str, object] = {},
+    consent: str = "",
+) -> str:
+    """Return why perdure's writer needs the user's consent or cannot be used, before `config` is finalized.
+
+    checkpoint: the framework's `CheckpointConfig`.
+    new_option: the result of `unknown_option`.
+    callback: the name of the script's callback for checkpoints, if it has one. It may save state of its own.
+    derived: see `uncovered_field`.
+    consent: the end of a message that says how to use the writer anyway.
+    """
     if checkpoint.save_interval == 0:
         return "checkpoint.save_interval is 0"
-    if why := uncovered_field(config, _derived_fields(config)):
+    if why := uncovered_field(config, derived):
         return why
-    consent = f'to use that writer anyway, set checkpoint.custom_manager_class = "{MANAGER}"'
     for name in TUNING:
         if (value := getattr(checkpoint, name, None)) != getattr(checkpoint.__class__, name, value):
-            return f"perdure's writer would ignore checkpoint.{name} = {value}; {consent}"
-    if why := unknown_option(checkpoint):
-        return f"{why}; {consent}"
-    if callbacks is not None and callbacks.has_callbacks("on_checkpoint_save"):  # it may save state of its own
-        return f"perdure's writer saves at a fault without the script's on_checkpoint_save; {consent}"
+            return f"perdure's writer would ignore checkpoint.{name} = {value}{consent}"
+    if new_option:
+        return f"{new_option}{consent}"
+    if callback:
+        return f"perdure's writer saves at a fault without the script's {callback}{consent}"
     return ""
-
-
-def _derived_fields(config: Any) -> dict[str, object]:
-    """Predict the covered fields that Bridge sets when it finalizes the configuration."""
-    precision = config.mixed_precision or config.model
-    if isinstance(precision, str):
-        precision = import_module("megatron.bridge.training.mixed_precision").get_mixed_precision_config(precision)
-    fields: dict[str, object] = {f"model.{name}": getattr(precision, name, None) for name in ("bf16", "fp8", "fp4")}
-    is_distributed = config.optimizer.use_distributed_optimizer or config.ddp.use_distributed_optimizer
-    return fields | {"optimizer.use_distributed_optimizer": is_distributed}
 
 
 def uncovered_field(config: Any, derived: Mapping[str, object] = {}) -> str:

@@ -1,13 +1,11 @@
 """What all ranks of Megatron do together around a checkpoint."""
 
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, TypeVar
 
 import torch
 
 from ... import PerdureError, forbid_restart
-from .checkpoint_option import CHECKPOINTING
 
 _T = TypeVar("_T")
 distributed: Any = torch.distributed
@@ -44,11 +42,3 @@ def first_of_any_rank(text: str) -> str:
         if reported:
             return reported
     return ""
-
-
-def fire_saved(callbacks: Any, state: Any, model: Any, optimizer: Any) -> None:
-    """Run the `on_checkpoint_save` callbacks of Bridge's `CallbackManager`, which may be None."""
-    if callbacks is not None:
-        bridge: Any = import_module(CHECKPOINTING)
-        fields = {"state": state, "model": bridge.unwrap_model(model), "optimizer": optimizer}
-        callbacks.fire("on_checkpoint_save", bridge.CallbackContext(user_state=callbacks.user_state, **fields))

@@ -1,16 +1,16 @@
-"""Makes the checkpoints that Megatron Bridge writes itself survive a fault in a save.
+"""Makes the checkpoints that Megatron writes itself survive a fault in a save.
 
-Bridge has three windows in which a fault destroys the only checkpoint that it would load:
+Megatron has three windows in which a fault destroys the only checkpoint that it would load:
 
 1. It overwrites its tracker files in place, in some versions before the checkpoint is complete. Here it writes them
-   under temporary names, and `BridgeFormat.commit` renames them last.
+   under temporary names, and `MegatronFormat.commit` renames them last.
 2. It can delete older checkpoints before the new one is complete. Here deletions and callbacks follow the commit.
 3. At the end of training it can write the last step a second time, in place. Here that save is skipped.
 """
 
-import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -18,11 +18,12 @@ from time import monotonic
 from typing import Any
 
 from ... import Round, report_checkpoint
+from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ...protocol.patching.patches import Patches
 from ..common.files import is_url
 from .checkpoint_directory import (
-    RUN_CONFIG,
+    LAST_FILES,
     beyond_most_recent,
     delete_checkpoints,
     is_kept,
@@ -32,19 +33,20 @@ from .checkpoint_directory import (
     size_of,
     tracked_step,
 )
-from .checkpoint_formats import UNCOMMITTED, BridgeFormat
-from .checkpoint_origin import ORIGIN_FILE, Origin, ResumeCandidate, omitted_state
-from .checkpoint_ranks import distributed, fire_saved
+from .checkpoint_formats import UNCOMMITTED, MegatronFormat
+from .checkpoint_origin import Origin, ResumeCandidate, omitted_state
+from .checkpoint_ranks import distributed
+from .framework import Framework
 from .save_lines import SaveLines
 from .save_workers import schedule_async_save, tracking_workers
 
 
 @dataclass(slots=True)
 class _DurableSave:
-    """One durable save of Bridge.
+    """One durable save of Megatron.
 
-    is_trainings: see `BridgeSaves.is_trainings`.
-    root: None for a URL, where Bridge commits by itself.
+    is_trainings: see `MegatronSaves.save_durably`.
+    root: None for a URL, where Megatron commits by itself.
     retain_interval: `save_retain_interval`, if it applies.
     fire: runs the user's callbacks.
     """
@@ -58,45 +60,56 @@ class _DurableSave:
     began: float = field(default_factory=monotonic)
 
 
-class BridgeSaves:
-    """Bridge's saves in one round. Most public methods replace Bridge's functions of the same names.
+class MegatronSaves:
+    """Megatron's saves in one round.
 
     Attributes:
+        root: The round's `save`.
         saved_step: The step of the newest checkpoint in `save` that this round has written or loaded.
-        lines: Prints Bridge's lines about the checkpoints of both writers.
+        lines: Prints Megatron's lines about the checkpoints of both writers.
     """
 
-    def __init__(self, round: Round, state: Any, origin: Origin) -> None:
+    def __init__(self, round: Round, framework: Framework, origin: Origin) -> None:
+        config = framework.config
         self._round = round
-        self._state = state
         self._origin = origin
-        self._format = BridgeFormat(round, state.cfg.checkpoint, origin)
-        self._root = state.cfg.checkpoint.save
+        self._format = MegatronFormat(round, config.checkpoint, origin)
+        self.root = config.checkpoint.save
         self.saved_step: int | None = None
-        self.lines = SaveLines(round, state.cfg)
+        self.lines = SaveLines(round, config)
         self._save: _DurableSave | None = None
-        """Set inside `save_checkpoint`."""
+        """Set while Megatron writes a checkpoint, or finalizes an asynchronous one."""
         self._keep: dict[Path, int] = {}
         """How many checkpoints to keep, by directory."""
         self._has_warned = False
 
-    def is_trainings(self, state: Any) -> bool:
-        """Whether a save of this `GlobalState` is one to resume from, rather than a callback's export."""
-        return state is self._state and state.cfg.checkpoint.save == self._root
+    def connect(self, checkpointing: Any, patches: Patches) -> None:
+        """Replace the functions of Megatron's module `checkpointing` that a save calls, until `patches` ends."""
+        patches.wrap(checkpointing, "schedule_async_save", self._schedule, also_in=("megatron", "__main__"))
+        patches.wrap(checkpointing, "get_checkpoint_tracker_filename", self._tracker_filename)
+        if hasattr(checkpointing, "get_checkpoint_train_state_filename"):
+            patches.wrap(checkpointing, "get_checkpoint_train_state_filename", self._train_state_filename)
+        if hasattr(checkpointing, "print_rank_0"):
+            patches.wrap(checkpointing, "print_rank_0", self.lines.print_rank_0)
 
-    def save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        given = inspect.signature(original).bind(*args, **kwargs).arguments
-        state = given["state"]
-        config = state.cfg.checkpoint
-        step = state.train_state.step
-        is_persistent = not given.get("non_persistent_ckpt")
-        is_trainings = self.is_trainings(state)
+    def save_durably(
+        self,
+        write: Callable[[], None],
+        config: Any,
+        step: int,
+        *,
+        is_persistent: bool,
+        is_trainings: bool,
+        after_commit: Callable[[], None],
+    ) -> None:
+        """Let Megatron write a durable checkpoint, and commit it once it is complete.
+
+        write: calls Megatron's `save_checkpoint`.
+        config: the checkpoint options of that call.
+        is_trainings: the checkpoint is one to resume from, rather than a callback's export.
+        after_commit: runs the user's callbacks.
+        """
         if is_trainings and is_persistent and step == self.saved_step:
-            return
-        if config.async_save and state.async_calls_queue is None:  # perdure's writer does not start it
-            state.initialize_async_checkpoint_worker()
-        if not is_persistent and config.non_persistent_ckpt_type == "local":
-            self._save_locally(partial(original, **given), config, given["optimizer"])
             return
         if is_persistent:
             root = config.save
@@ -104,30 +117,26 @@ class BridgeSaves:
         else:
             root = non_persistent_root(config)
             retain_interval = None
-        callbacks = given.pop("callback_manager", None)  # they run after the commit
         save = _DurableSave(
             step=step,
             is_trainings=is_trainings,
             root=None if is_url(root) else Path(root),
             origin=self._origin.saved_now(lacks=omitted_state(config)),
             retain_interval=retain_interval,
-            fire=partial(fire_saved, callbacks, state, given["model"], given["optimizer"]),
+            fire=after_commit,
         )
-        self._save = save
         self.lines.hold(step)
-        try:
-            with self._round.section("checkpointing"):
-                self._clear_leftovers(save)
-            tracking_workers(original, **given)
-        finally:
-            self._save = None
+        with self._round.section("checkpointing"):
+            self._clear_leftovers(save)
+        with self._during(save):
+            tracking_workers(write)
         if not config.async_save:
             with self._round.section("checkpointing"):
                 self._finish(save, in_background=False)
         if is_trainings and is_persistent:
             self.saved_step = step
 
-    def _save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
+    def save_locally(self, save: Callable[[], None], config: Any, optimizer: object) -> None:
         """A local checkpoint serves only to resume, so it has the whole state whatever the durable ones leave out."""
         if hasattr(optimizer, "save_state_dict_to_file"):
             if self._round.rank == 0 and not self._has_warned:
@@ -136,29 +145,50 @@ class BridgeSaves:
             self._has_warned = True
             return
         with Patches() as patches:
-            patches.replace(config, "save_optim", value=True)
-            patches.replace(config, "save_rng", value=True)
+            for name in ("save_optim", "save_rng"):
+                patches.callback(setattr, config, name, getattr(config, name))
+                setattr(config, name, True)
             tracking_workers(save)
 
     def _clear_leftovers(self, save: _DurableSave) -> None:
-        """Bridge writes in place, and would later read stale files of an earlier checkpoint of the same step."""
+        """Megatron writes in place, and would later read stale files of an earlier checkpoint of the same step."""
         if self._round.rank == 0 and save.root is not None:
-            (save.root / (TRACKER + UNCOMMITTED)).unlink(missing_ok=True)
+            for name in (TRACKER, TRAIN_STATE_TRACKER):
+                (save.root / (name + UNCOMMITTED)).unlink(missing_ok=True)
             checkpoint = save.root / committed_name(save.step)
             if is_kept(checkpoint):
                 self._round.log(f"moved the kept checkpoint of step {save.step} to {set_aside(save.root, save.step)}")
             elif is_perdures(checkpoint):
                 delete_checkpoints([checkpoint])
-            for name in (RUN_CONFIG, ORIGIN_FILE):
+            for name in LAST_FILES:
                 (checkpoint / name).unlink(missing_ok=True)
         distributed.barrier()
 
-    def schedule_async_save(self, original: Callable[..., Any], global_state: Any, async_request: Any) -> None:
-        if self._save is not None:
-            async_request.add_finalize_fn(partial(self._finish, self._save, in_background=True))
-        schedule_async_save(original, global_state, async_request)
+    def _schedule(self, original: Callable[..., Any], *args: Any) -> None:
+        """Replace `schedule_async_save`, whose last argument is the request."""
+        save = self._save
+        if save is not None:
+            request = args[-1]
+            request.finalize_fns[:] = [partial(self._finalize, save, list(request.finalize_fns))]
+        schedule_async_save(original, *args)
 
-    def get_checkpoint_train_state_filename(
+    def _finalize(self, save: _DurableSave, functions: list[Callable[[], None]]) -> None:
+        """Run the finalize functions of an asynchronous save, which write the tracker files, and then commit it."""
+        with self._during(save):
+            for function in functions:
+                function()
+        self._finish(save, in_background=True)
+
+    @contextmanager
+    def _during(self, save: _DurableSave) -> Generator[None]:
+        outer = self._save
+        self._save = save
+        try:
+            yield
+        finally:
+            self._save = outer
+
+    def _train_state_filename(
         self, original: Callable[..., str], checkpoints_path: str, prefix: str | None = None
     ) -> str:
         path = original(checkpoints_path, prefix)
@@ -166,7 +196,7 @@ class BridgeSaves:
             return path
         return self._uncommitted(path)
 
-    def get_checkpoint_tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
+    def _tracker_filename(self, original: Callable[..., str], *args: Any, **kwargs: Any) -> str:
         return self._uncommitted(original(*args, **kwargs))
 
     def _uncommitted(self, tracker: str) -> str:
@@ -177,10 +207,15 @@ class BridgeSaves:
     def cleanup_old_non_persistent_checkpoint(
         self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
     ) -> None:
+        """Replace Megatron's function of this name."""
         if is_url(save_dir):
             original(save_dir, leave_ckpt_num, *args, **kwargs)
         else:
-            self._keep[Path(save_dir)] = leave_ckpt_num
+            self.keep_most_recent(save_dir, leave_ckpt_num)
+
+    def keep_most_recent(self, root: str, count: int) -> None:
+        """Delete all but `count` checkpoints in the directory `root` after each of its commits."""
+        self._keep[Path(root)] = count
 
     def _finish(self, save: _DurableSave, *, in_background: bool) -> None:
         if self._round.rank == 0:
@@ -194,7 +229,7 @@ class BridgeSaves:
         save.fire()
 
     def _commit(self, save: _DurableSave, root: Path, *, in_background: bool) -> int:
-        """Make a complete checkpoint the one that Bridge loads, and then delete older ones. Return its size."""
+        """Make a complete checkpoint the one that Megatron loads, and then delete older ones. Return its size."""
         checkpoint = ResumeCandidate(save.step, save.origin, str(root))
         previous = tracked_step(root)
         self._format.commit(checkpoint)

@@ -1,16 +1,14 @@
-"""Finds the checkpoint that a round of Megatron Bridge resumes from. All ranks search together.
+"""Finds the checkpoint that a round of Megatron resumes from. All ranks search together.
 
 The candidates are the controller's choice among perdure's checkpoints, and the newest intact checkpoint in each
-directory that Bridge writes to. They do not depend on which writer the round uses, so a job can change its writer.
+directory that Megatron writes to. They do not depend on which writer the round uses, so a job can change its writer.
 """
 
 from collections.abc import Mapping
 from enum import Enum, auto
 from functools import partial
-from importlib import import_module
 from itertools import groupby
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 from ... import Round
@@ -18,27 +16,19 @@ from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ..common.checkpoint_choice import find_checkpoint
-from ..common.files import is_url
-from .checkpoint_directory import RUN_CONFIG, is_perdures, read_origin, save_roots, steps_in, tracked_step
-from .checkpoint_formats import BridgeFormat
-from .checkpoint_option import CHECKPOINTING
-from .checkpoint_origin import (
-    Origin,
-    ResumeCandidate,
-    first_load_options,
-    is_same_directory,
-    omitted_state,
-    read_resumed_origin,
-)
+from .checkpoint_directory import is_perdures, read_origin, steps_in, tracked_step
+from .checkpoint_formats import MegatronFormat
+from .checkpoint_origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
 from .checkpoint_ranks import from_rank_zero, refuse_resume
 from .checkpoint_rules import as_candidate, is_own
 from .checkpoint_state import layout_of
+from .framework import Framework
 
 
 class _Tracked(Enum):
     """What has become of the checkpoint that the tracker files name, in a round that does a first load."""
 
-    LEFT_TO_BRIDGE = auto()
+    LEFT_TO_MEGATRON = auto()
     REJECTED = auto()
     GONE = auto()
 
@@ -47,20 +37,20 @@ class ResumeSearch:
     """One round's search.
 
     Args:
-        config: Bridge's `ConfigContainer`.
         current: The origin of the checkpoints that the round will save.
     """
 
-    def __init__(self, round: Round, config: Any, current: Origin) -> None:
+    def __init__(self, round: Round, framework: Framework, current: Origin) -> None:
         self._round = round
-        self._config = config
+        self._framework = framework
+        self._config = framework.config
         self._current = current
         self._durable: list[ResumeCandidate] = []
-        """On rank 0 after `run`, the newest intact checkpoint in each of Bridge's directories."""
+        """On rank 0 after `run`, the newest intact checkpoint in each of Megatron's directories."""
 
     @property
     def durable_step(self) -> int:
-        """On rank 0, the newest step of this training in Bridge's directories, or -1."""
+        """On rank 0, the newest step of this training in Megatron's directories, or -1."""
         steps = [checkpoint.step for checkpoint in self._durable if is_own(checkpoint, self._current)]
         return max(steps, default=-1)
 
@@ -68,14 +58,15 @@ class ResumeSearch:
         """Return the checkpoint to resume from, or None for a first load. Raises CannotResume if all are damaged."""
         round = self._round
         restorable = self._controllers_choice()
-        others = [as_candidate(checkpoint, self._current) for checkpoint in self._in_object_stores()]
+        remote = self._framework.checkpoints_at_urls(self._current)
+        others = [as_candidate(checkpoint, self._current) for checkpoint in remote]
         if restorable is not None:
             others.insert(0, as_candidate(restorable, self._current, rollback_step=round.settings.ckpt_step))
-        directories = BridgeFormat(round, self._config.checkpoint, self._current, restores=restorable is not None)
+        directories = MegatronFormat(round, self._config.checkpoint, self._current, restores=restorable is not None)
         choice = find_checkpoint(directories, others, from_rank_zero=from_rank_zero)
         if choice.is_lost:
             path, why = from_rank_zero(lambda: next(iter(directories.damage.items())))
-            fix = "restore one from a backup, or start over with another checkpoint.save"
+            fix = f"restore one from a backup, or start over with another {self._framework.option('save')}"
             raise refuse_resume(f"every checkpoint of this training is damaged ({path}: {why}); {fix}")
         if round.rank == 0:
             self._durable = directories.intact
@@ -104,7 +95,7 @@ class ResumeSearch:
         return None
 
     def _is_overtaken(self, step: int) -> bool:
-        """On rank 0, whether Bridge's writer has replaced or deleted perdure's checkpoint behind the controller."""
+        """On rank 0, whether Megatron's writer has replaced or deleted perdure's checkpoint behind the controller."""
         root = self._round.settings.save
         if root is None:
             return True
@@ -116,7 +107,7 @@ class ResumeSearch:
     def tracks_rejected(self) -> bool:
         """Whether the tracker files name a checkpoint of this job that the controller has ruled out.
 
-        That happens if the only one is a rescue that turns out to be bad. Bridge's first load must not find it.
+        That happens if the only one is a rescue that turns out to be bad. Megatron's first load must not find it.
         Raises CannotResume if they name a checkpoint that is gone.
         """
         tracked, step = from_rank_zero(self._examine_tracked)
@@ -131,10 +122,10 @@ class ResumeSearch:
         round = self._round
         load = self._config.checkpoint.load
         if round.resume is not None or self._durable or not is_same_directory(load, round.settings.save):
-            return _Tracked.LEFT_TO_BRIDGE, -1
+            return _Tracked.LEFT_TO_MEGATRON, -1
         step = tracked_step(Path(load))
         if step <= 0:
-            return _Tracked.LEFT_TO_BRIDGE, step
+            return _Tracked.LEFT_TO_MEGATRON, step
         found = inspect_committed(Path(load, committed_name(step)))
         # perdure removes the tracker files before it deletes the only checkpoint, which it may be doing now.
         if tracked_step(Path(load)) <= 0:
@@ -144,30 +135,7 @@ class ResumeSearch:
         context = cast(Any, round.checkpointer).context
         if found.save is not None and found.save.epoch == context.epoch and found.function == context.function:
             return _Tracked.REJECTED, step
-        return _Tracked.LEFT_TO_BRIDGE, step
-
-    # ---- object stores --------------------------------------------------------------------------------------------
-
-    def _in_object_stores(self) -> list[ResumeCandidate]:
-        """Return the newest checkpoint at each URL. Bridge's readers are collective, so all ranks call this."""
-        bridge: Any = import_module(CHECKPOINTING)
-        found: list[ResumeCandidate] = []
-        for root in filter(is_url, save_roots(self._config.checkpoint)):
-            tracker = bridge.get_checkpoint_train_state_filename(root, prefix="latest")
-            if from_rank_zero(partial(bridge.file_exists, tracker)):
-                step = bridge.read_train_state(tracker).step
-                run_config = bridge.read_run_config(f"{bridge.get_checkpoint_name(root, step)}/{RUN_CONFIG}")
-                found.append(ResumeCandidate(step, self._origin_from(run_config), root))
-        return found
-
-    def _origin_from(self, run_config: Mapping[str, Any]) -> Origin:
-        """Derive the origin of a checkpoint at a URL, where perdure stores none, from its run_config.yaml."""
-        current = self._current.options
-        saved = SimpleNamespace(**run_config["checkpoint"])
-        options = first_load_options(saved, current.get("stage", 0), current.get("rollback_id"))
-        if "layout" in current:
-            options["layout"] = current["layout"]
-        return Origin(options, lacks=omitted_state(saved))
+        return _Tracked.LEFT_TO_MEGATRON, step
 
 
 def unloadable_steps(
@@ -175,20 +143,20 @@ def unloadable_steps(
 ) -> list[tuple[int, int]]:
     """Return the ranges of steps in which the search would not follow the controller's choice after a rollback.
 
-    A checkpoint with other first-load options is not this training's, and one that Bridge has written wins over the
+    A checkpoint with other first-load options is not this training's, and one that Megatron has written wins over the
     earlier ones. Each range begins after a loadable checkpoint, so that it covers the local checkpoints in between.
 
     local: the origins of local checkpoints, by step.
     """
     durable = steps_in(root)
     all_steps = sorted({*durable, *local})
-    bridges = [step for step in durable if not is_perdures(root / committed_name(step))]
-    if tracked_step(root) in bridges:
+    megatrons = [step for step in durable if not is_perdures(root / committed_name(step))]
+    if tracked_step(root) in megatrons:
         return [(0, all_steps[-1])]
     after_rollback = Origin(current.options)  # without an attempt, because only the options count here
 
     def is_loadable(step: int) -> bool:
-        if step <= max(bridges, default=-1):
+        if step <= max(megatrons, default=-1):
             return False
         saved = local[step] if step in local else _readable_origin(root / committed_name(step))
         return saved is not None and saved.layout == layout and is_own(ResumeCandidate(step, saved), after_rollback)

@@ -1,11 +1,13 @@
-"""Builds and restores the state that perdure's writer saves for Megatron Bridge.
+"""Builds and restores the state that perdure's writer saves for Bridge or Megatron-LM.
 
-It is Bridge's own sharded state dict with Bridge's small files, so every durable checkpoint loads in Bridge without
+It is the framework's own sharded state dict with the framework's small files, so every durable checkpoint loads without
 perdure. Building it needs no collective, so a rescue saves the same as a periodic checkpoint of its step.
 """
 
 import io
 import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from copy import copy
 from dataclasses import replace
 from importlib import import_module
@@ -21,64 +23,90 @@ from ...checkpoint_io.format.extra_files import EXTRA_FILES, TRAIN_STATE, pack_f
 from ...checkpoint_io.state.flatten import OneValue
 from ...checkpoint_io.state.sharded import ShardedState
 from ..common.updates import RecordedState, StateParts
-from .checkpoint_directory import RUN_CONFIG
-from .checkpoint_option import CHECKPOINTING
 from .checkpoint_origin import ORIGIN, ORIGIN_FILE, Origin
 from .checkpoint_ranks import first_of_any_rank, gathered
-from .checkpoint_versions import is_tested_version, unknown_state
 from .checkpoint_weights import OwnWeights
 
-STATE_SEAMS = (
-    "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",
-    "get_rng_state(data_parallel_random_init, pg_collection)",
-    "_build_sharded_state_dict_metadata(use_distributed_optimizer, cfg)",
-    *("_checkpoint_dp_cp_group", "_checkpoint_has_gtp_remat", "_get_model_glu_interleave_sizes"),
-    *("apply_peft_adapter_filter_to_state_dict", "get_pg_collection", "save_tokenizer_assets"),
-)
 OPTIONAL_INTERNALS = ("_modelopt_state",)
 COUNTERS = "train_state_metadata"
-"""The entry in which Bridge looks for the `TrainState` of a local checkpoint."""
+"""The entry in which Megatron looks for the `TrainState` of a local checkpoint."""
+GROUP = "dp_cp_group"
+"""The entry of a sharded state dict's metadata that is not saved."""
 
 
 def layout_of(config: Any) -> str:
-    """Describe what must stay the same for perdure to restore a checkpoint. Bridge's reader handles other changes."""
+    """Describe what must stay the same for perdure to restore a checkpoint. Megatron's reader handles other changes."""
     kinds = ("tensor_model", "pipeline_model", "virtual_pipeline_model", "expert_model", "expert_tensor")
     sizes = "x".join(str(getattr(config.model, f"{kind}_parallel_size", None) or 1) for kind in kinds)
     is_bucketed = config.optimizer.use_distributed_optimizer and not config.checkpoint.dist_ckpt_optim_fully_reshardable
     return f"{sizes} {config.checkpoint.ckpt_format} {'dp_reshardable' if is_bucketed else 'other'}"
 
 
-class BridgeState:
-    """The state of one round's training, as an `UpdateSource`. `context` is Bridge's context of `on_train_start`."""
+class MegatronState(ABC):
+    """The state of one round's training, as an `UpdateSource`. Each framework has a subclass.
 
-    def __init__(self, context: Any, origin: Origin, rank: int) -> None:
-        self._bridge: Any = import_module(CHECKPOINTING)
+    Args:
+        context: The framework's context of `on_train_start`.
+        config: See `Framework.config`.
+        counters: The framework's live `TrainState`.
+    """
+
+    def __init__(self, context: Any, config: Any, counters: Any, origin: Origin, rank: int) -> None:
         self._context = context
-        self._config = context.state.cfg
+        self._config = config
+        self._counters = counters
         self._origin = origin
         self._rank = rank
-        self._model = self._bridge.unwrap_model(context.model)
-        self._groups = self._bridge.get_pg_collection(self._model)
+        self._model = import_module("megatron.core.utils").unwrap_model(context.model)
+        self._groups = _groups_of(self._model[0])
         self._optimizers: list[Any] = getattr(context.optimizer, "chained_optimizers", [context.optimizer])
         self._weights = OwnWeights(context.model)
         self._watched = _WatchedTensors(self._model, self._optimizers, self._weights)
-        self._files = pack_files(self._constant_files()) if rank == 0 else {}
-        entries = self._sharded(None, None, None, 0).get("model", {})
+        self._files: dict[str, str] = {}
+        if rank == 0:
+            self._files = pack_files(self._constant_files())
+        entries = self._sharded(None, None, None, counters).get("model", {})
         self._ranges = self._weights.ranges(entries)
         if self._ranges is not None:
             check_savable(ShardedState({"model": self._weights.cut(entries)}).flatten(rank))
 
+    # ---- the framework's part -------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _sharded(self, optimizer: object, scheduler: object, generators: object, counters: Any) -> dict[str, Any]:
+        """Return the sharded state dict that the framework would write, with the entry `content_metadata`."""
+
+    @abstractmethod
+    def _generators(self) -> Any:
+        """Return the `ShardedObject` with this rank's random state, without a collective."""
+
+    @abstractmethod
+    def _indexes_generators(self) -> bool:
+        """Whether the framework's load looks up the random state by the data-parallel rank."""
+
+    @abstractmethod
+    def _write_constant_files(self, directory: str) -> None:
+        """Write run_config.yaml and the tokenizer's files."""
+
+    @abstractmethod
+    def _uncovered_features(self) -> Mapping[str, bool]:
+        """Return the descriptions of features that perdure's writer does not cover, each with whether it is used."""
+
+    @abstractmethod
+    def _unknown_state(self) -> str:
+        """Describe what this version of the framework saves beyond perdure's writer. This is a collective call."""
+
+    # ---- the common part ------------------------------------------------------------------------------------------
+
     def objection(self) -> str:
         """Return why this model cannot be saved exactly, or an empty string. This is a collective call."""
-        bridge = self._bridge
         ranges = self._ranges
-        stages = [each or {} for each in gathered(ranges, self._groups.mp)]
+        stages = [stage or {} for stage in gathered(ranges, self._groups.mp)]
         kinds = {"stub" if each.is_stub_optimizer else type(each).__name__ for each in self._optimizers}
         uncovered = {
             f"the optimizers {', '.join(sorted(kinds))}": kinds != {"DistributedOptimizer"},
-            "interleaved GLU weights": any(bridge._get_model_glu_interleave_sizes(self._model, self._config)),
-            "rematerialized weights": bridge._checkpoint_has_gtp_remat(self._groups),
-            "ModelOpt": any(hasattr(each, "_modelopt_state") for each in self._model[0].modules()),
+            **self._uncovered_features(),
+            "ModelOpt": any(hasattr(module, "_modelopt_state") for module in self._model[0].modules()),
             "modules that save extra state": any(map(_has_extra_state, self._model[0].modules())),
             "weights that are converted for a checkpoint": ranges is None,
             "shared weights that ranks split differently": any(
@@ -88,9 +116,7 @@ class BridgeState:
         found = first_of_any_rank(next((what for what, is_used in uncovered.items() if is_used), ""))
         if found:
             return f"perdure's writer is not tested with {found}"
-        if is_tested_version():
-            return ""
-        return first_of_any_rank(unknown_state(self._context, self._files))
+        return self._unknown_state()
 
     def has_optimizer_state(self) -> bool:
         """Whether an update has run. Megatron may skip the first ones."""
@@ -101,29 +127,26 @@ class BridgeState:
         if not is_updated:
             return StateParts({"tensors": self._watched}, {}, {})
         own = {
-            "counters": copy(self._context.state.train_state),
+            "counters": copy(self._counters),
             "scheduler": self._context.scheduler.state_dict(),
-            "groups": [{key: each[key] for key in each if key != "params"} for each in self._param_groups()],
-            "random": self._bridge.get_rng_state(data_parallel_random_init=False, pg_collection=self._groups),
+            "groups": [{key: group[key] for key in group if key != "params"} for group in self._param_groups()],
+            "random": self._generators(),
         }
         return StateParts({"tensors": self._watched}, own, {})
 
     def assemble(self, parts: StateParts, random: object = None) -> dict[str, Any]:
         own = parts.own
-        config = self._config
         for group, recorded in zip(self._param_groups(), own["groups"], strict=True):
             group.update(recorded)
         generators = own["random"]
-        if config.rng.data_parallel_random_init or config.checkpoint.save_rng_state_per_dp_rank:
-            generators = replace(generators, data=generators.data * generators.global_shape[-1])  # indexed by rank
-        state = self._sharded(
-            self._context.optimizer, RecordedState(own["scheduler"]), generators, own["counters"].step
-        )
+        if self._indexes_generators():
+            generators = replace(generators, data=generators.data * generators.global_shape[-1])
+        state = self._sharded(self._context.optimizer, RecordedState(own["scheduler"]), generators, own["counters"])
         state["model"] = self._weights.cut(state["model"])
         state[COUNTERS] = own["counters"].state_dict()
         if self._rank == 0:
             version = state["checkpoint_version"]
-            state[ORIGIN] = self._origin.stamped(layout=layout_of(config), checkpoint_version=version)
+            state[ORIGIN] = self._origin.stamped(layout=layout_of(self._config), checkpoint_version=version)
             torch.save(state[COUNTERS], counters := io.BytesIO())
             files = {TRAIN_STATE: counters.getvalue(), ORIGIN_FILE: state[ORIGIN].encode()}
             state[EXTRA_FILES] = OneValue(self._files | pack_files(files))
@@ -132,33 +155,19 @@ class BridgeState:
     def _param_groups(self) -> list[dict[str, Any]]:
         return [group for each in self._optimizers for group in each.param_groups]
 
-    def _sharded(self, optimizer: object, scheduler: object, generators: object, step: int) -> dict[str, Any]:
-        bridge = self._bridge
-        config = self._config
-        content = bridge._build_sharded_state_dict_metadata(use_distributed_optimizer=True, cfg=config.checkpoint)
-        arguments = {"metadata": content | {"dp_cp_group": bridge._checkpoint_dp_cp_group(self._groups)}}
-        state = bridge.generate_state_dict(
-            *(config.checkpoint, self._model, optimizer, scheduler, generators),
-            iteration=step,
-            optim_sd_kwargs=arguments,
-            model_sd_kwargs=arguments,
-            pg_collection=self._groups,
-        )
-        if config.peft is not None:
-            state = bridge.apply_peft_adapter_filter_to_state_dict(state, config.peft)
-        return state | {"content_metadata": content}
-
     def _constant_files(self) -> dict[str, bytes]:
-        """Return run_config.yaml and the tokenizer's files. The configuration in them does not depend on perdure."""
-        config = copy(self._config)
-        config.checkpoint = replace(config.checkpoint, custom_manager_class=None)
         with tempfile.TemporaryDirectory() as scratch:
-            config.__class__.to_yaml(config, f"{scratch}/{RUN_CONFIG}")
-            tokenizer = getattr(config.dataset, "tokenizer", None)
-            if config.checkpoint.save_tokenizer_assets and tokenizer is not None:
-                self._bridge.save_tokenizer_assets(tokenizer, config.tokenizer, scratch)
+            self._write_constant_files(scratch)
             paths = filter(Path.is_file, Path(scratch).rglob("*"))
-            return {str(each.relative_to(scratch)): each.read_bytes() for each in paths}
+            return {str(path.relative_to(scratch)): path.read_bytes() for path in paths}
+
+
+def _groups_of(model: Any) -> Any:
+    """Return the model's `ProcessGroupCollection`."""
+    groups = getattr(model, "pg_collection", None)
+    if groups is None:
+        return import_module("megatron.core.process_groups_config").ProcessGroupCollection.use_mpu_process_groups()
+    return groups
 
 
 def _has_extra_state(module: torch.nn.Module) -> bool:
@@ -188,27 +197,41 @@ class _WatchedTensors(torch.nn.Module):
 
 
 class WrittenState:
-    """`round.resume` in the format of perdure's writer, with the interface of Bridge's local checkpoints."""
+    """`round.resume` in the format of perdure's writer, with the interface of Megatron's local checkpoints.
 
-    def __init__(self, round: Round, origin: Origin, model: list[Any]) -> None:
+    Args:
+        common: The entries that the framework reads before it builds its sharded state dict.
+        counters: The state dict of a new `TrainState`.
+    """
+
+    def __init__(self, round: Round, model: list[Any], common: dict[str, Any], counters: dict[str, Any]) -> None:
         self._round = round
         self._model = model
-        self.common_state_dict = {"checkpoint_version": origin.checkpoint_version}
+        self._counters = counters
+        self.common_state_dict = common
         self.sharded_state_dict: dict[str, Any] = {}
 
-    def to_state_dict(self, state: dict[str, Any], **unused: object) -> dict[str, Any]:
-        """Fill Bridge's sharded state dict, and return it with its data."""
+    def to_state_dict(self, state: dict[str, Any] | None, **unused: object) -> dict[str, Any]:
+        """Fill Megatron's sharded state dict, and return it with its data. Without one, return the common entries."""
+        if state is None:
+            return dict(self.common_state_dict)
         round = self._round
-        weights = OwnWeights(self._model)
         assert round.resume is not None
+        weights = OwnWeights(self._model)
         if weights.ranges(state["model"]) is not None:
             state["model"] = weights.cut(state["model"])
-        state[COUNTERS] = import_module(CHECKPOINTING).TrainState().state_dict()
-        fresh = None if round.resume.world_size == round.world_size else state.pop("rng_state").data
+        for name in self.common_state_dict:
+            state.pop(name, None)
+        state[COUNTERS] = self._counters
+        fresh = None
+        if round.resume.world_size != round.world_size:
+            fresh = state.pop("rng_state", None)
+            if round.rank == 0:
+                round.log("the random generators start from their seeds, because the world size has changed", "warning")
         read_resumed(cast(Any, round.checkpointer), state)
-        if fresh is not None and round.rank == 0:
-            round.log("the random generators start from their seeds, because the world size has changed", "warning")
-        state["rng_state"] = fresh or state["rng_state"][:1] * round.world_size
-        for chunk in self._model:
-            chunk.start_param_sync(force_sync=True)
-        return state
+        if fresh is not None:
+            state["rng_state"] = fresh.data
+        elif "rng_state" in state:
+            state["rng_state"] = state["rng_state"][:1] * round.world_size
+        weights.gather()
+        return state | self.common_state_dict

@@ -1,7 +1,7 @@
-"""Examines whether a version of Megatron Bridge that perdure's writer is not tested with saves only what that knows.
+"""Examines whether a version of Bridge or Megatron-LM saves only what perdure's writer knows.
 
-perdure's writer takes the place of Bridge's `save_checkpoint`. Whatever a newer one adds would be missing from the
-writer's checkpoints, so any addition leaves the checkpoints to Bridge. The writer's names are checked elsewhere.
+perdure's writer takes the place of the framework's `save_checkpoint`. Whatever a newer one adds would be missing from
+the writer's checkpoints, so any addition leaves the checkpoints to the framework. Names are checked elsewhere.
 """
 
 import dataclasses
@@ -30,10 +30,10 @@ SAVE_CONTEXT = {
     *("train_data_iterator", "non_persistent_ckpt", "pg_collection", "module_name"),
 }
 STATE_ARGUMENTS = {
-    *("ckpt_cfg", "model", "optimizer", "opt_param_scheduler", "rng_state", "iteration"),
-    *("optim_sd_kwargs", "model_sd_kwargs", "rerun_state", "pg_collection"),
+    *("model", "optimizer", "opt_param_scheduler", "rng_state", "iteration"),
+    *("optim_sd_kwargs", "model_sd_kwargs", "rerun_state"),
 }
-"""The parameters of Bridge's `generate_state_dict`."""
+"""The parameters of `generate_state_dict` in both frameworks."""
 ENTRIES = {
     *("checkpoint_version", "iteration", "model", "optimizer", "opt_param_scheduler", "rng_state"),
     "rerun_state_machine",
@@ -58,21 +58,25 @@ OPTIONS = """
     use_mp_args_from_checkpoint_args use_persistent_ckpt_worker use_tokenizer_model_from_checkpoint_args
     verify_integrity
 """
-"""The fields of the tested version's `CheckpointConfig`."""
+"""The fields of `CheckpointConfig` in the tested versions. Bridge's class extends that of Megatron-LM."""
 
 
-def installed_version() -> str:
+def _bridge_version() -> str:
     return import_module("megatron.bridge.package_info").__version__.partition("+")[0]
 
 
+def bridge_release() -> str:
+    return f"Bridge {_bridge_version()}"
+
+
 def is_tested_version() -> bool:
-    return installed_version() == TESTED_VERSION
+    return _bridge_version() == TESTED_VERSION
 
 
-def _reason(what: str, names: Collection[str]) -> str:
+def _reason(release: str, what: str, names: Collection[str]) -> str:
     if not names:
         return ""
-    return f"Bridge {installed_version()} {what} that perdure's writer does not know: {', '.join(sorted(names))}"
+    return f"{release} {what} that perdure's writer does not know: {', '.join(sorted(names))}"
 
 
 def unknown_interface() -> str:
@@ -81,13 +85,14 @@ def unknown_interface() -> str:
     manager = getattr(bridge, "DefaultCheckpointManager", object)
     methods = {name for name in dir(manager) if not name.startswith("_")}
     fields: Collection[str] = getattr(getattr(bridge, "CheckpointSaveContext", None), "__dataclass_fields__", ())
-    unknown_methods = _reason("has methods in its checkpoint manager", methods - MANAGER_METHODS)
-    return unknown_methods or _reason("passes values to a save", set(fields) - SAVE_CONTEXT)
+    release = bridge_release()
+    unknown_methods = _reason(release, "has methods in its checkpoint manager", methods - MANAGER_METHODS)
+    return unknown_methods or _reason(release, "passes values to a save", set(fields) - SAVE_CONTEXT)
 
 
-def unknown_option(checkpoint: Any) -> str:
+def unknown_option(release: str, checkpoint: Any) -> str:
     """Describe the new fields of a `CheckpointConfig` that differ from their defaults, or return an empty string."""
-    if not dataclasses.is_dataclass(checkpoint) or is_tested_version():
+    if not dataclasses.is_dataclass(checkpoint):
         return ""
     changed: list[str] = []
     for field in dataclasses.fields(checkpoint):
@@ -97,81 +102,82 @@ def unknown_option(checkpoint: Any) -> str:
         value = getattr(checkpoint, field.name, default)
         if field.init and field.name not in OPTIONS.split() and value != default:
             changed.append(f"checkpoint.{field.name} = {value}")
-    return _reason("has options", changed)
+    return _reason(release, "has options", changed)
 
 
-def unknown_state(context: Any, constant_files: Collection[str]) -> str:
-    """Describe what Bridge's own save has beyond the writer's, or return an empty string. All ranks must call this.
+class TrialSave:
+    """A call of the framework's `save_checkpoint` that writes only the small files, and has no effect on the training.
 
-    context: Bridge's context of `on_train_start`.
-    constant_files: the files that this rank adds to each checkpoint, besides the `TrainState`.
-    """
-    trial = _TrialSave()
-    with tempfile.TemporaryDirectory() as scratch:
-        try:
-            trial.run(context, scratch)
-        except Exception as error:
-            return f"perdure's writer cannot examine the save of Bridge {installed_version()}: {error!r}"
-        files = {str(path.relative_to(scratch)) for path in Path(scratch).rglob("*") if path.is_file()}
-    if trial.entries is None:
-        return (
-            f"Bridge {installed_version()} does not save through dist_checkpointing.save, as perdure's writer expects"
-        )
-    checkpoint = committed_name(context.state.train_state.step)
-    known_files = {TRACKER, TRAIN_STATE_TRACKER, *(f"{checkpoint}/{name}" for name in (TRAIN_STATE, *constant_files))}
-    return (
-        unknown_interface()
-        or _reason("saves state", trial.entries - ENTRIES)
-        or _reason("saves state", trial.arguments - STATE_ARGUMENTS)
-        or _reason("converts weights in a way", trial.converted[:3])
-        or _reason("saves files", [Path(name).name for name in files - known_files])
-    )
-
-
-class _TrialSave:
-    """A call of Bridge's `save_checkpoint` that writes only the small files, and has no effect on the training.
-
-    Attributes:
-        arguments: The names of the values from which Bridge has built its state dict.
-        entries: The keys of the state dict that Bridge would have written; None if it has not come to that.
-        converted: The weights that Bridge has added or replaced in between.
+    Args:
+        release: The framework's name and version.
+        module: The framework's module with `save_checkpoint`.
+        checkpoint: Its `CheckpointConfig`.
+        arguments: The known parameters of its `generate_state_dict`, besides `STATE_ARGUMENTS`.
+        entries: The known entries of its state dict, besides `ENTRIES`.
     """
 
-    def __init__(self) -> None:
-        self.arguments: set[str] = set()
-        self.entries: set[str] | None = None
-        self.converted: list[str] = []
+    def __init__(
+        self, release: str, module: Any, checkpoint: Any, *, arguments: Collection[str], entries: Collection[str] = ()
+    ) -> None:
+        self._release = release
+        self._module = module
+        self._checkpoint = checkpoint
+        self._known_arguments = STATE_ARGUMENTS | set(arguments)
+        self._known_entries = ENTRIES | set(entries)
+        self._arguments: set[str] = set()
+        """The names of the values from which the framework has built its state dict."""
+        self._entries: set[str] | None = None
+        """The keys of the state dict that the framework would have written; None if it has not come to that."""
+        self._converted: list[str] = []
+        """The weights that the framework has added or replaced in between."""
         self._weights: dict[str, object] = {}
 
-    def run(self, context: Any, directory: str) -> None:
-        bridge: Any = import_module(CHECKPOINTING)
-        checkpoint = context.state.cfg.checkpoint
-        with Patches() as patches, redirect_stdout(io.StringIO()):  # Bridge would print that it has saved
-            patches.replace(checkpoint, "save", directory)
-            patches.replace(checkpoint, "async_save", value=False)
-            patches.replace(checkpoint, "most_recent_k", -1)
-            patches.wrap(bridge, "generate_state_dict", self._generate)
-            patches.wrap(bridge.dist_checkpointing, "save", self._save)
+    def run(self, save: Callable[[Patches], None], step: int, constant_files: Collection[str]) -> str:
+        """Describe what the framework's save has beyond the writer's, or return an empty string. All ranks call this.
+
+        save: calls the unpatched `save_checkpoint`, after it has switched off that function's reports.
+        constant_files: the files that this rank adds to each checkpoint, besides the `TrainState`.
+        """
+        release = self._release
+        with tempfile.TemporaryDirectory() as scratch:
+            try:
+                self._save_into(scratch, save)
+            except Exception as error:
+                return f"perdure's writer cannot examine the save of {release}: {error!r}"
+            files = {str(path.relative_to(scratch)) for path in Path(scratch).rglob("*") if path.is_file()}
+        if self._entries is None:
+            return f"{release} does not save through dist_checkpointing.save, as perdure's writer expects"
+        inside = {f"{committed_name(step)}/{name}" for name in (TRAIN_STATE, *constant_files)}
+        unknown_files = files - inside - {TRACKER, TRAIN_STATE_TRACKER}
+        return (
+            _reason(release, "saves state", self._entries - self._known_entries)
+            or _reason(release, "saves state", self._arguments - self._known_arguments)
+            or _reason(release, "converts weights in a way", self._converted[:3])
+            or _reason(release, "saves files", [Path(name).name for name in unknown_files])
+        )
+
+    def _save_into(self, directory: str, save: Callable[[Patches], None]) -> None:
+        with Patches() as patches, redirect_stdout(io.StringIO()):  # Megatron would print that it has saved
+            patches.replace(self._checkpoint, "save", directory)
+            patches.replace(self._checkpoint, "async_save", value=False)
+            patches.replace(self._checkpoint, "most_recent_k", -1)
+            patches.wrap(self._module, "generate_state_dict", self._generate)
+            patches.wrap(self._module.dist_checkpointing, "save", self._save)
             patches.replace(torch.distributed, "barrier", ignored)  # an error of one rank must not strand the others
-            for name in ("on_checkpointing_start", "on_checkpointing_end"):
-                patches.replace(bridge.fault_tolerance, name, ignored)
-            for logger in (bridge.wandb_utils, bridge.mlflow_utils, bridge.comet_utils):
-                patches.replace(logger, "on_save_checkpoint_success", ignored)
-            save = inspect.unwrap(bridge.save_checkpoint)
-            save(context.state, context.model, context.optimizer, context.scheduler, 0, checkpointing_context={})
+            save(patches)
 
     def _generate(self, original: Callable[..., dict[str, Any]], *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Return Bridge's state dict with placeholders for the weights, and without the optimizer.
+        """Return the framework's state dict with placeholders for the weights, and without the optimizer.
 
         The optimizer has no state before its first update.
         """
         given = inspect.signature(original).bind(*args, **kwargs).arguments
-        self.arguments = {name for name, value in given.items() if value is not None}
+        self._arguments = {name for name, value in given.items() if value is not None}
         state = original(**given | {"optimizer": None})
         self._weights = {name: object() for name in state["model"]}
         return state | {"model": dict(self._weights)}
 
     def _save(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         state: dict[str, Any] = Call(original, list(args), kwargs).get(0, "sharded_state_dict")
-        self.entries = set(state)
-        self.converted = [name for name, value in state["model"].items() if value is not self._weights.get(name)]
+        self._entries = set(state)
+        self._converted = [name for name, value in state["model"].items() if value is not self._weights.get(name)]

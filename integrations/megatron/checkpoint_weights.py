@@ -46,13 +46,17 @@ class _Bucket(NamedTuple):
 
 
 class OwnWeights:
-    """This rank's ranges of the weights, given the model's chunks in Megatron's `DistributedDataParallel`."""
+    """This rank's ranges of the weights, given the model's chunks.
+
+    A model that is only evaluated is not wrapped in Megatron's `DistributedDataParallel`, and has no ranges.
+    """
 
     def __init__(self, model: list[Any]) -> None:
         self._megatron: Any = import_module(MEGATRON)
         self._buckets: list[_Bucket] = []
         self._numel = 0
-        for buffer in (each for chunk in model for each in (*chunk.buffers, *chunk.expert_parallel_buffers)):
+        self._chunks = [chunk for chunk in model if hasattr(chunk, "expert_parallel_buffers")]
+        for buffer in (each for chunk in self._chunks for each in (*chunk.buffers, *chunk.expert_parallel_buffers)):
             group = buffer.data_parallel_group
             for bucket in buffer.buckets:
                 data = bucket.param_data
@@ -63,6 +67,11 @@ class OwnWeights:
 
     def tensors(self) -> list[Tensor]:
         return [each.own for each in self._buckets]
+
+    def gather(self) -> None:
+        """Fetch the other ranks' ranges. This is a collective call."""
+        for chunk in self._chunks:
+            chunk.start_param_sync(force_sync=True)
 
     def cut(self, entries: dict[str, Any]) -> dict[str, Any]:
         """Return the model's sharded state dict with only this rank's blocks. Frozen weights and buffers stay whole."""

@@ -1,17 +1,16 @@
-"""The checkpoint manager that saves Megatron Bridge's checkpoints with perdure's writer, and marks its updates.
+"""Saves the checkpoints of Bridge or Megatron-LM with perdure's writer, and marks the framework's updates.
 
-The update block runs from the optimizer's step to the step boundary, where Bridge decides whether to save. Loads
-go through Bridge's default manager (`checkpoint_loads.py`), and so do the saves that perdure's writer does not cover.
+The update block runs from the optimizer's step to the step boundary, where Megatron decides whether to save. Megatron
+still does the loads (`checkpoint_loads.py`), and the saves that perdure's writer does not cover.
 """
 
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
-from importlib import import_module
 from math import inf
 from pathlib import Path
 from typing import Any, cast
@@ -19,38 +18,29 @@ from typing import Any, cast
 import torch
 
 from ... import Round, Saving
-from ...checkpoint_io.format.names import committed_name, saving_name
+from ...checkpoint_io.format.names import saving_name
 from ...checkpoint_io.storage.commits.tracker import read_tracker
 from ...protocol.checkpoints import Tier
-from ...protocol.patching.internals import Internals
+from ...protocol.patching.patches import Patches
 from ..common.updates import LongWork, MarkedUpdates
 from .checkpoint_directory import (
     beyond_most_recent,
-    bridges_steps_after,
     delete_checkpoints,
     is_perdures,
+    megatrons_steps_after,
     set_aside,
     tracked_step,
 )
-from .checkpoint_option import CHECKPOINTING, uncovered_field
+from .checkpoint_option import uncovered_field
 from .checkpoint_origin import Origin, ResumeCandidate
-from .checkpoint_ranks import distributed, fire_saved, first_of_any_rank, from_rank_zero, gathered
-from .checkpoint_saves import BridgeSaves
+from .checkpoint_ranks import distributed, first_of_any_rank, from_rank_zero, gathered
+from .checkpoint_saves import MegatronSaves
 from .checkpoint_search import unloadable_steps
-from .checkpoint_state import STATE_SEAMS, BridgeState, layout_of
+from .checkpoint_state import MegatronState, layout_of
 from .commands import declare_limits
+from .framework import Framework
 from .settings import warn_once
 
-SETUP = "megatron.bridge.training.setup"
-WRITER_INTERNALS = Internals(
-    "perdure's writer",
-    "Megatron Bridge",
-    {
-        CHECKPOINTING: ("DefaultCheckpointManager", *STATE_SEAMS, "wandb_utils", "mlflow_utils", "comet_utils"),
-        SETUP: ("create_checkpoint_manager",),
-    },
-    "It is tested with 0.8.0",
-)
 POLL_S = 0.02
 
 
@@ -75,29 +65,28 @@ class _AwaitedCommit:
     deadline: float = inf
 
 
-def log_delegation(round: Round, why: str) -> None:
-    text = "Bridge's own manager writes the checkpoints, and a fault loses the steps since the last one"
+def log_delegation(round: Round, framework: Framework, why: str) -> None:
+    text = f"{framework.name} writes the checkpoints itself, and a fault loses the steps since the last one"
     warn_once(round, f"{text}, because {why}")
 
 
 class PerdureWriter:
-    """Implements Bridge's `CheckpointManager` protocol for one round."""
+    """The writer of one round. Create it before Megatron's initialization, and call `after_initialization` then."""
 
-    def __init__(self, round: Round, state: Any, origin: Origin, saves: BridgeSaves, *, is_default: bool) -> None:
+    def __init__(
+        self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves, *, is_default: bool
+    ) -> None:
         self._is_default = is_default
         self._round = round
-        self._state = state
+        self._framework = framework
         self._origin = origin
         self._saves = saves
-        self._config = state.cfg.checkpoint
-        # Bridge would start its workers
+        self._config = framework.config.checkpoint
         self._is_async = self._config.async_save
-        self._config.async_save = False
-        self._default: Any = None
+        self._config.async_save = False  # Megatron would start its workers
         self._context: Any = None
-        self._callbacks: Any = None
-        self._source: BridgeState | None = None
-        """None as long as Bridge's default manager saves."""
+        self._source: MegatronState | None = None
+        """None as long as Megatron saves."""
         self._updates = MarkedUpdates(round)
         self._awaited = deque[_AwaitedCommit]()
         self._is_checked = False
@@ -106,90 +95,92 @@ class PerdureWriter:
         self._precaution: Saving | None = None
         """Its handle, unless this rank has skipped it."""
 
-    def around(self, default: Any) -> "PerdureWriter":
-        self._default = default
+    @property
+    def is_active(self) -> bool:
+        """Whether this writer saves the training's checkpoints. Otherwise Megatron does."""
+        return self._source is not None
+
+    def connect(self, loop: Any, patches: Patches) -> None:
+        """Follow the step boundaries in Megatron's module `loop`, until `patches` ends."""
+        patches.before(loop, "checkpoint_and_decide_exit", self._at_step_boundary)
+        patches.callback(self._updates.abandon)
+
+    def after_initialization(self) -> None:
         self._config.async_save = self._is_async
-        return self
 
-    def create_checkpoint_manager(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> "PerdureWriter":
-        return self.around(original(*args, **kwargs))
-
-    def on_train_start(self, context: Any, callbacks: Any, chosen: ResumeCandidate | None) -> None:
-        source = uncovered_field(self._state.cfg) or self._state_or_objection(context)
+    def on_train_start(self, context: Any, chosen: ResumeCandidate | None) -> None:
+        source = uncovered_field(self._framework.config) or self._state_or_objection(context)
         if isinstance(source, str):
             self._delegate(source)
             return
         self._source = source
         self._context = context
-        self._callbacks = callbacks
-        self._round.resumed_after(self._state.train_state.step)
+        self._round.resumed_after(self._framework.step)
         self._mark_updates(context.optimizer, source)
         if self._round.rank == 0:
             resume = self._round.resume
             local = {} if resume is None else {resume.step: chosen.origin if chosen and not chosen.root else None}
-            steps = unloadable_steps(Path(self._config.save), self._origin, layout_of(self._state.cfg), local)
+            steps = unloadable_steps(Path(self._config.save), self._origin, layout_of(self._framework.config), local)
             declare_limits(self._round, self._config, {}, saves_itself=False, unloadable=steps)
 
     def _delegate(self, why: str) -> None:
         self._source = None
         self._updates.abandon()
-        log_delegation(self._round, why)
+        log_delegation(self._round, self._framework, why)
         declare_limits(self._round, self._config, {}, saves_itself=True)
-        self._state.initialize_async_checkpoint_worker()
+        self._framework.start_workers()
 
-    def _state_or_objection(self, context: Any) -> BridgeState | str:
-        """Return the state to save, or why Bridge has to save it. This is a collective call."""
+    def _state_or_objection(self, context: Any) -> MegatronState | str:
+        """Return the state to save, or why Megatron has to save it. This is a collective call."""
         try:
-            source = BridgeState(context, self._origin, self._round.rank)
+            source = self._framework.state(context, self._origin, self._round.rank)
         except Exception as error:
             return first_of_any_rank(f"perdure's writer cannot save this model: {error!r}")
         return first_of_any_rank("") or source.objection() or from_rank_zero(self._make_room) or source
 
     def repeat_lost_save(self) -> None:
         """Save the resumed step if it was due, but has reached only the local tier. It may be the last step."""
-        if self._source is not None and self._does_bridge_save(self._state.train_state.step):
+        if self._source is not None and self._does_megatron_save(self._framework.step):
             self._save(self._source, is_persistent=True)
 
-    def close(self) -> None:
-        self._updates.abandon()
-
     def _make_room(self) -> str:
-        """Move Bridge's unfinished, damaged and abandoned checkpoints of later steps, or return why they must stay."""
+        """Move Megatron's unused checkpoints of later steps aside, or return why they must stay."""
         root = Path(self._config.save)
-        step = self._state.train_state.step
-        later = bridges_steps_after(root, step)
+        step = self._framework.step
+        name = self._framework.name
+        later = megatrons_steps_after(root, step)
         tracked = tracked_step(root)
         if kept := [each for each in later if each <= tracked]:  # the next round's first load may need them
-            return f"this round starts at step {step}, and only Bridge can replace its checkpoint of step {kept[0]}"
+            return f"this round starts at step {step}, and only {name} can replace its checkpoint of step {kept[0]}"
         for each in later:
-            self._round.log(f"moved Bridge's unused checkpoint of step {each} to {set_aside(root, each)}")
+            self._round.log(f"moved {name}'s unused checkpoint of step {each} to {set_aside(root, each)}")
         return ""
 
-    def _mark_updates(self, optimizer: Any, source: BridgeState) -> None:
+    def _mark_updates(self, optimizer: Any, source: MegatronState) -> None:
         update = optimizer.step_with_ready_grads
 
         def marked_update() -> bool:
             if self._source is not None:
-                step = self._state.train_state.step + 1
+                step = self._framework.step + 1
                 self._updates.begin(step, source, self._work_after(step))
             return update()
 
         optimizer.step_with_ready_grads = marked_update
 
     def _work_after(self, step: int) -> LongWork:
-        """Bridge's own saves follow the step boundary, so only its evaluations count."""
-        validation = self._state.cfg.validation
-        if not self._state.train_state.do_valid or not validation.eval_interval:
+        """Megatron's own saves follow the step boundary, so only its evaluations count."""
+        validation = self._framework.config.validation
+        if not self._framework.evaluates or not validation.eval_interval:
             return LongWork.NONE
         first_step = getattr(validation, "start_eval_at_iter", None) or 0
         if (step + 1) % validation.eval_interval or step + 1 < first_step:
             return LongWork.NONE
         return LongWork.EVALUATION
 
-    def at_step_boundary(self) -> None:
+    def _at_step_boundary(self) -> None:
         """End the update. Save the step of a stop now, because a planned restart is called off if that fails."""
         source = self._source
-        step = self._state.train_state.step
+        step = self._framework.step
         if source is None:
             return
         self._updates.end(step)
@@ -198,19 +189,19 @@ class PerdureWriter:
             self._delegate(why)
         elif self._round.must_save(step):
             self._save(source, is_persistent=True)
-        elif self._updates.needs_precaution(step) and not self._does_bridge_save(step):
+        elif self._updates.needs_precaution(step) and not self._does_megatron_save(step):
             self._precaution = self._updates.save_precaution(step, self._assemble(source))
             self._precaution_step = step
 
-    def _does_bridge_save(self, step: int) -> bool:
+    def _does_megatron_save(self, step: int) -> bool:
         every = self._config.save_interval
         return bool(every) and step % every == 0
 
-    def _assemble(self, source: BridgeState) -> Mapping[str, Any]:
+    def _assemble(self, source: MegatronState) -> Mapping[str, Any]:
         with self._round.section("checkpointing"):
             return source.assemble(source.parts())
 
-    def _check(self, source: BridgeState) -> str:
+    def _check(self, source: MegatronState) -> str:
         """Once the optimizer has its state, return why any rank cannot save. This is a collective call."""
         self._is_checked = any(gathered(source.has_optimizer_state()))
         why = ""
@@ -221,9 +212,14 @@ class PerdureWriter:
             why = f"perdure's writer cannot save this state: {error!r}"
         return first_of_any_rank(why)
 
-    def _save(self, source: BridgeState, *, is_persistent: bool) -> None:
+    def save(self, *, is_persistent: bool) -> None:
+        """Save the current step, in place of Megatron's `save_checkpoint`. The writer must be active."""
+        assert self._source is not None
+        self._save(self._source, is_persistent=is_persistent)
+
+    def _save(self, source: MegatronState, *, is_persistent: bool) -> None:
         round = self._round
-        step = self._state.train_state.step
+        step = self._framework.step
         if step == self._saves.saved_step:
             return
         if is_persistent:
@@ -233,43 +229,26 @@ class PerdureWriter:
         saving = None
         if is_persistent or step != self._precaution_step:
             saving = round.checkpointer.save(step, self._assemble(source), last=is_persistent and not is_due)
-        if saving is None and step == self._precaution_step:  # Bridge exits here, and the step is not written twice
+        if saving is None and step == self._precaution_step:  # Megatron exits here, and the step is not written twice
             saving = self._precaution
         with round.section("checkpointing"):
             if not is_persistent:
-                fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
+                self._framework.notify_callbacks(self._context, step)
                 return
             self._saves.saved_step = step
             self._awaited.append(_AwaitedCommit(step, saving))
             if not self._is_async:
-                self._finalize(blocking=True)
+                self.finalize(blocking=True)
             elif saving is not None:
                 self._saves.lines.on_scheduled(step)
 
-    # ---- Bridge's protocol ----------------------------------------------------------------------------------------
-
-    @property
-    def checkpointing_context(self) -> dict[str, Any]:
-        return self._default.checkpointing_context
-
-    def load(self, ctx: Any) -> tuple[int, int]:
-        return self._default.load(ctx)
-
-    def save(self, ctx: Any, callback_manager: Any) -> None:
-        if self._source is None or not self._saves.is_trainings(ctx.state):
-            self._default.save(ctx, callback_manager)
-        else:
-            self._save(self._source, is_persistent=not ctx.non_persistent_ckpt)
-
-    def finalize_async_saves(self, state: Any, blocking: bool = False, terminate: bool = False) -> None:
-        """Bridge calls this before each step, and with `blocking` at the end."""
-        self._default.finalize_async_saves(state, blocking, terminate)
-        self._finalize(blocking=blocking)
-
     # ---- after the commit -----------------------------------------------------------------------------------------
 
-    def _finalize(self, *, blocking: bool) -> None:
-        """Run the callbacks of committed checkpoints, at the same step on all ranks. The controller logs failures."""
+    def finalize(self, *, blocking: bool) -> None:
+        """Run the callbacks of committed checkpoints, at the same step on all ranks. The controller logs failures.
+
+        Megatron finalizes its saves before each step, and with `blocking` at the end.
+        """
         while self._awaited:
             commit = self._awaited[0]
             outcome = self._agree(commit)
@@ -282,17 +261,17 @@ class PerdureWriter:
             self._awaited.popleft()
             if outcome is _CommitState.DONE:
                 self._saves.lines.on_commit(commit.step)
-                self._delete_bridges(commit.step)
-                self._notify_loggers(commit.step)
-                fire_saved(self._callbacks, self._state, self._context.model, self._context.optimizer)
+                self._delete_megatrons(commit.step)
+                self._framework.notify_loggers(self._round, commit.step)
+                self._framework.notify_callbacks(self._context, commit.step)
 
-    def _delete_bridges(self, step: int) -> None:
-        """Apply `most_recent_k` to the checkpoints that Bridge has written. The controller deletes only perdure's."""
+    def _delete_megatrons(self, step: int) -> None:
+        """Apply `most_recent_k` to the checkpoints that Megatron has written. The controller deletes only perdure's."""
         config = self._config
         if self._is_default and self._round.rank == 0 and (config.most_recent_k or 0) > 0:
             old = beyond_most_recent(Path(config.save), step, config.most_recent_k, config.save_interval or step)
-            if bridges := [each for each in old if not is_perdures(each)]:
-                threading.Thread(target=delete_checkpoints, args=(bridges,)).start()
+            if megatrons := [path for path in old if not is_perdures(path)]:
+                threading.Thread(target=delete_checkpoints, args=(megatrons,)).start()
 
     def _agree(self, commit: _AwaitedCommit) -> _CommitState:
         lowest = torch.tensor(int(self._own_view(commit)), device=next(self._context.model[0].parameters()).device)
@@ -315,16 +294,3 @@ class PerdureWriter:
             if not (root / saving_name(cast(Any, saving.save))).exists() and (read_tracker(root) or 0) >= commit.step:
                 return _CommitState.DONE
         return _CommitState.PENDING if time.monotonic() < commit.deadline else _CommitState.FAILED
-
-    def _notify_loggers(self, step: int) -> None:
-        bridge: Any = import_module(CHECKPOINTING)
-        state = self._state
-        root = self._config.save
-        if self._round.rank == 0 and state.cfg.logger.log_progress and self._is_async:
-            bridge.append_to_progress_log(root, f"Saved async checkpoint\tIteration: {step}", barrier=False)
-        path = Path(root, committed_name(step))
-        if self._round.rank == self._round.world_size - 1 and path.exists():
-            bridge.wandb_utils.on_save_checkpoint_success(str(path), root, step, wandb_writer=state.wandb_logger)
-            if state.cfg.logger.mlflow_log_artifacts:
-                bridge.mlflow_utils.on_save_checkpoint_success(str(path), root, step, mlflow_logger=state.mlflow_logger)
-            bridge.comet_utils.on_save_checkpoint_success(str(path), root, step, comet_logger=state.comet_logger)

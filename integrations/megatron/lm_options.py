@@ -5,12 +5,18 @@ version reads some options from one and some from the other.
 """
 
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 TRAINING = "megatron.training"
 NEGATED = ("load_optim", "load_rng", "save_optim", "save_rng")
 """The fields whose arguments have the prefix `no_`."""
 RENAMED = {"check_for_nan_in_loss": "check_for_nan_in_loss_and_grad"}
+SAME_BLOCKS = (
+    *("train", "validation", "optimizer", "scheduler", "checkpoint", "rerun_state_machine"),
+    *("ddp", "dist", "rng", "logger"),
+)
+"""The blocks that have the same name in both frameworks."""
 
 
 class MegatronOptions:
@@ -36,6 +42,15 @@ class MegatronOptions:
             setattr(self._args, f"no_{name}", not value)
         else:
             setattr(self._args, RENAMED.get(name, name), value)
+
+
+def as_bridge_config(args: object, container: Any) -> SimpleNamespace:
+    """Return views with the blocks of Bridge's `ConfigContainer`. `container` is None in versions without one."""
+    blocks = {name: getattr(container, name, None) for name in SAME_BLOCKS}
+    blocks["model"] = getattr(getattr(container, "model", None), "transformer", None)
+    blocks["dataset"] = getattr(getattr(container, "data", None), "dataloader", None)
+    blocks["ft"] = getattr(container, "fault_tolerance", None)
+    return SimpleNamespace(peft=None, **{name: MegatronOptions(args, block) for name, block in blocks.items()})
 
 
 def global_variable(name: str) -> Any:

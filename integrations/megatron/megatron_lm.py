@@ -1,7 +1,9 @@
 """Runs Megatron-LM's `pretrain()` as a resilient function.
 
-Up to version 0.17, `pretrain()` parses the command line itself, so it can run again in the same process. In later
-versions the script parses it first and derives its configuration from the result, so every restart uses new processes.
+Every round begins with the arguments, the configuration and the global variables that Megatron-LM had when the script
+called `pretrain()`. Up to version 0.17, that function parses the command line itself. In later versions the script
+parses it first and derives its configuration from the result, so the world size is fixed. In versions 0.18 to 0.20 the
+script also creates Megatron-LM's timers and loggers, which a round cannot create again, so restarts use new processes.
 
 Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all
 other patches last for one round.
@@ -11,6 +13,7 @@ import functools
 import sys
 from collections.abc import Callable
 from importlib import import_module
+from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,14 +22,16 @@ from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
 from .autograd_graphs import RoundGraphs
 from .checkpoint_origin import BatchSplit, current_split, split_of
-from .commands import SAVE_NOW, LoopCommands, declare_limits
+from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
+from .commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from .lm_options import TRAINING, MegatronOptions, global_variable
-from .lm_resume import MegatronResume
+from .lm_checkpoints import MegatronLM, saves_logits, stage_of
+from .lm_options import TRAINING, as_bridge_config, global_variable
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
 from .settings import Blocks, adopt_job_settings, is_enabled, script_settings
+from .snapshots import ConfigSnapshot, GlobalsSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
 
@@ -38,17 +43,11 @@ MEGATRON_LM = Internals(
         f"{TRAINING}.training": (
             "pretrain",
             "checkpoint_and_decide_exit(iteration)",
-            "save_checkpoint(iteration, optimizer, non_persistent_ckpt)",
             SAVE_NOW,
-            "setup_model_and_optimizer",
             BUILD_LOADERS,
         ),
-        f"{TRAINING}.checkpointing": (
-            "get_checkpoint_tracker_filename",
-            "schedule_async_save",
-            "check_checkpoint_args(checkpoint_args)",
-        ),
-        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER"),
+        f"{TRAINING}.checkpointing": ("check_checkpoint_args(checkpoint_args)",),
+        f"{TRAINING}.global_vars": ("_GLOBAL_ARGS", "_GLOBAL_SIGNAL_HANDLER", "_GLOBAL_TIMERS"),
         f"{TRAINING}.async_utils": ("_async_calls_queue",),
         f"{TRAINING}.ft_integration": HOOKS,
         f"{TRAINING}.dist_signal_handler": SIGNAL_HANDLER,
@@ -88,35 +87,12 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     MEGATRON_LM.require()
     if (handler := global_variable("_GLOBAL_SIGNAL_HANDLER")) is not None:
         handler.release()  # some versions install it while the script parses its arguments
-    parsed = global_variable("_GLOBAL_ARGS")
-    config = next((each for each in (*args[:1], *kwargs.values()) if hasattr(each, "rerun_state_machine")), None)
-    arguments = parsed or _module("arguments").parse_args(ignore_unknown_args=True)
-    blocks = _blocks(arguments, config)
-    options = {name: MegatronOptions(arguments, getattr(config, name, None)) for name in FIELDS}
-    fields = TrainingFields(options, blocks["checkpoint"].save)
-    settings = script_settings(blocks) | fields.settings()
-    first_size = first_world_size()
-    if parsed is None:
-        configure(settings | allowed_sizes(arguments, arguments, arguments, arguments, arguments))
-    else:  # the script has derived its configuration from this world size
-        sizes = dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), parsed.world_size)
-        configure(settings | sizes | {"restart_mode": "process"})
+    call = _Pretraining(original, signature(original).bind(*args, **kwargs).arguments)
+    configure(call.settings)
 
-    @resilient(finalize=[_forget_saves, RoundGraphs().release])
+    @resilient(finalize=[call.forget_round, RoundGraphs().release])
     def pretrain(round: Round) -> None:
-        def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
-            _adopt(_blocks(args, config), round, progress, patches, first_size)
-            original(args, *more, **kwargs)
-
-        fields.check(round)
-        progress = LoopProgress(round, _finished_steps, uses_sections=is_enabled(blocks, "ft"))
-        with progress, Patches() as patches:
-            if parsed is None:
-                patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
-            else:
-                _adopt_rank(MegatronOptions(parsed, getattr(config, "dist", None)), round)
-                _adopt(blocks, round, progress, patches, first_size)
-            original(*args, **kwargs)
+        call.run(round)
 
     try:
         pretrain()
@@ -124,24 +100,110 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
         _forget_saves()
 
 
+class _Pretraining:
+    """One call of Megatron-LM's `pretrain()`, with its arguments `given` by name.
+
+    Attributes:
+        settings: The argument for `perdure.configure`.
+    """
+
+    def __init__(self, original: Callable[..., None], given: dict[str, Any]) -> None:
+        self._original = original
+        self._given = given
+        self._parsed = global_variable("_GLOBAL_ARGS")
+        """None if `pretrain()` parses the command line."""
+        self._container = next((value for value in given.values() if hasattr(value, "rerun_state_machine")), None)
+        self._callbacks: Any = None
+        """The script's `CallbackManager`; None in a version without callbacks."""
+        self._context_fields: dict[str, Any] = {}
+        if "callbacks" in signature(original).parameters:
+            self._callbacks = _module("callbacks").normalize_callbacks(given.get("callbacks"))
+            self._context_fields = fields_of(self._callbacks.callback_context)
+        arguments = self._parsed or _module("arguments").parse_args(ignore_unknown_args=True)
+        config = as_bridge_config(arguments, self._container)
+        blocks = _blocks(arguments, config)
+        self._uses_sections = is_enabled(blocks, "ft")
+        self._first_size = first_world_size()
+        self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
+        self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
+        self._stage: StageCheckpoints | None = None
+        if not saves_logits(config, self._container):
+            self._stage = stage_of(config, self._container, given, self._callbacks)
+            self.settings |= self._stage.settings()
+        if global_variable("_GLOBAL_TIMERS") is not None:
+            self.settings["restart_mode"] = "process"
+        self._snapshots = GlobalsSnapshot(TRAINING), ConfigSnapshot(self._container)
+
+    def _size_settings(self, arguments: Any) -> dict[str, int]:
+        if self._parsed is None:
+            return allowed_sizes(arguments, arguments, arguments, arguments, arguments)
+        return dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), self._parsed.world_size)
+
+    def run(self, round: Round) -> None:
+        def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:
+            self._adopt(args, round, progress, patches, callbacks)
+            original(args, *more, **kwargs)
+
+        self._restore()  # `resets.py` has cleared the arguments and the configuration
+        self._fields.check(round)
+        given = dict(self._given)
+        callbacks = None
+        if self._callbacks is not None:
+            callbacks = given["callbacks"] = _callbacks_before(self._callbacks)
+        progress = LoopProgress(round, _finished_steps, uses_sections=self._uses_sections)
+        with progress, Patches() as patches:
+            if self._parsed is None:
+                patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)
+            else:
+                _adopt_rank(as_bridge_config(self._parsed, self._container).dist, round)
+                self._adopt(self._parsed, round, progress, patches, callbacks)
+            self._original(**given)
+
+    def forget_round(self) -> None:
+        _forget_saves()
+        self._restore()
+
+    def _restore(self) -> None:
+        """Drop the last round's model, to which the configuration and the callbacks' context refer."""
+        for snapshot in self._snapshots:
+            snapshot.restore()
+        for name, value in self._context_fields.items():
+            setattr(self._callbacks.callback_context, name, value)
+
+    def _adopt(self, args: Any, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
+        """Write the job's settings into Megatron's options, and patch what the features in use need."""
+        config = as_bridge_config(args, self._container)
+        blocks = _blocks(args, config)
+        commands = LoopCommands(round, config.checkpoint)
+        adopt_job_settings(blocks, round)
+        _follow_loop(patches, progress, commands, config)
+        _serve_features(patches, blocks)
+        checkpoints = None
+        if self._stage is None:
+            _leave_saves_alone(patches, round, config)
+        else:
+            megatron = MegatronLM(round, config, callbacks)
+            checkpoints = self._stage.begin_round(round, megatron)
+            if checkpoints is not None:
+                megatron.connect(checkpoints, patches)
+        loaded = _follow_load(patches, config, checkpoints)
+        check_data_order(patches, _module("training"), round, self._first_size, loaded)
+
+
 def _blocks(args: Any, config: Any) -> Blocks:
-    """Present Megatron-LM's arguments and its configuration, if it has one, as the blocks of Bridge's configuration."""
+    """Return the blocks of Bridge's configuration that the job's settings concern."""
     prefix = "inprocess_"
     restart = {name.removeprefix(prefix): value for name, value in fields_of(args).items() if name.startswith(prefix)}
     restart["enabled"] = restart.pop("restart", False)
-    ft = MegatronOptions(args, getattr(config, "fault_tolerance", None))
-    shared = ("rerun_state_machine", "train", "checkpoint")
-    return {
-        "ft": SimpleNamespace(enable_ft_package=True, calc_ft_timeouts=ft.calc_ft_timeouts)
-        if ft.enable_ft_package
-        else None,
-        "nvrx_straggler": None,
-        "inprocess_restart": SimpleNamespace(**restart) if restart["enabled"] else None,
-        **{name: MegatronOptions(args, getattr(config, name, None)) for name in shared},
-    }
+    blocks: dict[str, Any] = {"ft": None, "nvrx_straggler": None, "inprocess_restart": None}
+    if config.ft.enable_ft_package:
+        blocks["ft"] = SimpleNamespace(enable_ft_package=True, calc_ft_timeouts=config.ft.calc_ft_timeouts)
+    if restart["enabled"]:
+        blocks["inprocess_restart"] = SimpleNamespace(**restart)
+    return blocks | {name: getattr(config, name) for name in ("rerun_state_machine", "train", "checkpoint")}
 
 
-def _adopt_rank(options: MegatronOptions, round: Round) -> None:
+def _adopt_rank(options: Any, round: Round) -> None:
     """Update arguments that the script has parsed before this process had a rank."""
     if options.world_size != round.world_size:
         raise RuntimeError(
@@ -152,46 +214,69 @@ def _adopt_rank(options: MegatronOptions, round: Round) -> None:
     options.local_rank = round.local_rank
 
 
-def _adopt(blocks: Blocks, round: Round, progress: LoopProgress, patches: Patches, first_size: int) -> None:
-    """Write the job's settings into Megatron's options, and patch what the features in use need.
+def _callbacks_before(scripts: Any) -> Any:
+    """Return a `CallbackManager` for one round, which triggers its own callbacks and then the script's."""
+    base: Any = _module("callbacks").CallbackManager
 
-    first_size: the WORLD_SIZE with which the job's processes start.
-    """
+    class RoundCallbacks(base):
+        @property
+        def callback_context(self) -> Any:
+            return scripts.callback_context
+
+        def has_callbacks(self, event_name: str) -> bool:
+            return base.has_callbacks(self, event_name) or scripts.has_callbacks(event_name)
+
+        def trigger(self, event_name: str) -> None:
+            base.trigger(self, event_name)
+            scripts.trigger(event_name)
+
+    return RoundCallbacks()
+
+
+def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommands, config: Any) -> None:
+    """Report Megatron-LM's steps, evaluations and saves to `progress`, and let the job stop the loop or save."""
     training = _module("training")
-    fault_tolerance = _module("ft_integration")
     handler = _module("dist_signal_handler").DistributedSignalHandler
 
     def decide_exit(original: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        if progress.finish_step(step := argument(original, "iteration", args, kwargs)):
-            blocks["train"].exit_signal_handler = True
+        step = argument(original, "iteration", args, kwargs)
+        is_last = step == config.train.train_iters
+        if progress.finish_step(step):
+            config.train.exit_signal_handler = True
             patches.replace(_module("global_vars"), "_GLOBAL_SIGNAL_HANDLER", handler())
-        saves = progress.must_save and step != blocks["train"].train_iters  # Megatron saves the last step anyway
-        exits = commands.decide_exit(original, args, kwargs, step, getattr(training, SAVE_NOW) if saves else None)
-        if exits or step == blocks["train"].train_iters:  # older versions have no callback for that
+        save = None
+        if progress.must_save and not is_last:  # Megatron saves the last step anyway
+            save = getattr(training, SAVE_NOW)
+        exits = commands.decide_exit(original, args, kwargs, step, save)
+        if exits or is_last:  # older versions have no callback for that
             progress.on_train_end()
         return exits
 
-    commands = LoopCommands(round, blocks["checkpoint"])
-    adopt_job_settings(blocks, round)
-    refusals = {"most_recent_k": "Megatron-LM keeps checkpoints only by --save-retain-interval: delete them by hand"}
-    declare_limits(round, blocks["checkpoint"], refusals, saves_itself=True)
-    progress.connect(patches, fault_tolerance, (*HOOKS, "shutdown"), handler)
+    progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
     patches.wrap(training, "checkpoint_and_decide_exit", decide_exit)
+
+
+def _serve_features(patches: Patches, blocks: Blocks) -> None:
+    """Put perdure behind the features that the options turn on. Raises UnsupportedVersion."""
+    fault_tolerance = _module("ft_integration")
+    checkpoint = blocks["checkpoint"]
     install_reruns(patches, blocks["rerun_state_machine"].rerun_mode)
     for name in ("setup", "maybe_setup_simulated_fault"):  # Megatron's simulated fault would recur after every restart
         if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
             patches.replace(fault_tolerance, name, ignored)
-    resume = None
-    if blocks["checkpoint"].save:
-        resume = MegatronResume(round, blocks["checkpoint"], blocks["train"])
-        resume.install(patches)
-    check_data_order(patches, training, round, first_size, _follow_load(patches, blocks, resume))
-    if blocks["checkpoint"].async_save:
+    if checkpoint.async_save:
+        checkpoint.use_persistent_ckpt_worker = True  # the launcher may have turned async_save on, which requires it
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
-        patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
 
 
-def _follow_load(patches: Patches, blocks: Blocks, resume: MegatronResume | None) -> Callable[[], Loaded]:
+def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:
+    """Look after only the workers of a job whose saves write a teacher's logits."""
+    why = "Megatron-LM saves a teacher's logits, and perdure does not follow that: use `perdure stop`"
+    declare_limits(round, config.checkpoint, dict.fromkeys(("checkpoint", *LIVE_SETTINGS), why), saves_itself=True)
+    patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
+
+
+def _follow_load(patches: Patches, config: Any, checkpoints: RoundCheckpoints | None) -> Callable[[], Loaded]:
     """Return a function that describes what Megatron-LM has loaded in this round."""
     recorded: BatchSplit | None = None
 
@@ -202,12 +287,12 @@ def _follow_load(patches: Patches, blocks: Blocks, resume: MegatronResume | None
             recorded = split_of(saved, saved, world_size)
 
     def loaded() -> Loaded:
-        train = blocks["train"]
-        root = blocks["checkpoint"].load
-        if resume is not None and resume.chosen is not None:
-            root = resume.chosen.root
+        train = config.train
+        root = config.checkpoint.load
+        if checkpoints is not None and checkpoints.load.chosen is not None:
+            root = checkpoints.load.chosen.root
         step = (global_variable("_GLOBAL_TRAIN_STATE") or train).iteration
-        return Loaded(step, train.train_iters, root, current_split(train, train), recorded)
+        return Loaded(step, train.train_iters, root, current_split(config.model, train), recorded)
 
     patches.intercept(_module("checkpointing"), "check_checkpoint_args", note_arguments)
     return loaded

@@ -23,7 +23,8 @@ RESETS = {
     f"{CORE}.transformer.multi_token_prediction": ("MTPLossLoggingHelper.tracker.clear",),
     # An interrupt in a recomputed layer leaves the flag set.
     f"{CORE}.activation_policy.recompute.checkpointing": ("_unset_checkpointing",),
-    "megatron.training.global_vars": ("destroy_global_vars",),
+    "megatron.training.global_vars": ("_GLOBAL_TENSORBOARD_WRITER.close", "destroy_global_vars"),
+    "megatron.training.training": ("SymmetricMemoryManager.destroy",),
 }
 """The functions to call, by module. A module that is not imported, or a version without the function, is skipped."""
 

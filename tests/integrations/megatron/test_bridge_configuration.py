@@ -40,7 +40,7 @@ def test_replacements_build_the_first_configuration_and_an_edited_one_is_refused
     ended(job, ExitCode.STATE_MISMATCH)
     assert "optimizer.lr = 0.5 instead of 0.0003" in job.reason()
     assert {report["size"] for report in reports(job, "batch")} == {4}
-    assert not lines(job, "Bridge's own manager")
+    assert not lines(job, "Bridge writes the checkpoints itself")
     assert (job.home / "checkpoints/iter_0000005/manifest.json").exists()
 
 
@@ -76,6 +76,6 @@ def test_a_second_experiment_by_samples_starts_over_and_unknown_state_is_left_to
     for rate, addition, name in ((0.001, "entry", "curriculum"), (0.01, "file", "curriculum.json")):
         given = options(**blocks, optimizer={"lr": rate}) | {"new_bridge": addition}
         job = ended(pretrain(given, nproc=1, script=SCRIPT), 0)
-        [line] = lines(job, "Bridge's own manager")
+        [line] = lines(job, "Bridge writes the checkpoints itself")
         assert line.endswith(f"that perdure's writer does not know: {name}")
     assert resumed_from(job) == [0, 0]

@@ -164,7 +164,7 @@ def test_rescues_are_exact_in_other_configurations(pretrain, undisturbed, blocks
 def test_an_uncovered_configuration_is_left_to_bridge_with_one_line(pretrain):
     checkpoint = {**WRITER, "save_retain_interval": 12, "async_save": True}
     job = run(pretrain, options(checkpoint=checkpoint) | {"reports_saves": True}, nproc=1)
-    [line] = lines(job, "Bridge's own manager")
+    [line] = lines(job, "Bridge writes the checkpoints itself")
     assert "checkpoint.save_retain_interval = 12" in line
     assert (steps(job), steps(job, having="manifest.json")) == ([12, 20], [])
     assert tracked_in_callbacks(job) == [4, 8, 12, 16, 20]
@@ -184,6 +184,6 @@ def test_a_state_with_the_structure_of_transformer_engine_resumes_exactly(pretra
 
 def test_a_state_that_one_rank_cannot_save_is_left_to_bridge(pretrain, undisturbed):
     job = run(pretrain, options("dp", ("unsavable:1:1", "raise:0:7"), train=SHORT, checkpoint={"async_save": False}))
-    [line] = lines(job, "Bridge's own manager")
+    [line] = lines(job, "Bridge writes the checkpoints itself")
     assert "notes" in line
     assert (resumed_from(job), weights(job)) == ([0, 4], undisturbed(train=SHORT))

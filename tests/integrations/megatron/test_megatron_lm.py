@@ -1,21 +1,39 @@
 """Megatron-LM's `pretrain()` from the megatron-core wheel, with real faults."""
 
+import os
 import shutil
 import signal
 
 import pytest
 
-from ...faults.test_operating import ask
+from ...faults.test_operating import ask, steps_in
 from ...suites import in_release
-from .jobs import DEADLINE_S, resumed_from, tracked_step, weights
-from .test_commands_in_jobs import holds, save, saved, wait_before
+from .jobs import DEADLINE_S, reports, resumed_from, tracked_step, weights
+from .test_checkpoint_loads import largest_shard
+from .test_checkpoint_writer import lines, steps
+from .test_commands_in_jobs import holds, release, save, saved, wait_before
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 SCRIPT = "tiny_megatron_lm.py"
 SAVES = "--save checkpoints --save-interval 4"
 LOCAL = "--non-persistent-ckpt-type local --non-persistent-local-ckpt-dir local --non-persistent-save-interval 3"
+OVERLAPS = "--overlap-grad-reduce --overlap-param-gather"
+ASYNC = "--async-save --use-persistent-ckpt-worker"
+OWN_WRITER = "--no-ckpt-fully-parallel-save"
+"""An option that only Megatron-LM's own writer obeys."""
 _bases = []
+
+
+def run(pretrain, given, code=0, **arguments):
+    job = pretrain(given, script=SCRIPT, **arguments)
+    assert job.wait_end(DEADLINE_S) == code, job.output()[-6000:]
+    return job
+
+
+def processes(job):
+    """Return the number of processes that have trained."""
+    return len({report["pid"] for report in reports(job, "begin")})
 
 
 @pytest.fixture
@@ -34,30 +52,108 @@ def base(plain, tmp_path_factory):
 
 
 @pytest.mark.gpus(3)
-def test_a_job_saves_on_request_and_survives_faults_and_a_preemption(pretrain, plain, tmp_path):
-    given = {"arguments": "--enable-ft-package", "faults": ["nan:1:2", *holds(3), "kill:1:6", "preempt:0:10"]}
-    settings = {"save": tmp_path / "home" / "checkpoints", "save_interval": 4, "active_world_size": 2}
+def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(pretrain, plain, tmp_path):
+    root = tmp_path / "home" / "checkpoints"
+    faults = ["nan:1:2", *holds(3, 6), "raise_in_forward:0:5", "kill:1:7", "preempt:0:10"]
+    given = {"arguments": f"--enable-ft-package {OVERLAPS}", "faults": faults}
+    settings = {"save": root, "save_interval": 6, "active_world_size": 2}
     job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", **settings)
     wait_before(job, 3)
-    assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
-    assert "the framework has saved step" in save(job, 3)
-    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM
-    assert saved(job, "checkpoint") == [3, 4, 8, 10]
+    assert "step 3 is committed" in save(job, 3, "--keep")
+    wait_before(job, 6)
+    assert (resumed_from(job), processes(job)) == ([0, 4], 2)
+    ask(job, "set", "most_recent_k=1")
+    assert "resumes from step 3" in ask(job, "rollback", 3)
+    release(job, 6)
+    assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM, job.output()[-6000:]
+    assert resumed_from(job) == [0, 4, 3, 6]
     assert {(line["step"], line["verdict"]) for line in job.log("result")} == {(2, "transient")}
-    assert tracked_step(job) == 10
-    job = pretrain(given, script=SCRIPT, **settings)
-    assert job.wait_end(DEADLINE_S) == 0
-    assert resumed_from(job) == [0, 4, 10]
-    assert weights(job) == weights(plain({"arguments": ""}, script=SCRIPT))
+    assert (tracked_step(job), steps(job, having="manifest.json")) == (10, steps_in(root))
+    assert steps_in(root)[0] == 3
+
+    arguments = f"{OVERLAPS} --load {root} --dist-ckpt-strictness raise_all"
+    continued = plain({"arguments": arguments}, home="continued", script=SCRIPT)
+    assert resumed_from(continued) == [10]
+    assert weights(continued) == weights(plain({"arguments": OVERLAPS}, script=SCRIPT))
+
+
+@pytest.mark.parametrize("writer", ["", in_release(OWN_WRITER)], ids=["writer", "own"])
+def test_a_damaged_checkpoint_falls_back(pretrain, plain, writer):
+    arguments = "--save checkpoints --load checkpoints --save-interval 2 --train-iters 6"
+    reference = plain({"arguments": arguments}, nproc=1, home="home", script=SCRIPT)
+    expected = weights(reference)
+    os.truncate(largest_shard(reference, 6), 1000)
+    largest_shard(reference, 4).write_bytes(bytes(largest_shard(reference, 4).stat().st_size))
+    job = run(pretrain, {"arguments": f"{arguments} {writer}"}, nproc=1)
+    assert (resumed_from(job), tracked_step(job), weights(job)) == ([0, 2], 6, expected)
+    assert len(lines(job, "is damaged, and is not used")) >= 2
+
+
+@pytest.mark.parametrize("mode", [ASYNC, in_release("--ckpt-format torch")], ids=["async", "legacy"])
+def test_megatrons_own_writer_commits_before_its_callbacks(pretrain, mode):
+    given = {"arguments": f"--save checkpoints --save-interval 2 --train-iters 6 {mode}", "reports_saves": True}
+    job = run(pretrain, given, nproc=1, most_recent_k=2)
+    assert len(lines(job, "Megatron-LM writes the checkpoints itself")) == 1
+    assert [(each["step"], each["tracked"]) for each in reports(job, "saved")] == [(n, [n, n]) for n in (2, 4, 6)]
+    assert saved(job, "checkpoint") == [2, 4, 6]
+    assert steps_in(job.home / "checkpoints") == [4, 6]
+
+
+@pytest.mark.release
+def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
+    given = {"arguments": f"{SAVES} {ASYNC} --train-iters 5", "new_entry": "curriculum"}
+    job = run(pretrain, given, nproc=1)
+    [line] = lines(job, "Megatron-LM writes the checkpoints itself")
+    assert line.endswith("that perdure's writer does not know: curriculum")
+    assert (steps(job), steps(job, having="manifest.json")) == ([4, 5], [])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--tensor-model-parallel-size 2 --swiglu",
+        "--num-layers 2 --pipeline-model-parallel-size 2",
+        f"--data-parallel-random-init {LOCAL} {ASYNC}",
+        "--num-experts 4 --expert-model-parallel-size 2 --disable-bias-linear --moe-token-dispatcher-type alltoall",
+    ],
+    ids=["tp", "pp", "seeds", "ep"],
+)
+def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, arguments):
+    arguments += " --train-iters 6"
+    job = run(pretrain, {"arguments": f"{arguments} {SAVES}", "faults": ["raise:1:3", "raise:0:6"]})
+    assert (resumed_from(job), processes(job)) == ([0, 2, 5], 2)
+    arguments = arguments.replace(LOCAL, "")
+    assert weights(job) == weights(plain({"arguments": arguments}, script=SCRIPT))
+    continued = plain(
+        {"arguments": f"{arguments} --load {job.home}/checkpoints --ckpt-step 4"}, home="4", script=SCRIPT
+    )
+    assert (resumed_from(continued), weights(continued)) == ([4], weights(job))
+
+
+@pytest.mark.release
+def test_an_evaluation_and_another_model_find_the_checkpoint_of_perdures_writer(pretrain, tmp_path):
+    settings = {"nproc": 1, "save": tmp_path / "home" / "checkpoints"}
+    run(pretrain, {"arguments": "--train-iters 2"}, **settings)
+    job = run(pretrain, {"arguments": "--train-iters 2 --skip-train"}, **settings)
+    assert "validation loss at iteration 2 on validation set" in job.output()
+    job = pretrain({"arguments": "--num-attention-heads 2"}, script=SCRIPT, max_iterations=1, **settings)
+    assert job.wait_end(DEADLINE_S) != 0
+    assert "num_attention_heads value from checkpoint (4)" in job.output()
 
 
 @pytest.mark.parametrize(
     ("first_load", "saves", "faults", "steps"),
     [
-        in_release("--load {} --finetune --no-load-optim", SAVES, ["raise:0:2", "raise:0:6"], [0, 0, 4]),
-        ("--pretrained-checkpoint {}", f"{SAVES} {LOCAL} --save-interval 8", ["raise_after_local_save:0:6"], [0, 3]),
-        in_release("--load {} --no-load-optim --no-load-rng", SAVES, ["raise:0:6"], [2, 4]),
-        in_release("", SAVES, ["raise:0:6"], [0, 4]),
+        in_release("--load {} --finetune --no-load-optim", SAVES, ["raise:0:1", "raise:0:6"], [0, 0, 5]),
+        (
+            "--pretrained-checkpoint {}",
+            f"{SAVES} {LOCAL} {OWN_WRITER} --save-interval 8",
+            ["raise_after_local_save:0:6"],
+            [0, 3],
+        ),
+        in_release("--load {} --no-load-optim --no-load-rng", SAVES, ["raise:0:6"], [2, 5]),
+        in_release("", SAVES, ["kill:0:6"], [0, 4]),
     ],
     ids=["finetune", "pretrained_and_local", "no_load_optim", "no_load"],
 )

@@ -1,21 +1,26 @@
 """Megatron-LM's `pretrain()` with a tiny GPT, written like its pretrain_gpt.py.
 
 The options are those of tiny_bridge.py, with more command-line `arguments` in place of `blocks`.
+
+reports_saves: register a callback for saved checkpoints
+new_entry: pretend to be a version of Megatron-LM whose checkpoints have this further entry
 """
 
 import json
 import os
 import sys
-from functools import partial
+from functools import partial, wraps
+from pathlib import Path
 from types import SimpleNamespace
 
 import perdure.megatron
 from perdure.tests.integrations.megatron import tiny_bridge
 
 # isort: split
+import torch
 from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
 from megatron.core.enums import ModelType
-from megatron.training import argument_utils, arguments, global_vars, inprocess_restart, pretrain
+from megatron.training import argument_utils, arguments, checkpointing, global_vars, inprocess_restart, pretrain
 from megatron.training.callbacks import CallbackManager
 from megatron.training.losses import build_loss_func
 
@@ -46,6 +51,27 @@ def as_in_bridge(callback, context):
     )
 
 
+def report_save(context):
+    if torch.distributed.get_rank() == 0:
+        root = Path(global_vars.get_run_config().checkpoint.save)
+        tracked = [
+            int((root / "latest_checkpointed_iteration.txt").read_text()),
+            int(torch.load(root / "latest_train_state.pt")["step"]),
+        ]
+        with open("reports.jsonl", "a") as file:
+            file.write(json.dumps({"word": "saved", "step": context.durable_iteration, "tracked": tracked}) + "\n")
+
+
+def add_entry(name):
+    generate = checkpointing.generate_state_dict
+
+    @wraps(generate)
+    def generate_state_dict(*args, **kwargs):
+        return generate(*args, **kwargs) | {name: 1}
+
+    checkpointing.generate_state_dict = generate_state_dict
+
+
 if __name__ == "__main__":
     options = json.loads(sys.argv[1])
     if options.get("enable", True):
@@ -56,6 +82,10 @@ if __name__ == "__main__":
     callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
     for event in ("on_train_step_start", "on_train_end"):
         callbacks.register(event, partial(as_in_bridge, getattr(faults, event)))
+    if options.get("reports_saves"):
+        callbacks.register("on_checkpoint_saved", report_save)
+    if name := options.get("new_entry"):
+        add_entry(name)
 
     datasets.is_distributed = True
     pretrain, store = inprocess_restart.maybe_wrap_for_inprocess_restart(pretrain)

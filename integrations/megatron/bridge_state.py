@@ -1,0 +1,86 @@
+"""The parts of a checkpoint's state that are particular to Megatron Bridge."""
+
+import inspect
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import replace
+from importlib import import_module
+from typing import Any
+
+from ...protocol.patching.patches import Patches, ignored
+from .checkpoint_directory import RUN_CONFIG
+from .checkpoint_origin import Origin
+from .checkpoint_ranks import first_of_any_rank
+from .checkpoint_state import GROUP, MegatronState
+from .checkpoint_versions import CHECKPOINTING, TrialSave, bridge_release, is_tested_version, unknown_interface
+
+STATE_SEAMS = (
+    "generate_state_dict(iteration, optim_sd_kwargs, model_sd_kwargs, pg_collection)",
+    "get_rng_state(data_parallel_random_init, pg_collection)",
+    "_build_sharded_state_dict_metadata(use_distributed_optimizer, cfg)",
+    *("_checkpoint_dp_cp_group", "_checkpoint_has_gtp_remat", "_get_model_glu_interleave_sizes"),
+    *("apply_peft_adapter_filter_to_state_dict", "save_tokenizer_assets"),
+)
+STATE_ARGUMENTS = {"ckpt_cfg", "pg_collection"}
+"""The parameters of Bridge's `generate_state_dict` that Megatron-LM's lacks."""
+
+
+class BridgeState(MegatronState):
+    """The state of one round of Bridge."""
+
+    def __init__(self, context: Any, origin: Origin, rank: int) -> None:
+        self._bridge: Any = import_module(CHECKPOINTING)
+        super().__init__(context, context.state.cfg, context.state.train_state, origin, rank)
+
+    def _sharded(self, optimizer: object, scheduler: object, generators: object, counters: Any) -> dict[str, Any]:
+        bridge = self._bridge
+        config = self._config
+        content = bridge._build_sharded_state_dict_metadata(use_distributed_optimizer=True, cfg=config.checkpoint)
+        arguments = {"metadata": content | {GROUP: bridge._checkpoint_dp_cp_group(self._groups)}}
+        state = bridge.generate_state_dict(
+            *(config.checkpoint, self._model, optimizer, scheduler, generators),
+            iteration=counters.step,
+            optim_sd_kwargs=arguments,
+            model_sd_kwargs=arguments,
+            pg_collection=self._groups,
+        )
+        if config.peft is not None:
+            state = bridge.apply_peft_adapter_filter_to_state_dict(state, config.peft)
+        return state | {"content_metadata": content}
+
+    def _generators(self) -> Any:
+        return self._bridge.get_rng_state(data_parallel_random_init=False, pg_collection=self._groups)
+
+    def _indexes_generators(self) -> bool:
+        return self._config.rng.data_parallel_random_init or self._config.checkpoint.save_rng_state_per_dp_rank
+
+    def _write_constant_files(self, directory: str) -> None:
+        config = copy(self._config)
+        config.checkpoint = replace(config.checkpoint, custom_manager_class=None)  # it must load without perdure
+        config.__class__.to_yaml(config, f"{directory}/{RUN_CONFIG}")
+        tokenizer = getattr(config.dataset, "tokenizer", None)
+        if config.checkpoint.save_tokenizer_assets and tokenizer is not None:
+            self._bridge.save_tokenizer_assets(tokenizer, config.tokenizer, directory)
+
+    def _uncovered_features(self) -> Mapping[str, bool]:
+        return {
+            "interleaved GLU weights": any(self._bridge._get_model_glu_interleave_sizes(self._model, self._config)),
+            "rematerialized weights": self._bridge._checkpoint_has_gtp_remat(self._groups),
+        }
+
+    def _unknown_state(self) -> str:
+        if is_tested_version():
+            return ""
+        trial = TrialSave(bridge_release(), self._bridge, self._config.checkpoint, arguments=STATE_ARGUMENTS)
+        unknown = trial.run(self._save_for_trial, self._counters.step, self._files)
+        return first_of_any_rank(unknown_interface() or unknown)
+
+    def _save_for_trial(self, patches: Patches) -> None:
+        bridge = self._bridge
+        context = self._context
+        for name in ("on_checkpointing_start", "on_checkpointing_end"):
+            patches.replace(bridge.fault_tolerance, name, ignored)
+        for logger in (bridge.wandb_utils, bridge.mlflow_utils, bridge.comet_utils):
+            patches.replace(logger, "on_save_checkpoint_success", ignored)
+        save = inspect.unwrap(bridge.save_checkpoint)
+        save(context.state, context.model, context.optimizer, context.scheduler, 0, checkpointing_context={})

@@ -1,0 +1,172 @@
+"""Connects the checkpoints of Bridge or Megatron-LM to the job. See docs/megatron-checkpoints.md.
+
+Each round has a `CheckpointLoad` that decides what Megatron loads, a `MegatronSaves` that commits what Megatron writes,
+and usually a `PerdureWriter` that saves in Megatron's place. By default the writer gets Megatron's directory as an
+optional `save`, so that it ends no job which Megatron's own writer could serve.
+"""
+
+import os
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from ... import Round
+from ..common.files import is_url
+from .checkpoint_loads import CheckpointLoad
+from .checkpoint_option import AS_DEFAULT, WriterChoice, has_foreign_manager
+from .checkpoint_origin import Origin, is_same_directory, omitted_state
+from .checkpoint_saves import MegatronSaves
+from .checkpoint_writer import PerdureWriter, log_delegation
+from .commands import OWN_ROLLBACK, declare_limits
+from .framework import Framework
+from .settings import warn_once
+
+
+class RoundCheckpoints:
+    """The checkpoints of one round. An adapter routes its framework's loads and saves to these objects.
+
+    Attributes:
+        writer: None if Megatron writes the checkpoints of the whole round.
+    """
+
+    def __init__(self, round: Round, load: CheckpointLoad, saves: MegatronSaves, writer: PerdureWriter | None) -> None:
+        self._round = round
+        self.load = load
+        self.saves = saves
+        self.writer = writer
+
+    def finish_load(self) -> None:
+        """Call this once Megatron has set up the model and the optimizer."""
+        self.load.finish()
+        chosen = self.load.chosen
+        if chosen is None:
+            return
+        if chosen.root:
+            is_in_save = chosen.root == str(self.saves.root)
+        else:
+            is_in_save = self._round.resume is not None and self._round.resume.durable
+        if is_in_save:
+            self.saves.saved_step = chosen.step
+
+    def start_writer(self, context: Any) -> None:
+        """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
+        if self.writer is None:
+            return
+        self.saves.lines.on_resume()
+        self.writer.on_train_start(context, self.load.chosen)
+        if self.load.chosen is not None:
+            self.writer.repeat_lost_save()
+
+
+class StageCheckpoints:
+    """The checkpoints of one call of `pretrain()`, which is a *stage* of the script.
+
+    Args:
+        checkpoint: The checkpoint options as the script has built them.
+        choice: The writer that the script asks for.
+        find_objection: Returns why perdure's writer cannot be used, as far as that is known before the first round.
+    """
+
+    _stages: ClassVar[list[object]] = []
+    """The `save` of each stage so far."""
+    _job_save: ClassVar[str | None] = None
+    """The directory that the first stage has given to `CheckpointManager`. A running job cannot change it."""
+
+    def __init__(self, checkpoint: Any, choice: WriterChoice, find_objection: Callable[[], str]) -> None:
+        self._checkpoint = checkpoint
+        self._choice = choice
+        self._save = checkpoint.save
+        self._load = checkpoint.load
+        self._earlier = list(self._stages)
+        self._stages.append(self._save)
+        if choice is WriterChoice.OTHER:
+            self._objection = ""
+        elif self._earlier:
+            self._objection = "perdure's writer serves only the script's first call of pretrain()"
+        else:
+            self._objection = find_objection()
+        if choice is WriterChoice.ASKED_FOR and self._save and not is_url(self._save) and not self._objection:
+            StageCheckpoints._job_save = os.path.abspath(self._save)
+
+    def settings(self) -> dict[str, Any]:
+        """Return this stage's additions to the argument of `perdure.configure`."""
+        checkpoint = self._checkpoint
+        settings = dict[str, Any]()
+        local_interval = checkpoint.non_persistent_ckpt_type == "local" and checkpoint.non_persistent_save_interval
+        if self._save and local_interval:  # the controller cannot fall back to what Megatron has written
+            settings["on_partial_checkpoint"] = "start_over"
+        if self._job_save is not None:
+            settings["save"] = self._job_save.replace("$", "$$")
+        is_offered = self._choice is WriterChoice.DEFAULT and not self._objection
+        if is_offered:
+            settings |= AS_DEFAULT
+            if self._save and not is_url(self._save):
+                settings["save"] = os.path.abspath(self._save).replace("$", "$$")
+        if is_offered or (self._choice is WriterChoice.ASKED_FOR and is_same_directory(self._save, self._job_save)):
+            if checkpoint.async_save or is_offered:  # the launcher may turn async_save on
+                settings["on_busy"] = "wait"  # Megatron never skips a checkpoint
+            if (checkpoint.save_interval or 0) > (local_interval or 0):
+                settings["save_interval"] = checkpoint.save_interval
+            if (checkpoint.most_recent_k or 0) > 0:
+                settings["most_recent_k"] = checkpoint.most_recent_k
+        return settings
+
+    def begin_round(self, round: Round, framework: Framework) -> RoundCheckpoints | None:
+        """Return the checkpoints of a round, or None if it saves none.
+
+        The framework's configuration must have adopted the job's settings.
+        """
+        checkpoint = framework.config.checkpoint
+        if is_same_directory(round.settings.save, self._job_save):  # that setting is not the launcher's
+            checkpoint.save = self._save
+            checkpoint.load = self._load
+        has_local = checkpoint.non_persistent_ckpt_type == "local"
+        if not checkpoint.save and not has_local:
+            declare_limits(round, checkpoint, {}, saves_itself=True)
+            return None
+        is_restart = round.index > len(self._earlier)
+        stage = sum(is_same_directory(save, self._save) for save in self._earlier)
+        origin = framework.origin(round, stage=stage, call=len(self._earlier))
+        load = CheckpointLoad(round, framework, origin, is_restart=is_restart)
+        saves = MegatronSaves(round, framework, origin)
+        writer = self._writer(round, framework, origin, saves)
+        _declare_limits(round, framework, has_writer=writer is not None, is_restart=is_restart)
+        if not has_local:
+            for part in omitted_state(checkpoint):
+                option = framework.option(f"save_{part}", value=False)
+                text = "no exact resume is possible, so a fault after the first save ends the job"
+                warn_once(round, f"{option}: {text}; remove that option, or use local checkpoints")
+        return RoundCheckpoints(round, load, saves, writer)
+
+    def _writer(self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves) -> PerdureWriter | None:
+        if self._choice is WriterChoice.OTHER:
+            return None
+        save = framework.config.checkpoint.save
+        is_default = self._choice is WriterChoice.DEFAULT
+        if self._objection:
+            why = self._objection
+        elif not save or is_url(save):
+            why = f"{framework.option('save')} names no directory, but {save}"
+        elif round.settings.save is None and is_default:
+            return None  # the controller has logged why
+        elif round.settings.save is None:
+            why = "the launcher has turned save off"
+        elif not is_same_directory(save, round.settings.save):
+            why = f"the job began with save = {round.settings.save}"
+        else:
+            return PerdureWriter(round, framework, origin, saves, is_default=is_default)
+        log_delegation(round, framework, why)
+        return None
+
+
+def _declare_limits(round: Round, framework: Framework, *, has_writer: bool, is_restart: bool) -> None:
+    """Declare the limits that are known before Megatron's setup. perdure's writer replaces them when it starts."""
+    checkpoint = framework.config.checkpoint
+    refusals = dict[str, str]()
+    if has_writer:
+        refusals["rollback"] = f"{framework.name} has not begun to train: try again, or {OWN_ROLLBACK}"
+    if has_foreign_manager(checkpoint):
+        why = f"perdure cannot follow what {checkpoint.custom_manager_class} saves and deletes"
+        refusals["checkpoint"] = f"{why}: use `perdure stop`, or change save_interval"
+        refusals["most_recent_k"] = f"{why}: stop the job, and change the script's options"
+    if not (has_writer and is_restart):
+        declare_limits(round, checkpoint, refusals, saves_itself=not has_writer)

@@ -1,0 +1,80 @@
+"""What the modules `checkpoint_*.py` need to know about Megatron Bridge or Megatron-LM.
+
+Both frameworks have the same training loop, checkpoint options and files. So one implementation chooses, loads, writes
+and commits their checkpoints. `bridge_checkpoints.py` and `lm_checkpoints.py` describe the differences with this
+interface, and route the framework's functions to that implementation.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+from ... import Round
+from .checkpoint_origin import Origin, ResumeCandidate
+from .checkpoint_state import MegatronState, WrittenState
+
+
+class Framework(ABC):
+    """One round of Bridge or Megatron-LM.
+
+    A `context` is the framework's `CallbackContext` of `on_train_start`, with the model, optimizer and scheduler.
+
+    Attributes:
+        config: The configuration, with the blocks and field names of Bridge's `ConfigContainer`.
+    """
+
+    name: ClassVar[str]
+    """The framework's name in messages."""
+    full_load: ClassVar[Mapping[str, object]]
+    """The checkpoint options with which the framework loads all of a checkpoint."""
+    config: Any
+
+    @property
+    @abstractmethod
+    def step(self) -> int:
+        """The number of finished steps."""
+
+    @property
+    @abstractmethod
+    def evaluates(self) -> bool:
+        """Whether the training loop has validation data."""
+
+    @abstractmethod
+    def option(self, name: str, value: object = None) -> str:
+        """Return a checkpoint option as the user writes it, with its value unless that is None."""
+
+    # ---- loading --------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
+        """Return the origin of the round's checkpoints.
+
+        stage: the number of earlier calls of `pretrain()` in the script with this `save`.
+        call: the number of all earlier calls.
+        """
+
+    @abstractmethod
+    def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
+        """Return the newest checkpoint in each object store that the framework saves to. All ranks call this."""
+
+    @abstractmethod
+    def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:
+        """Return `round.resume`, which perdure's writer has saved, in the form of a local checkpoint."""
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def state(self, context: Any, origin: Origin, rank: int) -> MegatronState:
+        """Return the state that perdure's writer saves."""
+
+    @abstractmethod
+    def start_workers(self) -> None:
+        """Start the processes of the framework's own asynchronous saves, if it uses any and they do not run yet."""
+
+    @abstractmethod
+    def notify_callbacks(self, context: Any, step: int) -> None:
+        """Run the script's callbacks for a checkpoint that perdure's writer has saved."""
+
+    @abstractmethod
+    def notify_loggers(self, round: Round, step: int) -> None:
+        """Report a durable checkpoint of perdure's writer to the framework's loggers."""

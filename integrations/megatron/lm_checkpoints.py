@@ -1,0 +1,300 @@
+"""Routes Megatron-LM's loads and saves to the round's checkpoints (`checkpoint_stage.py`).
+
+Every version gets the choice of a checkpoint, the fallback from a damaged one and the safe commit. perdure's writer
+needs the configuration container, the `TrainState` and the callbacks of version 0.21.
+"""
+
+import hashlib
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from ... import Round
+from ...protocol.patching.internals import Internals
+from ...protocol.patching.patches import Patches, argument, ignored
+from ..common.files import is_url
+from .checkpoint_loads import LOCAL_MANAGER
+from .checkpoint_option import WriterChoice, objection_to_default
+from .checkpoint_origin import (
+    FULL_LOAD,
+    Origin,
+    ResumeCandidate,
+    current_element,
+    current_split,
+    first_load_options,
+    is_evaluation,
+)
+from .checkpoint_ranks import CannotResume, from_rank_zero, refuse_resume
+from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
+from .checkpoint_state import WrittenState
+from .checkpoint_versions import unknown_option
+from .framework import Framework
+from .lm_options import NEGATED, TRAINING, global_variable
+from .lm_state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
+from .save_workers import tracking_workers
+from .settings import warn_once
+
+LOOP = f"{TRAINING}.training"
+ASYNC_SAVES = f"{TRAINING}.async_utils"
+LOCAL_MANAGERS = "nvidia_resiliency_ext.checkpointing.local.ckpt_managers.local_manager"
+IMPORTERS = ("megatron", "__main__")
+CHECKPOINT_INTERNALS = Internals(
+    "perdure.megatron with --save",
+    "Megatron-LM",
+    {
+        LOOP: (
+            "setup_model_and_optimizer(checkpointing_context)",
+            "load_checkpoint(ddp_model, opt_param_scheduler)",
+            "save_checkpoint(iteration, optimizer, non_persistent_ckpt)",
+        ),
+        CHECKPOINTING: (
+            "get_checkpoint_tracker_filename",
+            "schedule_async_save",
+            "cleanup_old_non_persistent_checkpoint(save_dir, leave_ckpt_num)",
+        ),
+    },
+    "Use the version that perdure is tested with (0.21.0)",
+)
+WRITER_INTERNALS = Internals(
+    "perdure's writer",
+    "Megatron-LM",
+    {
+        LOOP: ("pretrain(callbacks)", "save_checkpoint(on_saved)"),
+        CHECKPOINTING: STATE_SEAMS,
+        GLU: ("_interleave_sizes",),
+        ASYNC_SAVES: ("maybe_finalize_async_save(blocking)",),
+        f"{TRAINING}.state": ("TrainState",),
+    },
+    "It is tested with 0.21.0",
+)
+OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
+MORE_FULL_LOAD = {"override_ckpt_iteration": None, "moe_use_upcycling": False, "load_main_params_from_ckpt": False}
+"""Like `FULL_LOAD`, for options that only some versions have."""
+RECIPE = (
+    *("seed", "data_path", "train_data_path", "data_args_path", "split", "seq_length", "global_batch_size"),
+    *("optimizer", "lr", "min_lr", "lr_decay_style", "lr_warmup_iters", "lr_warmup_fraction", "weight_decay"),
+    *("adam_beta1", "adam_beta2", "clip_grad", "num_layers", "hidden_size", "hidden_dropout", "attention_dropout"),
+)
+"""The arguments that distinguish experiments. Others, such as log directories, may change with every job."""
+UNCOVERED_ARGUMENTS = ("pg_collection", "next_train_iterator", "run_train_loop_without_updates")
+"""The arguments of `pretrain()` for a loop with state or groups of its own, as in reinforcement learning."""
+
+
+def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: Any) -> StageCheckpoints:
+    """Return the checkpoints of a call of `pretrain()`.
+
+    config: see `Framework.config`.
+    container: Megatron-LM's own configuration, if this version has one.
+    given: the arguments of the call, by name.
+    callbacks: the script's `CallbackManager`, if this version has that class.
+    """
+
+    def find_objection() -> str:
+        if missing := WRITER_INTERNALS.missing():
+            return WRITER_INTERNALS.describe(missing[:1])
+        for name in UNCOVERED_ARGUMENTS:
+            if given.get(name):
+                return f"perdure's writer is not tested with pretrain({name}=...)"
+        for name in ("distillation", "offline_distillation"):
+            if getattr(container, name, None) is not None:
+                return f"perdure's writer is not tested with {name}"
+        callback = ""
+        if callbacks.has_callbacks("on_checkpoint_saved"):
+            callback = "on_checkpoint_saved"
+        new_option = unknown_option(lm_release(), container.checkpoint)
+        return objection_to_default(config, container.checkpoint, new_option=new_option, callback=callback)
+
+    choice = WriterChoice.DEFAULT
+    if is_evaluation(config):
+        choice = WriterChoice.OTHER
+    return StageCheckpoints(config.checkpoint, choice, find_objection)
+
+
+def saves_logits(config: Any, container: Any) -> bool:
+    """Whether Megatron-LM's saves write a teacher's logits, with a record of progress that it resumes from itself."""
+    teacher = getattr(getattr(container, "offline_distillation", None), "teacher_save", None)
+    return teacher is not None or getattr(config.train, "freeze_all_layers", False)
+
+
+class MegatronLM(Framework):
+    """One round of Megatron-LM. `callbacks` is the round's `CallbackManager`, if this version has that class."""
+
+    name = "Megatron-LM"
+    full_load = FULL_LOAD | MORE_FULL_LOAD
+
+    def __init__(self, round: Round, config: Any, callbacks: Any) -> None:
+        self.config = config
+        self._round = round
+        self._callbacks = callbacks
+        checkpoint = config.checkpoint
+        if is_url(checkpoint.save) and checkpoint.non_persistent_ckpt_type == "local":
+            warn_once(round, f"no local checkpoints are written, because --save {checkpoint.save} is no directory")
+            checkpoint.non_persistent_ckpt_type = None
+            checkpoint.non_persistent_save_interval = None
+
+    @property
+    def step(self) -> int:
+        return (global_variable("_GLOBAL_TRAIN_STATE") or self.config.train).iteration
+
+    @property
+    def evaluates(self) -> bool:
+        return bool(global_variable("_GLOBAL_TRAIN_STATE").do_valid)
+
+    def option(self, name: str, value: object = None) -> str:
+        flag = name.replace("_", "-")
+        if name in NEGATED and value is False:
+            return f"--no-{flag}"
+        if value is None:
+            return f"--{flag}"
+        return f"--{flag} {value}"
+
+    def origin(self, round: Round, *, stage: int, call: int) -> Origin:
+        checkpoint = self.config.checkpoint
+        train = self.config.train
+        options = first_load_options(checkpoint, stage, round.settings.rollback_id)
+        for name, full in MORE_FULL_LOAD.items():
+            if getattr(checkpoint, name, full) != full:
+                options[name] = getattr(checkpoint, name)
+        recipe = repr([getattr(checkpoint, name, None) for name in RECIPE])
+        return Origin(
+            options,
+            attempt=f"{round.attempt_id:x}/{call}",
+            recipe=hashlib.sha256(recipe.encode()).hexdigest()[:16],
+            last_step=train.train_iters,
+            element=current_element(),
+            split=current_split(self.config.model, train),
+        )
+
+    def checkpoints_at_urls(self, current: Origin) -> list[ResumeCandidate]:
+        """Megatron-LM resumes from a URL by itself, which is right only without options for the first load."""
+        save = self.config.checkpoint.save
+        if is_url(save) and current.options and self._round.index:
+            given = ", ".join(f"{name} = {value}" for name, value in current.options.items())
+            raise refuse_resume(f"a restart would apply {given} again: start a job with only --load {save}")
+        return []
+
+    def written_state(self, round: Round, origin: Origin, model: list[Any]) -> WrittenState:
+        common = from_rank_zero(partial(saved_configuration, round))
+        if not common:
+            raise refuse_resume(
+                f"perdure has saved step {self._chosen_step()} for Bridge: to continue with Megatron-LM, start a job "
+                f"with --load {self.config.checkpoint.save} and another --save"
+            )
+        common["checkpoint_version"] = origin.checkpoint_version
+        return WrittenState(round, model, common, import_module(f"{TRAINING}.state").TrainState().state_dict())
+
+    def _chosen_step(self) -> int:
+        assert self._round.resume is not None
+        return self._round.resume.step
+
+    def state(self, context: Any, origin: Origin, rank: int) -> MegatronLMState:
+        return MegatronLMState(context, self.config, origin, rank)
+
+    def start_workers(self) -> None:
+        saves: Any = import_module(ASYNC_SAVES)
+        checkpoint = self.config.checkpoint
+        if checkpoint.async_save and checkpoint.use_persistent_ckpt_worker and saves._async_calls_queue is None:
+            saves.init_persistent_async_worker(self._round.rank, "forkserver")
+
+    def notify_callbacks(self, context: Any, step: int) -> None:
+        context.durable_iteration = step
+        self._callbacks.trigger("on_checkpoint_saved")
+
+    def notify_loggers(self, round: Round, step: int) -> None:
+        checkpoint = self.config.checkpoint
+        if round.rank == 0 and self.config.logger.log_progress and checkpoint.async_save:
+            text = f"Saved async checkpoint\tIteration: {step}"
+            import_module(CHECKPOINTING).append_to_progress_log(checkpoint.save, text, barrier=False)
+
+    # ---- Megatron-LM's functions ----------------------------------------------------------------------------------
+
+    def connect(self, checkpoints: RoundCheckpoints, patches: Patches) -> None:
+        """Route Megatron-LM's functions to `checkpoints` until `patches` ends. Raises UnsupportedVersion."""
+        CHECKPOINT_INTERNALS.require()
+        loop = import_module(LOOP)
+        checkpointing = import_module(CHECKPOINTING)
+        checkpoint = self.config.checkpoint
+
+        def cleanup(original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, **kwargs: Any) -> None:
+            """Megatron-LM counts the checkpoints to keep before it writes another one."""
+            if not is_url(save_dir):
+                leave_ckpt_num += 1
+            checkpoints.saves.cleanup_old_non_persistent_checkpoint(original, save_dir, leave_ckpt_num, **kwargs)
+
+        def finalize(original: Callable[..., None], blocking: bool = False, *args: Any, **kwargs: Any) -> None:
+            original(blocking, *args, **kwargs)
+            if checkpoints.writer is not None:
+                checkpoints.writer.finalize(blocking=blocking)
+
+        patches.wrap(loop, "setup_model_and_optimizer", partial(self._set_up, checkpoints))
+        patches.wrap(loop, "load_checkpoint", partial(self._load, checkpoints))
+        patches.wrap(loop, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
+        patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
+        checkpoints.saves.connect(checkpointing, patches)
+        if checkpoint.non_persistent_ckpt_type == "local":
+            checkpoint.replication = False  # perdure replicates
+            checkpoint.replication_jump = None
+            patches.replace(import_module(LOCAL_MANAGERS), "LocalCheckpointManager", ignored)
+        if checkpoints.writer is not None:
+            self._callbacks.register("on_train_start", checkpoints.start_writer)
+            patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
+            checkpoints.writer.connect(loop, patches)
+
+    def _set_up(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        checkpoint = self.config.checkpoint
+        load = checkpoints.load
+        if checkpoints.writer is not None:
+            checkpoints.writer.after_initialization()
+        context: dict[str, Any] = argument(original, "checkpointing_context", args, kwargs)
+        context.pop(LOCAL_MANAGER, None)
+        context.update(load.begin())
+        if load.chosen is not None:
+            checkpoint.pretrained_checkpoint = None
+            checkpoint.load = load.source  # Megatron-LM loads only if this is set
+        try:
+            result = original(*args, **kwargs)
+        except SystemExit as error:  # Megatron-LM exits with code 0 on several errors in a checkpoint
+            if load.chosen is None or getattr(checkpoint, "ckpt_convert_format", None):
+                raise
+            raise CannotResume(f"Megatron-LM could not load step {load.chosen.step}; its output says why") from error
+        checkpoints.finish_load()
+        return result
+
+    def _load(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not checkpoints.load.is_pending:
+            return original(*args, **kwargs)
+        model = argument(original, "ddp_model", args, kwargs)
+        scheduler = argument(original, "opt_param_scheduler", args, kwargs)
+        return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
+
+    def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        checkpoint = self.config.checkpoint
+        saves = checkpoints.saves
+        writer = checkpoints.writer
+        is_persistent = not given.get("non_persistent_ckpt")
+        # Conversions, upcycling and a script's exports save elsewhere, or only a part of the state.
+        is_trainings = checkpoint.save == saves.root and given["optimizer"] is not None
+        is_trainings &= not any(given.get(name) for name in ("save", "ckpt_format", "release", "adapter_key_filter"))
+        if is_trainings and writer is not None and writer.is_active and given["iteration"] == self.step:
+            writer.save(is_persistent=is_persistent)
+            return
+        self.start_workers()
+        if not is_trainings:
+            tracking_workers(original, **given)
+        elif not is_persistent and checkpoint.non_persistent_ckpt_type == "local":
+            saves.save_locally(partial(original, **given), checkpoint, given["optimizer"])
+        else:
+            after_commit = given.pop("on_saved", None) or ignored
+            if is_persistent and (getattr(checkpoint, "most_recent_k", None) or 0) > 0:  # Megatron-LM ignores it
+                saves.keep_most_recent(checkpoint.save, checkpoint.most_recent_k)
+            saves.save_durably(
+                partial(original, **given),
+                checkpoint,
+                given["iteration"],
+                is_persistent=is_persistent,
+                is_trainings=True,
+                after_commit=after_commit,
+            )

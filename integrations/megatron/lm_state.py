@@ -1,0 +1,116 @@
+"""The parts of a checkpoint's state that are particular to Megatron-LM."""
+
+import inspect
+from collections.abc import Mapping
+from importlib import import_module
+from typing import Any, cast
+
+from ... import Round
+from ...checkpoint_io.api.checkpointer import read_resumed
+from ...checkpoint_io.format.extra_files import EXTRA_FILES, unpack_files
+from ...protocol.patching.patches import Patches, ignored
+from .checkpoint_directory import RUN_CONFIG
+from .checkpoint_origin import Origin
+from .checkpoint_ranks import first_of_any_rank
+from .checkpoint_state import GROUP, MegatronState
+from .checkpoint_versions import TrialSave
+from .lm_options import TRAINING
+
+CHECKPOINTING = f"{TRAINING}.checkpointing"
+GLU = f"{TRAINING}.ckpt.glu_checkpointing"
+STATE_SEAMS = (
+    "generate_state_dict(args, iteration, optim_sd_kwargs, model_sd_kwargs)",
+    "get_rng_state(ckpt_format, tp_group, pp_group, dp_cp_group, dp_group, key_prefix)",
+    "_build_sharded_state_dict_metadata(dp_cp_group)",
+    *("save_tokenizer_assets", "_default_config_from_args", "TokenizerConfig", "append_to_progress_log"),
+    *("get_args", "get_run_config", "get_tokenizer", "on_save_checkpoint_start", "on_save_checkpoint_success"),
+)
+ARGUMENTS = "args"
+"""The entry with the command-line arguments."""
+OPERATIONS = "num_floating_point_operations_so_far"
+STATE_ARGUMENTS = {ARGUMENTS, "ckpt_format", "save", "verify_integrity"}
+"""The parameters of Megatron-LM's `generate_state_dict` that Bridge's lacks."""
+
+
+def lm_release() -> str:
+    return f"Megatron-LM {import_module('megatron.core.package_info').__version__}"
+
+
+class MegatronLMState(MegatronState):
+    """The state of one round of Megatron-LM."""
+
+    def __init__(self, context: Any, config: Any, origin: Origin, rank: int) -> None:
+        self._megatron: Any = import_module(CHECKPOINTING)
+        self._has_rank_seeds = config.rng.data_parallel_random_init
+        super().__init__(context, config, context.train_state, origin, rank)
+
+    def _sharded(self, optimizer: object, scheduler: object, generators: object, counters: Any) -> dict[str, Any]:
+        megatron = self._megatron
+        metadata = megatron._build_sharded_state_dict_metadata(dp_cp_group=self._groups.dp_cp)
+        content = {name: value for name, value in metadata.items() if name != GROUP}
+        state = megatron.generate_state_dict(
+            *(megatron.get_args(), self._model, optimizer, scheduler, generators),
+            iteration=counters.iteration,
+            optim_sd_kwargs={"metadata": metadata},
+            model_sd_kwargs={"metadata": metadata},
+        )
+        if self._rank != 0:
+            del state[ARGUMENTS]
+        return state | {OPERATIONS: getattr(counters, OPERATIONS), "content_metadata": content}
+
+    def _generators(self) -> Any:
+        groups = self._groups
+        with Patches() as patches:
+            patches.replace(self._megatron.get_run_config().rng, "data_parallel_random_init", value=False)  # no gather
+            return self._megatron.get_rng_state(
+                "torch_dist",
+                groups.tp,
+                groups.pp,
+                dp_cp_group=groups.dp_cp,
+                dp_group=groups.dp,
+                key_prefix=getattr(self._model[0], "rng_state_key_prefix", ""),
+            )
+
+    def _indexes_generators(self) -> bool:
+        return self._has_rank_seeds
+
+    def _write_constant_files(self, directory: str) -> None:
+        megatron = self._megatron
+        megatron.get_run_config().to_yaml(f"{directory}/{RUN_CONFIG}")
+        if self._config.checkpoint.save_tokenizer_assets:
+            options = megatron._default_config_from_args(megatron.TokenizerConfig, megatron.get_args())
+            megatron.save_tokenizer_assets(megatron.get_tokenizer(), options, directory)
+
+    def _uncovered_features(self) -> Mapping[str, bool]:
+        interleaving = import_module(GLU)._interleave_sizes(self._megatron.get_args())
+        return {"interleaved GLU weights": any(interleaving.values())}
+
+    def _unknown_state(self) -> str:
+        """Every version gets the trial, because most users run a checkout whose version number says little."""
+        checkpoint = self._megatron.get_run_config().checkpoint
+        entries = {ARGUMENTS, OPERATIONS}
+        trial = TrialSave(lm_release(), self._megatron, checkpoint, arguments=STATE_ARGUMENTS, entries=entries)
+        return first_of_any_rank(trial.run(self._save_for_trial, self._counters.iteration, self._files))
+
+    def _save_for_trial(self, patches: Patches) -> None:
+        megatron = self._megatron
+        context = self._context
+        for name in ("on_checkpointing_start", "on_checkpointing_end"):
+            patches.replace(megatron.ft_integration, name, ignored)
+        for name in ("on_save_checkpoint_start", "on_save_checkpoint_success"):
+            patches.replace(megatron, name, ignored)
+        save = inspect.unwrap(megatron.save_checkpoint)
+        save(self._counters.iteration, context.model, context.optimizer, context.scheduler, 0, checkpointing_context={})
+
+
+def saved_configuration(round: Round) -> dict[str, Any]:
+    """On rank 0, return the arguments and the configuration of `round.resume`, as entries of a local checkpoint.
+
+    Megatron-LM compares them with its own before it loads anything.
+    """
+    entries: dict[str, Any] = {ARGUMENTS: None, EXTRA_FILES: None}
+    read_resumed(cast(Any, round.checkpointer), entries, partial=True)
+    if entries[ARGUMENTS] is None:
+        return {}
+    run_config = import_module("yaml").safe_load(unpack_files(entries[EXTRA_FILES])[RUN_CONFIG])
+    return {ARGUMENTS: entries[ARGUMENTS], "run_config": run_config}
