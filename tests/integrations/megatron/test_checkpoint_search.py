@@ -25,7 +25,7 @@ def search(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_search, "refuse_resume", CannotResume)
     round = SimpleNamespace(resume=None, settings=Settings(save=str(tmp_path)))
     config = SimpleNamespace(checkpoint=SimpleNamespace(load=str(tmp_path), save_interval=100))
-    return checkpoint_search.ResumeSearch(round, config, Origin())
+    return checkpoint_search.ResumeSearch(round, SimpleNamespace(config=config), Origin())
 
 
 def committed(root, step):

@@ -21,8 +21,10 @@ class CheckpointConfig:
 
 
 def test_a_new_option_counts_only_if_it_is_set():
-    assert not unknown_option(CheckpointConfig(save="run"))
-    assert unknown_option(CheckpointConfig(mirrors=["other"])).endswith("checkpoint.mirrors = ['other']")
+    assert not unknown_option("Bridge 0.9.0", CheckpointConfig(save="run"))
+    assert unknown_option("Bridge 0.9.0", CheckpointConfig(mirrors=["other"])).endswith(
+        "checkpoint.mirrors = ['other']"
+    )
 
 
 def test_a_new_method_of_the_manager_or_value_for_a_save_is_named(monkeypatch):

@@ -1,23 +1,22 @@
-"""Bridge may end its training at a step that perdure's writer has just saved as a precaution."""
+"""Megatron may end its training at a step that perdure's writer has just saved as a precaution."""
 
 from unittest.mock import MagicMock
 
 from perdure.integrations.megatron import checkpoint_writer
 
 
-def test_bridges_callbacks_follow_the_commit_of_that_precaution():
+def test_megatrons_callbacks_follow_the_commit_of_that_precaution():
     round = MagicMock()
     round.must_save.return_value = False
     round.checkpointer.save.return_value = None  # the step is stored already
-    state = MagicMock()
-    state.train_state.step = 8
-    state.cfg.checkpoint.save_interval = 100
-    writer = checkpoint_writer.PerdureWriter(round, state, MagicMock(), MagicMock(), is_default=True)
+    framework = MagicMock(step=8)
+    framework.config.checkpoint.save_interval = 100
+    writer = checkpoint_writer.PerdureWriter(round, framework, MagicMock(), MagicMock(), is_default=True)
     writer._source = MagicMock()
     writer._updates = MagicMock()
     writer._is_checked = True
 
-    writer.at_step_boundary()
-    writer.save(MagicMock(non_persistent_ckpt=False), None)
+    writer._at_step_boundary()
+    writer.save(is_persistent=True)
     (commit,) = writer._awaited
     assert commit.saving is writer._updates.save_precaution.return_value

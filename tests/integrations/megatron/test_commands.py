@@ -95,7 +95,7 @@ def test_a_kept_checkpoint_is_neither_deleted_nor_counted(tmp_path):
 
 def test_bridges_writer_spares_a_kept_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_saves, "distributed", MagicMock())
-    saves = checkpoint_saves.BridgeSaves(MagicMock(rank=0), MagicMock(), Origin())
+    saves = checkpoint_saves.MegatronSaves(MagicMock(rank=0), MagicMock(), Origin())
     for step in (8, 3):
         write(tmp_path, step, OWN, kept=True)
     save = checkpoint_saves._DurableSave(8, True, tmp_path, Origin(), 16, print)

@@ -92,21 +92,20 @@ def test_bridges_own_writer_saves_on_request(pretrain, undisturbed, tmp_path, ha
 
 @pytest.mark.release
 @pytest.mark.parametrize("arguments", ["", "--async-save --use-persistent-ckpt-worker"])
-def test_megatron_lm_saves_on_request(pretrain, plain, tmp_path, arguments):
+def test_megatron_lms_own_writer_saves_on_request(pretrain, plain, tmp_path, arguments):
     root, script = tmp_path / "home" / "checkpoints", "tiny_megatron_lm.py"
     given = {
-        "arguments": f"--save checkpoints --save-interval 4 {arguments}",
+        "arguments": f"--save checkpoints --save-interval 4 --no-ckpt-fully-parallel-save {arguments}",
         "faults": [*holds(3), *([] if arguments else ["kill:1:5"])],
     }
     job = pretrain(given, script=script)
     wait_before(job, 3)
     assert "--keep has no effect" in ask(job, "checkpoint", "--keep", code=1)
     assert "--ckpt-step" in ask(job, "rollback", 3, code=1)
-    assert "--save-retain-interval" in ask(job, "set", "most_recent_k=1", code=1)
-    ask(job, "set", "save_interval=7")
+    ask(job, "set", "save_interval=7", "most_recent_k=2")
     assert "the framework has saved step" in save(job, 3)
     assert job.wait_end(DEADLINE_S) == 0, job.output()
-    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 12], [3, 7, 12])
+    assert (saved(job, "checkpoint"), steps_in(root)) == ([3, 7, 12], [7, 12])
     assert resumed_from(job) == ([0] if arguments else [0, 3])
     assert weights(job) == weights(plain({"arguments": ""}, script=script))
 

@@ -1,12 +1,14 @@
 """Which checkpoint a round of Megatron-LM resumes from."""
 
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
-from perdure.integrations.megatron import lm_resume
-from perdure.integrations.megatron.checkpoint_origin import FULL_LOAD, ORIGIN_FILE, Origin
+from perdure.integrations.megatron import checkpoint_formats, checkpoint_loads, checkpoint_search
+from perdure.integrations.megatron.checkpoint_origin import FULL_LOAD, ORIGIN_FILE, Origin, omitted_state
 from perdure.integrations.megatron.checkpoint_ranks import CannotResume
+from perdure.integrations.megatron.lm_checkpoints import MegatronLM
 from perdure.protocol.settings import Settings
 
 
@@ -14,19 +16,26 @@ from perdure.protocol.settings import Settings
 def run(tmp_path, monkeypatch):
     """Return a function that starts a round, saves the step `until`, and returns the step that it has resumed from."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(lm_resume, "from_rank_zero", lambda function: function())
-    monkeypatch.setattr(lm_resume, "refuse_resume", CannotResume)
+    for module in (checkpoint_formats, checkpoint_loads, checkpoint_search):
+        monkeypatch.setattr(module, "from_rank_zero", lambda function: function())
+    monkeypatch.setattr(checkpoint_loads, "refuse_resume", CannotResume)
 
     def start(attempt, until, local_step=None, **given):
         options = dict.fromkeys(("load", "pretrained_checkpoint", "non_persistent_ckpt_type")) | FULL_LOAD
         options |= {"save": ".", "save_optim": True, "save_rng": True, "train_iters": 8} | given
-        local = local_step and SimpleNamespace(step=local_step, local=True, world_size=2)
+        local = local_step and SimpleNamespace(step=local_step, local=True, durable=False, world_size=2)
         settings = Settings(ckpt_step=options["ckpt_step"])
-        round = SimpleNamespace(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
-        resume = lm_resume.MegatronResume(round, SimpleNamespace(**options), SimpleNamespace(**options))
-        chosen = resume._choose()
+        round = MagicMock(attempt_id=attempt, rank=1, world_size=2, resume=local, settings=settings)
+        block = SimpleNamespace(**options)
+        megatron = MegatronLM(round, SimpleNamespace(checkpoint=block, train=block, model=block, peft=None), None)
+        origin = megatron.origin(round, stage=0, call=0)
+        load = checkpoint_loads.CheckpointLoad(round, megatron, origin, is_restart=False)
+        saved = origin.stamped(lacks=omitted_state(block))
+        load.begin()
+        chosen = load.chosen
         (checkpoint := tmp_path / f"iter_{until:07}").mkdir(exist_ok=True)
-        (checkpoint / ORIGIN_FILE).write_text(resume._origin.stamped())
+        (checkpoint / "mp_rank_00").mkdir(exist_ok=True)
+        (checkpoint / ORIGIN_FILE).write_text(saved)
         (tmp_path / "latest_checkpointed_iteration.txt").write_text(str(until))
         return chosen and chosen.step
 
@@ -40,7 +49,7 @@ def test_other_options_apply_to_a_new_job_but_not_to_a_hot_spare(run, attempt, r
 
 
 def test_a_rollback_resumes_from_a_step_that_only_the_local_tier_has(run, monkeypatch):
-    monkeypatch.setattr(lm_resume, "read_resumed_origin", lambda round: Origin(attempt="1"))
+    monkeypatch.setattr(checkpoint_search, "read_resumed_origin", lambda round: Origin(attempt="1"))
     run(1, 8, load=".")
     assert run(2, 8, local_step=6, load=".", ckpt_step=6) == 6
 

@@ -90,9 +90,9 @@ def test_a_damaged_checkpoint_falls_back(pretrain, plain, writer):
 
 
 @pytest.mark.parametrize("mode", [ASYNC, in_release("--ckpt-format torch")], ids=["async", "legacy"])
-def test_megatrons_own_writer_commits_before_its_callbacks(pretrain, mode):
+def test_megatrons_own_writer_commits_before_its_callbacks(pretrain, tmp_path, mode):
     given = {"arguments": f"--save checkpoints --save-interval 2 --train-iters 6 {mode}", "reports_saves": True}
-    job = run(pretrain, given, nproc=1, most_recent_k=2)
+    job = run(pretrain, given, nproc=1, save=tmp_path / "home" / "checkpoints", most_recent_k=2)
     assert len(lines(job, "Megatron-LM writes the checkpoints itself")) == 1
     assert [(each["step"], each["tracked"]) for each in reports(job, "saved")] == [(n, [n, n]) for n in (2, 4, 6)]
     assert saved(job, "checkpoint") == [2, 4, 6]

@@ -76,6 +76,7 @@ if __name__ == "__main__":
     options = json.loads(sys.argv[1])
     if options.get("enable", True):
         perdure.megatron.enable()
+    os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # tensor parallelism requires it
     os.chdir(options["home"])
     sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", tiny_bridge.corpus(), *options["arguments"].split()]
     faults, callbacks = tiny_bridge.Faults(options.get("faults", ())), CallbackManager()

@@ -1,4 +1,4 @@
-"""perdure's main job: an unedited Bridge script on GPUs under one `srun` line, with perdure installed from a wheel."""
+"""perdure's main job: an unedited Megatron script on GPUs under one `srun` line, with perdure from a wheel."""
 
 import json
 import os
@@ -13,6 +13,7 @@ import pytest
 
 from ...gpu.machines import PYTHON
 from ...slurm.harness import ROOT, SlurmJob, heal, kill_node, node_daemon, slurm, until
+from ...suites import in_release
 from .conftest import HERE
 from .jobs import reports, resumed_from, tracked_step, weights
 
@@ -24,7 +25,7 @@ LINE = """
     srun --nodes=3 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
     perdure run --framework megatron --nproc 1 --active-world-size 2 --run-dir run --network-interface lo train.py
 """
-EVENTS = ["raise:1:7", "hang:0:11", "sticky:1:14", "hold:0:17", "hold:1:19"]
+EVENTS = ["raise:1:4", "hang:0:8", "sticky:1:13", "hold:0:17", "hold:1:19"]
 ROOT_CAUSES = [
     (1, "exception", "RuntimeError: on purpose"),
     (0, "soft_hang", "no progress"),
@@ -32,6 +33,18 @@ ROOT_CAUSES = [
     (0, "node_lost", "is lost"),
 ]
 """The rank, the kind and a part of the description of each fault."""
+LINE_WITHOUT_SPARE = """
+    srun --nodes=2 --ntasks-per-node=1 --kill-on-bad-exit=0
+    perdure run --framework megatron --nproc 1 --run-dir run --network-interface lo train.py
+"""
+EVENTS_IN_EVALUATIONS = [
+    "raise:1:3",
+    *("hold:0:7", "kill:0:7"),
+    *("slow:0:8", "hold_in_evaluation:0:9", "raise_in_evaluation:0:9"),
+    "hold_in_evaluation:0:18",
+]
+BRIDGE = "train_on_slurm.py"
+MEGATRON_LM = "train_lm_on_slurm.py"
 WITHIN_S = 600
 
 
@@ -50,13 +63,27 @@ def install_wheel(directory):
     return venv / "bin"
 
 
-def job_in(folder):
+@pytest.fixture
+def env(gpus, temporary, tmp_path):
+    """Return the environment of a job, whose PATH begins with a virtual environment that has perdure's wheel."""
+    if node_daemon("n1") is None:
+        pytest.skip("the nodes of this cluster are not daemons on this machine")
+    programs = install_wheel(tmp_path)
+    gpus.network = True
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
+    env |= gpus.environment()
+    env |= {"PATH": f"{programs}:{env['PATH']}", "SLURM_JOB_NAME": os.path.basename(temporary)}
+    return env | {"TMPDIR": temporary, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+
+
+def job_in(folder, script):
     """Return a job whose working directory has the script."""
     job = SlurmJob(folder)
     job.home = folder
     folder.mkdir()
-    shutil.copy(HERE / "train_on_slurm.py", folder / "train.py")
-    shutil.copy(HERE / "bridge_imports.py", folder)
+    shutil.copy(HERE / script, folder / "train.py")
+    for name in ("bridge_imports.py", "script_events.py"):
+        shutil.copy(HERE / name, folder)
     assert not any("perdure" in each.read_text() for each in folder.iterdir())
     return job
 
@@ -77,9 +104,9 @@ def launched(job, line, events, env):
             srun.wait()
 
 
-def plain_weights(folder, env):
+def plain_weights(folder, script, env):
     """Return the final weights of the same script without perdure and without faults."""
-    job = job_in(folder)
+    job = job_in(folder, script)
     with socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can still listen on this port
         reserved.bind(("127.0.0.1", 0))
@@ -127,22 +154,13 @@ def check_processes(job):
         assert [pids.index(pid) for pid in pids] == expected, job.story()
 
 
-def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(gpus, temporary, tmp_path):
-    if node_daemon("n1") is None:
-        pytest.skip("the nodes of this cluster are not daemons on this machine")
-    programs = install_wheel(tmp_path)
-    gpus.network = True
-    env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM_JOB"))}
-    env |= gpus.environment()
-    env |= {"PATH": f"{programs}:{env['PATH']}", "SLURM_JOB_NAME": os.path.basename(temporary)}
-    env |= {"TMPDIR": temporary, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    job = job_in(tmp_path / "job")
-
+def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, tmp_path):
+    job = job_in(tmp_path / "job", BRIDGE)
     lost = []
     try:
         with launched(job, LINE, EVENTS, env) as srun:
             lost.append(node_of(job, srun, "hold:0:17"))
-            until(lambda: any(line["step"] == 16 for line in job.log("checkpoint")), job.story)
+            until(lambda: any(line["step"] == 15 for line in job.log("checkpoint")), job.story)
             kill_node(*lost)
             slurm("scontrol", "update", f"nodename={lost[0]}", "state=down", "reason=lost")
             assert node_of(job, srun, "hold:1:19") not in lost
@@ -154,7 +172,7 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(gpus,
     finally:
         heal(lost)
     check_root_causes_in_log(job)
-    check_root_causes_in_inspect(job, programs)
+    check_root_causes_in_inspect(job, tmp_path / "venv" / "bin")
     check_processes(job)
 
     with launched(job, LINE, EVENTS, env) as srun:
@@ -162,7 +180,40 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(gpus,
     assert errors_in_log(job) == []
 
     # The exception and the hang lose no finished step. The state of a broken GPU or a lost node cannot be saved.
-    assert resumed_from(job) == [0, 6, 10, 12, 16, 19], job.story()
+    assert resumed_from(job) == [0, 3, 7, 10, 15, 19], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
-    assert weights(job) == plain_weights(tmp_path / "plain", env)
+    assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
     assert "the launcher wins" not in job.output.read_text()
+
+
+@pytest.mark.parametrize("script", [MEGATRON_LM, in_release(BRIDGE)])
+def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_path, script):
+    job = job_in(tmp_path / "job", script)
+
+    def has_saved(step):
+        return any(line["step"] == step for line in job.log("checkpoint"))
+
+    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, env) as srun:
+        node_of(job, srun, "hold:0:7")
+        until(lambda: has_saved(5), job.story)
+        assert len({each["pid"] for each in reports(job, "begin")}) == 2
+        (job.folder / "continue:7").touch()
+
+        node_of(job, srun, "hold_in_evaluation:0:9")
+        until(lambda: has_saved(8), job.story)
+        (job.folder / "continue:9").touch()
+
+        node_of(job, srun, "hold_in_evaluation:0:18")
+        slurm("scancel", "--signal=TERM", f"{job.id}.0")
+        until(lambda: job.log("stop_step"), job.story)
+        (job.folder / "continue:18").touch()
+        srun.wait(WITHIN_S)
+        assert job.verdict()["code"] == 128 + signal.SIGTERM, job.story()
+    stopped_at = tracked_step(job)
+    assert stopped_at >= 18
+
+    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, env) as srun:
+        assert srun.wait(WITHIN_S) == 0, job.story()
+    assert resumed_from(job) == [0, 2, 5, 8, stopped_at], job.story()
+    assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
+    assert weights(job) == plain_weights(tmp_path / "plain", script, env)
