@@ -136,7 +136,7 @@ def test_integrations_use_only_the_public_api() -> None:
         for module in imports_of(path)
         if module.startswith("perdure.") and module not in public
         # These modules share a directory, its tracker files and its format with perdure's own commit.
-        if not path.match("megatron/checkpoint_*.py") and not path.match("megatron/lm_resume.py")
+        if not any(path.match(f"megatron/{name}.py") for name in ("checkpoint_*", "bridge_checkpoints", "lm_state"))
         if not path.match("pytorch/*.py")  # these implement a part of the public API
         if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts

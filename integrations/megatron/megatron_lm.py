@@ -137,7 +137,8 @@ class _Pretraining:
     def _size_settings(self, arguments: Any) -> dict[str, int]:
         if self._parsed is None:
             return allowed_sizes(arguments, arguments, arguments, arguments, arguments)
-        return dict.fromkeys(("world_size_multiple_of", "world_size_divisor_of"), self._parsed.world_size)
+        size: int = self._parsed.world_size
+        return {"world_size_multiple_of": size, "world_size_divisor_of": size}
 
     def run(self, round: Round) -> None:
         def set_global_variables(original: Callable[..., None], args: Any, *more: Any, **kwargs: Any) -> None:

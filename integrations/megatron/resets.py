@@ -11,7 +11,7 @@ from typing import Any
 
 from ...protocol.patching.patches import fields_of
 
-OPTIONAL_INTERNALS = ("_unset_checkpointing",)
+OPTIONAL_INTERNALS = ("_unset_checkpointing", "_GLOBAL_TENSORBOARD_WRITER")
 CORE = "megatron.core"
 RESETS = {
     "megatron.bridge.training.initialize": ("destroy_global_state",),

@@ -1,6 +1,7 @@
 """The parts of Bridge's checkpoints that need no Megatron."""
 
 import itertools
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -9,9 +10,9 @@ import torch
 from perdure.checkpoint_io.format.extra_files import EXTRA_FILES, pack_files, read_extra_files, write_extra_files
 from perdure.checkpoint_io.format.sidecar import BadFormat, digest_of
 from perdure.checkpoint_io.state.values import dump
-from perdure.integrations.megatron import checkpoint_option
+from perdure.integrations.megatron import bridge_checkpoints
 from perdure.integrations.megatron.checkpoint_origin import Origin, decode_origin
-from perdure.integrations.megatron.checkpoint_saves import BridgeSaves
+from perdure.integrations.megatron.checkpoint_saves import MegatronSaves
 from perdure.integrations.megatron.checkpoint_weights import blocks_of
 
 STORED_ORIGIN = (
@@ -50,16 +51,15 @@ def test_extra_files_are_only_files_inside_the_checkpoint(tmp_path, value):
 
 
 def test_an_optimizer_that_writes_its_own_file_gets_no_local_checkpoint():
-    def save_checkpoint(state, optimizer, non_persistent_ckpt):
+    def save_checkpoint():
         pytest.fail("its file would not belong to the checkpoint's step")
 
     logged = []
     checkpoint = SimpleNamespace(non_persistent_ckpt_type="local", save="run", async_save=False)
-    state = SimpleNamespace(cfg=SimpleNamespace(checkpoint=checkpoint))
-    saves = BridgeSaves(SimpleNamespace(rank=0, log=lambda text, level: logged.append(text)), state, Origin())
-    for step in (3, 6):
-        state.train_state = SimpleNamespace(step=step)
-        saves.save_checkpoint(save_checkpoint, state, SimpleNamespace(save_state_dict_to_file=print), True)
+    framework = SimpleNamespace(config=SimpleNamespace(checkpoint=checkpoint))
+    saves = MegatronSaves(SimpleNamespace(rank=0, log=lambda text, level: logged.append(text)), framework, Origin())
+    for _ in range(2):
+        saves.save_locally(save_checkpoint, checkpoint, SimpleNamespace(save_state_dict_to_file=print))
     assert [text.partition(",")[0] for text in logged] == ["no local checkpoints are saved"]
 
 
@@ -77,7 +77,8 @@ class CheckpointConfig(SimpleNamespace):
         ({}, None, ["on_checkpoint_save"], "without the script's on_checkpoint_save"),
     ],
 )
-def test_the_default_writer_overrides_nothing(fields, fp8, events, reason):
+def test_the_default_writer_overrides_nothing(monkeypatch, fields, fp8, events, reason):
+    monkeypatch.setitem(sys.modules, "megatron.bridge.package_info", SimpleNamespace(__version__="0.8.0"))
     config = SimpleNamespace(
         checkpoint=CheckpointConfig(**fields),
         model=SimpleNamespace(bf16=False),
@@ -85,5 +86,5 @@ def test_the_default_writer_overrides_nothing(fields, fp8, events, reason):
         optimizer=SimpleNamespace(use_distributed_optimizer=False),
         ddp=SimpleNamespace(use_distributed_optimizer=True),
     )
-    why = checkpoint_option.objection_to_default(config, SimpleNamespace(has_callbacks=events.__contains__))
+    why = bridge_checkpoints._objection_to_default(config, SimpleNamespace(has_callbacks=events.__contains__))
     assert reason in why if reason else not why

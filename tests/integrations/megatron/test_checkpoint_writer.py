@@ -122,7 +122,7 @@ def test_a_rollback_over_the_checkpoints_of_both_writers(pretrain, plain, undist
     "layout",
     [
         "ep",
-        in_release("pp"),  # test_on_slurm.py has rescues in this layout
+        in_release("pp"),  # test_framework_on_slurm.py has rescues in this layout
         in_release("tp"),  # test_bridge.py has rescues in this layout
         *(pytest.param(each, marks=[release, pytest.mark.gpus(4)]) for each in ("tp-dp", "pp-dp")),
     ],
