@@ -41,6 +41,8 @@ LAST_FILES = (RUN_CONFIG, ORIGIN_FILE)
 LOAD_FAILED = ".perdure-load-failed"
 """Marks a checkpoint whose contents are verified before it is loaded again."""
 SUPERSEDED = "superseded"
+RELEASE = "release"
+"""The name of a checkpoint that has only weights."""
 _COMMON_ENTRY = b"common_state/shard_"
 """The entry of `.metadata` that takes the place of the file `COMMON` in newer versions of Megatron."""
 
@@ -69,13 +71,19 @@ def steps_in(root: Path) -> list[int]:
 
 
 def tracked_step(root: Path) -> int:
-    """Return the step that Megatron would load, the highest step if the tracker files are damaged, or else -1."""
+    """Return the step that Megatron would load, the highest step if the tracker files are damaged, or else -1.
+
+    A `release` checkpoint has no step.
+    """
     try:
         content = (root / TRAIN_STATE_TRACKER).read_bytes()
     except FileNotFoundError:  # the deletion of the only checkpoint may remove it at any time
         return read_tracker(root) or -1
     with suppress(Exception):  # torch raises many kinds for a damaged file
-        return int(torch.load(io.BytesIO(content), weights_only=True)["step"])
+        counters = torch.load(io.BytesIO(content), weights_only=True)
+        if counters.get("release"):
+            return -1
+        return int(counters["step"])
     return read_tracker(root) or max(steps_in(root), default=-1)
 
 
@@ -88,6 +96,25 @@ def point_trackers(root: Path, step: int) -> None:
 
 def is_perdures(checkpoint: Path) -> bool:
     return (checkpoint / MANIFEST).exists()
+
+
+def has_trackers(root: Path) -> bool:
+    return (root / TRACKER).exists() or (root / TRAIN_STATE_TRACKER).exists()
+
+
+def initial_weights(root: Path) -> str:
+    """Return what `TRACKER` contains to name converted weights in `root`, or an empty string if there are none."""
+    if (root / RELEASE).is_dir():
+        return RELEASE
+    first = root / committed_name(0)
+    if first.is_dir() and not is_perdures(first):
+        return "0"
+    return ""
+
+
+def has_unlisted_files(checkpoint: Path) -> bool:
+    """Whether a checkpoint has one of Megatron-LM's older formats, `torch` or `zarr`, which have no `DCP_METADATA`."""
+    return any(checkpoint.glob("mp_rank_*")) or any(checkpoint.glob("*/.zarray"))
 
 
 def is_kept(checkpoint: Path) -> bool:

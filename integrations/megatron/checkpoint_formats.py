@@ -18,6 +18,7 @@ from ..common.files import is_url
 from .checkpoint_directory import (
     LOAD_FAILED,
     content_damage,
+    has_unlisted_files,
     is_perdures,
     point_trackers,
     read_origin,
@@ -33,8 +34,6 @@ from .checkpoint_rules import as_candidate, is_own
 
 UNCOMMITTED = ".uncommitted"
 """The suffix of the tracker files that Megatron writes, until the commit renames them."""
-LEGACY_SHARDS = "mp_rank_*"
-"""The directories in a checkpoint of Megatron-LM's format `torch`."""
 
 
 class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
@@ -89,7 +88,7 @@ class MegatronFormat(NativeCheckpointFormat[ResumeCandidate]):
     def _looks_intact(self, checkpoint: ResumeCandidate) -> bool:
         if checkpoint.path in self.damage:
             return False
-        may_have_own_format = has_foreign_manager(self._config) or any(checkpoint.path.glob(LEGACY_SHARDS))
+        may_have_own_format = has_foreign_manager(self._config) or has_unlisted_files(checkpoint.path)
         if may_have_own_format and not (checkpoint.path / DCP_METADATA).exists():
             return True  # nothing lists the files of such a checkpoint
         why = visible_damage(checkpoint.path)

@@ -49,6 +49,7 @@ class _DurableSave:
     root: None for a URL, where Megatron commits by itself.
     retain_interval: `save_retain_interval`, if it applies.
     fire: runs the user's callbacks.
+    reports: Megatron's reports to its loggers that wait for the commit.
     """
 
     step: int
@@ -58,6 +59,7 @@ class _DurableSave:
     retain_interval: int | None
     fire: Callable[[], None]
     began: float = field(default_factory=monotonic)
+    reports: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
 
 class MegatronSaves:
@@ -165,10 +167,13 @@ class MegatronSaves:
         distributed.barrier()
 
     def _schedule(self, original: Callable[..., Any], *args: Any) -> None:
-        """Replace `schedule_async_save`, whose last argument is the request."""
+        """Replace `schedule_async_save`, whose last argument is the request.
+
+        A teacher's logits are written by a second request, to which Megatron-LM moves the first one's functions.
+        """
         save = self._save
-        if save is not None:
-            request = args[-1]
+        request = args[-1]
+        if save is not None and request.finalize_fns:
             request.finalize_fns[:] = [partial(self._finalize, save, list(request.finalize_fns))]
         schedule_async_save(original, *args)
 
@@ -204,6 +209,16 @@ class MegatronSaves:
             return tracker
         return tracker + UNCOMMITTED
 
+    def report_after_commit(
+        self, original: Callable[..., None], checkpoint_path: str, tracker: str, *args: Any, **kwargs: Any
+    ) -> None:
+        """Replace a function that uploads the tracker file of a new checkpoint. Only the commit creates that file."""
+        report = partial(original, checkpoint_path, tracker.removesuffix(UNCOMMITTED), *args, **kwargs)
+        if self._save is None:
+            report()
+        else:
+            self._save.reports.append(report)
+
     def cleanup_old_non_persistent_checkpoint(
         self, original: Callable[..., None], save_dir: str, leave_ckpt_num: int = 1, *args: Any, **kwargs: Any
     ) -> None:
@@ -226,6 +241,8 @@ class MegatronSaves:
                 report_checkpoint(save.step, seconds=monotonic() - save.began, nbytes=nbytes)
         self.lines.release(save.step)
         distributed.barrier()
+        for report in save.reports:
+            report()
         save.fire()
 
     def _commit(self, save: _DurableSave, root: Path, *, in_background: bool) -> int:

@@ -16,7 +16,7 @@ from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ..common.checkpoint_choice import find_checkpoint
-from .checkpoint_directory import is_perdures, read_origin, steps_in, tracked_step
+from .checkpoint_directory import has_trackers, initial_weights, is_perdures, read_origin, steps_in, tracked_step
 from .checkpoint_formats import MegatronFormat
 from .checkpoint_origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
 from .checkpoint_ranks import from_rank_zero, refuse_resume
@@ -108,14 +108,28 @@ class ResumeSearch:
         """Whether the tracker files name a checkpoint of this job that the controller has ruled out.
 
         That happens if the only one is a rescue that turns out to be bad. Megatron's first load must not find it.
-        Raises CannotResume if they name a checkpoint that is gone.
+        Raises CannotResume if they name a checkpoint that is gone, or no longer name the training's initial weights.
         """
         tracked, step = from_rank_zero(self._examine_tracked)
         if tracked is _Tracked.GONE:
             load = self._config.checkpoint.load
             fix = f"restore it, or delete {TRAIN_STATE_TRACKER} and {TRACKER} there to start over"
             raise refuse_resume(f"the newest checkpoint in {load} is of step {step}, and is missing: {fix}")
-        return tracked is _Tracked.REJECTED
+        is_rejected = tracked is _Tracked.REJECTED
+        if name := from_rank_zero(partial(self._untracked_weights, is_rejected=is_rejected)):
+            load = self._config.checkpoint.load
+            fix = f"write {name} into {TRACKER} there and delete any {TRAIN_STATE_TRACKER}, or move those weights away"
+            raise refuse_resume(f"no tracker file in {load} names its initial weights, so none would be loaded: {fix}")
+        return is_rejected
+
+    def _untracked_weights(self, *, is_rejected: bool) -> str:
+        """On rank 0, return the `initial_weights` in `save` whose tracker files perdure has replaced or removed."""
+        load = self._config.checkpoint.load
+        if not is_same_directory(load, self._round.settings.save):
+            return ""
+        if has_trackers(Path(load)) and not is_rejected:
+            return ""
+        return initial_weights(Path(load))
 
     def _examine_tracked(self) -> tuple[_Tracked, int]:
         """On rank 0, return what has become of the checkpoint that the tracker files name, and its step."""

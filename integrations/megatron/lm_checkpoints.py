@@ -25,11 +25,13 @@ from .checkpoint_origin import (
     current_split,
     first_load_options,
     is_evaluation,
+    omitted_state,
 )
 from .checkpoint_ranks import CannotResume, from_rank_zero, refuse_resume
 from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
 from .checkpoint_state import WrittenState
 from .checkpoint_versions import unknown_option
+from .commands import SAVE_NOW
 from .framework import Framework
 from .lm_options import NEGATED, TRAINING, global_variable
 from .lm_state import CHECKPOINTING, GLU, STATE_SEAMS, MegatronLMState, lm_release, saved_configuration
@@ -100,6 +102,8 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
         for name in ("distillation", "offline_distillation"):
             if getattr(container, name, None) is not None:
                 return f"perdure's writer is not tested with {name}"
+        if name := _wrapped_save():
+            return f"perdure's writer would save without the script's own {name}"
         callback = ""
         if callbacks.has_callbacks("on_checkpoint_saved"):
             callback = "on_checkpoint_saved"
@@ -112,10 +116,19 @@ def stage_of(config: Any, container: Any, given: Mapping[str, Any], callbacks: A
     return StageCheckpoints(config.checkpoint, choice, find_objection)
 
 
-def saves_logits(config: Any, container: Any) -> bool:
-    """Whether Megatron-LM's saves write a teacher's logits, with a record of progress that it resumes from itself."""
-    teacher = getattr(getattr(container, "offline_distillation", None), "teacher_save", None)
-    return teacher is not None or getattr(config.train, "freeze_all_layers", False)
+def _wrapped_save() -> str:
+    """Name a function of the loop that the script has replaced, which is how many scripts save state of their own."""
+    for name in ("save_checkpoint", SAVE_NOW):
+        function = getattr(import_module(LOOP), name)
+        home: str = getattr(function, "__globals__", {}).get("__name__", "")
+        if not home.startswith("megatron."):
+            return name
+    return ""
+
+
+def is_frozen(config: Any) -> bool:
+    """Whether Megatron-LM saves no weights, but only a record of its progress, from which it resumes by itself."""
+    return getattr(config.train, "freeze_all_layers", False)
 
 
 class MegatronLM(Framework):
@@ -233,6 +246,10 @@ class MegatronLM(Framework):
         patches.wrap(loop, "save_checkpoint", partial(self._save, checkpoints), also_in=IMPORTERS)
         patches.wrap(checkpointing, "cleanup_old_non_persistent_checkpoint", cleanup)
         checkpoints.saves.connect(checkpointing, patches)
+        if hasattr(checkpointing, "wandb_utils"):  # up to version 0.20
+            patches.wrap(checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.report_after_commit)
+        if self._callbacks is not None:
+            self._callbacks.register("on_train_end", partial(self._repeat_last_save, checkpoints))
         if checkpoint.non_persistent_ckpt_type == "local":
             checkpoint.replication = False  # perdure replicates
             checkpoint.replication_jump = None
@@ -269,6 +286,27 @@ class MegatronLM(Framework):
         scheduler = argument(original, "opt_param_scheduler", args, kwargs)
         return checkpoints.load.run(partial(original, *args, **kwargs), model, scheduler)
 
+    def _repeat_last_save(self, checkpoints: RoundCheckpoints, context: Any) -> None:
+        """Save the last step if the round has resumed from a non-persistent checkpoint of it.
+
+        Megatron-LM omits its final save if it has trained no step.
+        """
+        chosen = checkpoints.load.chosen
+        checkpoint = self.config.checkpoint
+        if chosen is None or chosen.step < self.config.train.train_iters:
+            return
+        if not checkpoint.save or context.optimizer is None or chosen.step == checkpoints.saves.saved_step:
+            return
+        if chosen.origin is not None and set(chosen.origin.lacks) - set(omitted_state(checkpoint)):
+            return  # the checkpoint would claim a state that was not loaded
+        save = getattr(import_module(LOOP), SAVE_NOW)
+        save(
+            *(chosen.step, context.model, context.optimizer, context.scheduler),
+            context.train_state.num_floating_point_operations_so_far,
+            context.checkpointing_context,
+            callback_manager=self._callbacks,
+        )
+
     def _save(self, checkpoints: RoundCheckpoints, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
         checkpoint = self.config.checkpoint
@@ -283,15 +321,15 @@ class MegatronLM(Framework):
             return
         self.start_workers()
         if not is_trainings:
-            tracking_workers(original, **given)
+            tracking_workers(original, *args, **kwargs)
         elif not is_persistent and checkpoint.non_persistent_ckpt_type == "local":
-            saves.save_locally(partial(original, **given), checkpoint, given["optimizer"])
+            saves.save_locally(partial(original, *args, **kwargs), checkpoint, given["optimizer"])
         else:
-            after_commit = given.pop("on_saved", None) or ignored
+            after_commit = kwargs.pop("on_saved", None) or ignored
             if is_persistent and (getattr(checkpoint, "most_recent_k", None) or 0) > 0:  # Megatron-LM ignores it
                 saves.keep_most_recent(checkpoint.save, checkpoint.most_recent_k)
             saves.save_durably(
-                partial(original, **given),
+                partial(original, *args, **kwargs),
                 checkpoint,
                 given["iteration"],
                 is_persistent=is_persistent,

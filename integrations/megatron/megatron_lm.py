@@ -25,12 +25,12 @@ from .checkpoint_origin import BatchSplit, current_split, split_of
 from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
 from .commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
-from .lm_checkpoints import MegatronLM, saves_logits, stage_of
-from .lm_options import TRAINING, as_bridge_config, global_variable
+from .lm_checkpoints import MegatronLM, is_frozen, stage_of
+from .lm_options import TRAINING, as_bridge_config, global_variable, lasting_feature
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .settings import Blocks, adopt_job_settings, is_enabled, script_settings
+from .settings import Blocks, adopt_job_settings, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot, GlobalsSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -127,10 +127,11 @@ class _Pretraining:
         self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
         self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
         self._stage: StageCheckpoints | None = None
-        if not saves_logits(config, self._container):
+        if not is_frozen(config):
             self._stage = stage_of(config, self._container, given, self._callbacks)
             self.settings |= self._stage.settings()
-        if global_variable("_GLOBAL_TIMERS") is not None:
+        self._lasting_feature = lasting_feature(config)
+        if self._lasting_feature or global_variable("_GLOBAL_TIMERS") is not None:
             self.settings["restart_mode"] = "process"
         self._snapshots = GlobalsSnapshot(TRAINING), ConfigSnapshot(self._container)
 
@@ -147,6 +148,8 @@ class _Pretraining:
 
         self._restore()  # `resets.py` has cleared the arguments and the configuration
         self._fields.check(round)
+        if self._lasting_feature and round.settings.restart_mode == "process":
+            warn_once(round, f"restarts use new processes, because Megatron-LM cannot reset {self._lasting_feature}")
         given = dict(self._given)
         callbacks = None
         if self._callbacks is not None:
@@ -170,15 +173,19 @@ class _Pretraining:
             snapshot.restore()
         for name, value in self._context_fields.items():
             setattr(self._callbacks.callback_context, name, value)
+        _renew_queue()  # up to version 0.16, the snapshot has the queue that the first round has used
 
     def _adopt(self, args: Any, round: Round, progress: LoopProgress, patches: Patches, callbacks: Any) -> None:
         """Write the job's settings into Megatron's options, and patch what the features in use need."""
         config = as_bridge_config(args, self._container)
         blocks = _blocks(args, config)
         commands = LoopCommands(round, config.checkpoint)
+        was_async = config.checkpoint.async_save
         adopt_job_settings(blocks, round)
         _follow_loop(patches, progress, commands, config)
         _serve_features(patches, blocks)
+        if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
+            config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
         checkpoints = None
         if self._stage is None:
             _leave_saves_alone(patches, round, config)
@@ -266,13 +273,12 @@ def _serve_features(patches: Patches, blocks: Blocks) -> None:
         if is_enabled(blocks, "ft") and hasattr(fault_tolerance, name):
             patches.replace(fault_tolerance, name, ignored)
     if checkpoint.async_save:
-        checkpoint.use_persistent_ckpt_worker = True  # the launcher may have turned async_save on, which requires it
         patches.wrap(_module("async_utils"), "init_persistent_async_worker", tracking_workers, also_in=EVERYWHERE)
 
 
 def _leave_saves_alone(patches: Patches, round: Round, config: Any) -> None:
-    """Look after only the workers of a job whose saves write a teacher's logits."""
-    why = "Megatron-LM saves a teacher's logits, and perdure does not follow that: use `perdure stop`"
+    """Look after only the workers of a job whose saves write no weights."""
+    why = "Megatron-LM saves no weights with --freeze-all-layers: use `perdure stop`"
     declare_limits(round, config.checkpoint, dict.fromkeys(("checkpoint", *LIVE_SETTINGS), why), saves_itself=True)
     patches.wrap(_module("async_utils"), "schedule_async_save", schedule_async_save, also_in=EVERYWHERE)
 
@@ -306,7 +312,12 @@ def _finished_steps() -> int:
 
 
 def _forget_saves() -> None:
+    kill_workers(_module("async_utils")._async_calls_queue)
+    _renew_queue()
+
+
+def _renew_queue() -> None:
+    """A queue numbers its saves, and requires the same numbers on all ranks, including a replaced one."""
     saves = _module("async_utils")
-    queue = saves._async_calls_queue
-    kill_workers(queue)
-    saves._async_calls_queue = None if queue is None else type(queue)()
+    if saves._async_calls_queue is not None:
+        saves._async_calls_queue = type(saves._async_calls_queue)()

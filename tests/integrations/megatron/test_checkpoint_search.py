@@ -10,6 +10,7 @@ import torch
 from perdure.checkpoint_io.directory.commit import commit
 from perdure.checkpoint_io.directory.prune import prune
 from perdure.checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
+from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron import checkpoint_search
 from perdure.integrations.megatron.checkpoint_origin import Origin
 from perdure.integrations.megatron.checkpoint_ranks import CannotResume
@@ -48,6 +49,21 @@ def test_a_checkpoint_that_is_lost_otherwise_is_refused(search, tmp_path, step):
     shutil.rmtree(tmp_path / f"iter_{step:07d}")
     with pytest.raises(CannotResume, match=f"step {step}, and is missing: restore it, or delete"):
         search.tracks_rejected()
+
+
+@pytest.mark.parametrize(("directory", "name"), [("release", "release"), ("iter_0000000", "0")])
+def test_initial_weights_that_have_lost_their_tracker_files_are_not_ignored(search, tmp_path, directory, name):
+    (tmp_path / directory).mkdir()
+    with pytest.raises(CannotResume, match=f"write {name} into"):
+        search.tracks_rejected()
+    (tmp_path / TRACKER).write_text(name)
+    assert not search.tracks_rejected()
+
+
+def test_a_release_checkpoint_is_not_taken_for_a_missing_step(search, tmp_path):
+    (tmp_path / "release").mkdir()
+    torch.save({"step": torch.tensor(1), "release": torch.ones((), dtype=torch.bool)}, tmp_path / TRAIN_STATE_TRACKER)
+    assert not search.tracks_rejected()
 
 
 def test_an_order_to_delete_another_save_of_the_step_keeps_the_tracker_files(tmp_path):

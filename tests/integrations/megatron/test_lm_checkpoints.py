@@ -1,5 +1,6 @@
 """Which checkpoint a round of Megatron-LM resumes from."""
 
+import shutil
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -52,6 +53,14 @@ def test_a_rollback_resumes_from_a_step_that_only_the_local_tier_has(run, monkey
     monkeypatch.setattr(checkpoint_search, "read_resumed_origin", lambda round: Origin(attempt="1"))
     run(1, 8, load=".")
     assert run(2, 8, local_step=6, load=".", ckpt_step=6) == 6
+
+
+def test_a_checkpoint_in_the_format_zarr_is_not_taken_for_a_damaged_one(run, tmp_path):
+    run(1, 4, load=".")
+    shutil.rmtree(tmp_path / "iter_0000004" / "mp_rank_00")
+    (tmp_path / "iter_0000004" / "embedding.weight").mkdir()
+    (tmp_path / "iter_0000004" / "embedding.weight" / ".zarray").touch()
+    assert run(2, 8, load=".") == 4
 
 
 def test_another_experiment_does_not_resume_a_finished_one(run):

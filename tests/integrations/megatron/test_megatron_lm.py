@@ -109,6 +109,41 @@ def test_a_version_that_saves_more_keeps_its_own_writer(pretrain):
 
 
 @pytest.mark.release
+def test_a_script_that_wraps_the_save_keeps_megatrons_writer(pretrain):
+    job = run(pretrain, {"arguments": f"{SAVES} --train-iters 5", "wraps_save": True}, nproc=1)
+    [line] = lines(job, "Megatron-LM writes the checkpoints itself")
+    assert line.endswith("the script's own save_checkpoint")
+    assert sorted(path.name for path in job.home.glob("extra*")) == ["extra4", "extra5"]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("writer", ["", f"{OWN_WRITER} {ASYNC}"], ids=["writer", "own"])
+def test_the_last_step_is_saved_although_a_fault_precedes_the_final_save(pretrain, writer):
+    given = {"arguments": f"{SAVES} {LOCAL} {OVERLAPS} {writer} --train-iters 6", "dies_at_end": True}
+    job = run(pretrain, given, nproc=1)
+    assert (resumed_from(job), tracked_step(job)) == ([0, 6], 6)
+
+
+@pytest.mark.release
+def test_a_feature_that_cannot_be_reset_gets_new_processes_and_the_save_at_a_fault(pretrain):
+    given = {"arguments": f"{SAVES} --train-iters 4 --moe-routing-trace-path traces", "faults": ["raise:0:3"]}
+    job = run(pretrain, given, nproc=1)
+    assert (resumed_from(job), processes(job)) == ([0, 2], 2)
+    assert lines(job, "cannot reset moe_routing_trace_path")
+
+
+@pytest.mark.release
+def test_a_release_checkpoint_is_finetuned_in_its_own_directory(pretrain, plain, base, tmp_path):
+    checkpoints = tmp_path / "home" / "checkpoints"
+    shutil.copytree(base / "iter_0000002", checkpoints / "release")
+    (checkpoints / "latest_checkpointed_iteration.txt").write_text("release")
+    arguments = f"--load {checkpoints} --finetune --train-iters 4"
+    expected = weights(plain({"arguments": arguments}, nproc=1, script=SCRIPT))
+    job = run(pretrain, {"arguments": f"{arguments} {SAVES}", "faults": ["raise:0:1", "raise:0:3"]}, nproc=1)
+    assert (resumed_from(job), weights(job)) == ([0, 0, 2], expected)
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -4,10 +4,13 @@ The options are those of tiny_bridge.py, with more command-line `arguments` in p
 
 reports_saves: register a callback for saved checkpoints
 new_entry: pretend to be a version of Megatron-LM whose checkpoints have this further entry
+wraps_save: wrap `save_checkpoint`, and write a file of the script's own after it
+dies_at_end: once, die between the local checkpoint of the last step and the final save
 """
 
 import json
 import os
+import signal
 import sys
 from functools import partial, wraps
 from pathlib import Path
@@ -20,7 +23,15 @@ from perdure.tests.integrations.megatron import tiny_bridge
 import torch
 from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
 from megatron.core.enums import ModelType
-from megatron.training import argument_utils, arguments, checkpointing, global_vars, inprocess_restart, pretrain
+from megatron.training import (
+    argument_utils,
+    arguments,
+    checkpointing,
+    global_vars,
+    inprocess_restart,
+    pretrain,
+    training,
+)
 from megatron.training.callbacks import CallbackManager
 from megatron.training.losses import build_loss_func
 
@@ -72,6 +83,24 @@ def add_entry(name):
     checkpointing.generate_state_dict = generate_state_dict
 
 
+def wrap_save():
+    save = training.save_checkpoint
+
+    @wraps(save)
+    def save_checkpoint(*args, **kwargs):
+        save(*args, **kwargs)
+        Path(f"extra{args[0]}").touch()
+
+    training.save_checkpoint = save_checkpoint
+
+
+def die_once(context):
+    if not os.path.exists("died"):
+        tiny_bridge.wait_for_local_save(context.train_state.iteration)
+        Path("died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 if __name__ == "__main__":
     options = json.loads(sys.argv[1])
     if options.get("enable", True):
@@ -87,6 +116,10 @@ if __name__ == "__main__":
         callbacks.register("on_checkpoint_saved", report_save)
     if name := options.get("new_entry"):
         add_entry(name)
+    if options.get("wraps_save"):
+        wrap_save()
+    if options.get("dies_at_end"):
+        callbacks.register("on_train_end", die_once)
 
     datasets.is_distributed = True
     pretrain, store = inprocess_restart.maybe_wrap_for_inprocess_restart(pretrain)
