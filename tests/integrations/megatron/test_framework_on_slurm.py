@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -20,7 +21,10 @@ from .jobs import reports, resumed_from, tracked_step, weights
 # The cluster's nodes are on one machine, and only the stub gives each of them its own GPU 0.
 pytestmark = [pytest.mark.slurm, pytest.mark.timed, pytest.mark.stub]
 
-PLAIN_LINE = "srun --nodes=2 --ntasks-per-node=1 python train.py"
+PLAIN_LINE = """
+    srun --nodes=2 --ntasks-per-node=1 bash -c 'RANK=$SLURM_PROCID WORLD_SIZE=2 LOCAL_RANK=0 exec python train.py "$0"'
+"""
+"""Megatron-LM does not read its rank from Slurm's variables."""
 LINE = """
     srun --nodes=3 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
     perdure run --framework megatron --nproc 1 --active-world-size 2 --run-dir run --network-interface lo train.py
@@ -92,7 +96,7 @@ def job_in(folder, script):
 def launched(job, line, events, env):
     with open(job.output, "ab") as output:
         streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-        srun = subprocess.Popen([*line.split(), json.dumps(events)], cwd=job.folder, env=env, **streams)
+        srun = subprocess.Popen([*shlex.split(line), json.dumps(events)], cwd=job.folder, env=env, **streams)
     try:
         job.id = until(lambda: slurm("squeue", "-h", "-o", "%i", "-n", env["SLURM_JOB_NAME"]).strip(), "the job starts")
         yield srun
