@@ -25,8 +25,10 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
             return f"{_ranks(round.to_enter)} to enter the training function"
         case JobPhase.RUNNING if awaits_first_step:
             resume = round.resumes_from
-            work = f"restore step {resume.resume.step} ({resume.tier.value} tier)" if resume else "set up"
-            return f"the first step: the ranks {work}"
+            text = "the ranks to report their first step"  # they may have restored, and even have finished that step
+            if resume is None:
+                return text
+            return f"{text} after resuming from step {resume.resume.step} ({resume.tier.value} tier)"
         case JobPhase.COMPLETING if not round.is_unmodified_script:
             return f"{_ranks(round.to_return)} to return from the training function"
         case JobPhase.ABORTING:

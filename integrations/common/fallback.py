@@ -184,7 +184,6 @@ class NativeCheckpoints:
             self._check_loaded({step})
         else:
             self._check_loaded(set(self._of_all_ranks(step)))
-            self._round.resumed_after(step)
         if self._round.rank != 0:
             return
         record.initial = self._initial or record.initial

@@ -237,6 +237,7 @@ class FrameworkRound:
         self.step = finished_steps()
         self._stored_step = self.step
         self.native.begin_steps(self.step, is_restored=self.resumes)
+        self.round.resumed_after(self.step)
         if model is not None and self.step == 0:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)

@@ -158,6 +158,7 @@ def _overrule(round: Round, block: Any, name: str) -> bool:
     own = getattr(block, name)
     is_same = own == value or (isinstance(own, str) and os.path.abspath(own) == os.path.abspath(value))
     if own not in (None, -1) and not is_same:
-        warn_once(round, f"the script has {name} = {own}, and the launcher has {name} = {value}: the launcher wins")
+        theirs = f"{name} = {value} (from the launcher or `perdure set`)"  # a rank does not know which
+        warn_once(round, f"the script has {name} = {own}, and the job has {theirs}: the job's value wins")
     setattr(block, name, value)
     return True

@@ -233,9 +233,9 @@ class InventoryLateEvent(LogEvent, tag="stock_late", frozen=True):
 
 
 class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
-    """The job resumes from a lower step than the highest on disk, because a more recent job wrote the lower one.
+    """The job resumes from a lower step than the highest on disk, which an older job wrote or a rollback abandoned.
 
-    Action: Set `ckpt_step` to resume from the other checkpoint.
+    Action: After a warning, set `ckpt_step` to resume from the other checkpoint.
     """
 
 

@@ -160,7 +160,7 @@ class StoppingEvent(LogEvent, tag="stopping", frozen=True):
 
 
 class StopStepEvent(LogEvent, tag="stop_step", frozen=True, kw_only=True):
-    """The ranks have agreed on the step after which they stop."""
+    """The ranks have agreed on the step after which they stop, unless the training ends before it."""
 
     step: int
     """The step after which the ranks stop."""

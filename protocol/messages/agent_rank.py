@@ -81,7 +81,7 @@ class Returned(msgspec.Struct, frozen=True, tag="returned"):
 class Passed(msgspec.Struct, frozen=True, tag="passed"):
     """The last step that a rank has passed, in reply to HoldSteps when the job is stopping.
 
-    step: The last step for which `should_stop` returned False in `round`, or -1.
+    step: The last step for which `should_stop` returned False in `round`, or else that of `resumed_after`, or -1.
     repeats: How many more times `should_stop` was called with that step.
     own_handler: The trainer has installed its own handler for the stop signal.
     called_off: The number of `TrainOn` messages that the rank has received in `round`.

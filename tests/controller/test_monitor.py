@@ -30,6 +30,8 @@ from perdure.protocol.reports.step_times import StepTimes
 
 from .synthetic_history import START, Past, running
 
+FIRST_STEP = "waiting for the ranks to report their first step"
+
 
 class Watched(Past):
     """A job whose records go through a real monitor and its thread."""
@@ -123,14 +125,14 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health() == ("recovering", "waiting for ranks 0, 2 to leave the training function (0.0 s so far)")
     job.gathered(0, 0, 2)
     job.entered(1, 0, 1, 2)
-    assert job.health()[1].startswith("waiting for the first step: the ranks restore step 21 (durable tier)")
+    assert job.health()[1].startswith(f"{FIRST_STEP} after resuming from step 21 (durable tier)")
     job.wait(1000.0)
     assert job.health()[0] == "stalled"
     job.logbook.close(20)
     waits = [line.partition("STILL_WAITING ")[2] for line in job.log.getvalue().splitlines()]
     assert [each[:35] for each in waits] == [
         "waiting for the checkpoint inventor",
-        "waiting for the first step: the ran",
+        FIRST_STEP[:35],
     ]
 
 
@@ -165,7 +167,7 @@ def test_a_trainer_that_restores_and_never_pings_is_not_stalled(watch):
     job.entered(0, 0, 1, 2)
     job.saved(10, 0)
     job.recover(step=-1)
-    assert job.health()[1].startswith("waiting for the first step: the ranks restore step 10")
+    assert job.health()[1].startswith(f"{FIRST_STEP} after resuming from step 10")
     job.wait(1000.0)
     assert job.health() == ("running", "the ranks have reported no step, so their progress is unknown")
 

@@ -79,3 +79,38 @@ def test_a_job_whose_checkpoints_are_off_saves_no_precaution(launch, tmp_path):
     job = launch(source, nproc=2, save=tmp_path / "saves", save_interval="off")
     assert job.wait_end() == 0, job.output()
     assert [line["step"] for line in job.log("checkpoint")] == [8]
+
+
+EVALUATES_AFTER_THE_FIRST_STEP = """
+import torch
+
+@perdure.resilient
+def train(round):
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step, _ in round.steps(9, model=model, optimizer=optimizer):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if round.index == 0:
+            raise OSError("injected")
+        emit("evaluates", round)
+        wait_flag("evaluated")
+
+train()
+"""
+
+
+def test_a_fault_and_a_stop_in_the_evaluation_after_the_first_step(launch, tmp_path):
+    job = launch(EVALUATES_AFTER_THE_FIRST_STEP, nproc=1, save=tmp_path / "saves", preempt_time=200)
+    job.wait_round(1, "evaluates")
+    job.wait_log("recovered")
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_log("stop_step")["text"] == "all ranks stop after step 1"
+    job.set_flag("evaluated")
+    assert job.wait_end() == 128 + signal.SIGTERM
+    assert [line["step"] for line in job.log("checkpoint")] == [1]
+    (line,) = job.log("no_rescue")
+    assert (
+        line["reason"] == "rank 0 was between the start of the update and the boundary of step 1, as in an evaluation"
+    )

@@ -31,6 +31,9 @@ If (2) reads TRAINING, it ran before (3). So (1) ran before (4), and the report 
 not passed and the agreement decides, whether or not (4) included it. All four are single attribute loads and stores,
 which the GIL puts in a total order. Without the GIL, a fence would be needed between (1) and (2).
 
+The step of `Round.resumed_after` is reported as passed too. So a stop waits for the first step of a round, and for its
+evaluation, as for any other. If no rank has reported that step yet, the stop is a stop during the setup.
+
 Parking
 -------
 A trainer may call `should_stop` again with a step that it has passed, for example in each batch of an evaluation. The
@@ -159,6 +162,7 @@ class AgreedStop:
         "signalled",
         "limit",
         "passed",
+        "began_after",
         "left",
         "late_step",
         "_further_step",
@@ -180,6 +184,8 @@ class AgreedStop:
         # Written by the trainer's thread, and by `call_off` while that thread waits.
         self.limit = limit
         self.passed = -1
+        self.began_after = -1
+        """The step after which the trainer has said that it begins, or -1. It counts as passed."""
         self.left = False
         """Whether the trainer has reached the stop step."""
         self.late_step: int | None = None
@@ -308,7 +314,7 @@ class AgreedStop:
         if self.phase is StopPhase.TRAINING:
             self._agreement = self._agreement._replace(phase=StopPhase.HELD)
         if self._reported_step is None:
-            self._reported_step = max(-1, min(self.passed, STEP_MAX - 1))
+            self._reported_step = max(-1, min(max(self.passed, self.began_after), STEP_MAX - 1))
         return self._reported_step
 
     @property

@@ -8,7 +8,7 @@ effect, and makes the other methods raise an error.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from operator import index
 from pkgutil import resolve_name
 from threading import get_ident, main_thread
@@ -709,11 +709,15 @@ class Round:
     def resumed_after(self, step: int) -> None:
         """Report that the trainer has loaded its own checkpoint of `step`. `exit_interval` counts from there.
 
+        Call this only in a loop that calls `should_stop`, because a stop then waits for that call in the next step.
+
         Example:
             ```python
             round.resumed_after(trainer.load_latest_checkpoint())
             ```
         """
+        with suppress(TypeError):  # a trainer without a checkpoint may pass None
+            self._stop.began_after = _number(step, "resumed_after(step)")
         interval = self.settings.exit_interval
         if interval:
             self._stop.limit = (step // interval + 1) * interval

@@ -25,7 +25,7 @@ from ...protocol.reports.rescue import RescueOffer
 from ..collectives.devices import await_queued_work
 from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
-from .assembled import AssembledStates, assembled
+from .assembled import AssembledStates, assembled, is_assembled
 from .backup_links import StateBackup
 from .snapshot import Snapshot, Snapshots, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
@@ -196,7 +196,7 @@ class Updates:
             self._unshield()
             self.hooks.readiness.await_interrupt()
             self._shield()
-        self.step = Step(step, state, monotonic(), f"did not finish the update of step {step}")
+        self.step = Step(step, state, monotonic(), _unfinished(step, state))
         self.count += 1
         self._modes.note_update(self.surveyed)
         if gate is None:
@@ -467,6 +467,13 @@ class Updates:
         nodes = {replica.rank: replica.node for replica in self._exchange.replicas}
         own_node = nodes[self.hooks.rank]
         return {rank: node for rank, node in nodes.items() if node == own_node or not on_this_node}
+
+
+def _unfinished(step: int, state: State) -> str:
+    """Return the obstacle of a step whose block is open. An integration's block extends to the step boundary."""
+    if is_assembled(state):
+        return f"was between the start of the update and the boundary of step {step}, as in an evaluation"
+    return f"did not finish the update of step {step}"
 
 
 def _changed_tensor(step: Step) -> str:

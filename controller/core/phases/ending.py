@@ -78,8 +78,26 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     if job.settings.save is None and local is not None and local.local.sound and local.step > safe_step:
         kept = local.step
         text = f"step {kept} is on the local tier: a later attempt resumes from it if it runs on the same nodes"
-    if 0 < step != kept:
+    is_all_kept = step == kept
+    if 0 < step != kept and _have_returned_by_themselves(job):
+        reached = max(record.state.step for record in job.round.assignments.values())
+        is_all_kept = kept >= max(step - 1, reached)
+        why = "the ranks returned before the stop took effect, so the training may be complete"
+        text = f"{why}; the exit code is that of the stop in any case; {text}"
+    elif 0 < step != kept:
         text = f"the ranks had agreed to stop after step {step}; {text}"
     elif step <= 0 and job.budget.reached > kept:
         text = f"{text}; ranks had reached step {job.budget.reached}"
-    job.log(StoppedEvent(text, level="info" if step == kept else "warning", step=safe_step))
+    job.log(StoppedEvent(text, level="info" if is_all_kept else "warning", step=safe_step))
+
+
+def _have_returned_by_themselves(job: JobState) -> bool:
+    """Whether all ranks have returned without reaching the stop step, as from a final evaluation.
+
+    That does not prove that the training is complete, so it must not decide the exit code: the script may have noticed
+    the scheduler's signal or the time by itself.
+    """
+    round = job.round
+    if not round.assignments or round.to_return or round.exited or job.stop.own_handlers:
+        return False
+    return not any(record.state.left for record in round.assignments.values())

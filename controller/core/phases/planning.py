@@ -166,16 +166,20 @@ def _reuse_excluded(job: JobState, missing: int) -> bool:
 
 
 def _warn_of_higher_step(job: JobState, plan: ResumePlan) -> None:
-    """Warn if a higher step exists than the one resumed from, because an earlier job rolled back or started over."""
+    """Log a higher step than the one resumed from. Warn unless a rollback has abandoned it on purpose."""
     if job.settings.ckpt_step is not None:
         return
     good = [record for record in job.saves.records.values() if record.durable_is_good and record.function == 0]
-    last = max((record.step for record in good), default=-1)
+    last = max((record.step for record in good if not job.training.abandons(record)), default=-1)
+    highest = max((record.step for record in good), default=-1)
     if last > plan.resume.step:
         text = f"resuming from step {plan.resume.step}, not step {last}, because a more recent job wrote it"
         prune = job.recommended(f"checkpoints prune --step {last} --yes")
         fix = f"ckpt_step={last} resumes from the older job's checkpoint; after this job, {prune} deletes it"
         job.log(OlderBranchEvent(f"{text}; {fix}", level="warning"))
+    elif highest > plan.resume.step:
+        text = f"resuming from step {plan.resume.step}, not step {highest}, which a rollback has abandoned"
+        job.log(OlderBranchEvent(text, level="info"))
 
 
 def _refusal(job: JobState, index: int) -> str:

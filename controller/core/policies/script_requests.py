@@ -29,6 +29,7 @@ from ..state.events import DirectoriesUnwritable, RestartRestricted, ScriptConfi
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from . import chaos, optional_save
+from .operator_settings import OPERATOR
 
 SCRIPT = "script"
 """The source of a setting that the script has set."""
@@ -180,9 +181,12 @@ def _yield_to_launcher(
         taken = {name: value for name, value in taken.items() if name not in lost}
     for name, winner in overruled.items():
         theirs = f"{winner} = {show(getattr(launchers, winner))} ({sources[winner]})"
+        owner = "the launcher"
+        if sources[winner] == OPERATOR:
+            owner = "the operator"
         is_kept = name.startswith("world_size_") and asked.get("world_size_divisor_of")  # see `size_rules`
-        outcome = "both apply" if is_kept else "the launcher wins"
-        text = f"the script has {name} = {show(asked[name])}, and the launcher has {theirs}: {outcome}"
+        outcome = "both apply" if is_kept else f"{owner} wins"
+        text = f"the script has {name} = {show(asked[name])}, and {owner} has {theirs}: {outcome}"
         job.log(SettingsEvent(text, level="warning"))
     return taken
 

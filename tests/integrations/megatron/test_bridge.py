@@ -195,7 +195,7 @@ def test_the_launcher_wins_and_its_values_reach_bridge_through_the_module(pretra
         assert job.wait_end(DEADLINE_S) == 0
         assert (tmp_path / "other" / "latest_checkpointed_iteration.txt").read_text() == str(last)
     assert resumed_from(job) == [0, 4, 4]
-    lines = [line["text"] for line in job.log() if "the launcher wins" in line["text"]]
+    lines = [line["text"] for line in job.log() if "the script has" in line["text"] and " wins" in line["text"]]
     assert sorted(text.split()[3] for text in lines) == ["rerun_mode", "save", "save_interval", "soft_timeout"]
     assert not (job.home / "checkpoints").exists()
 

@@ -188,6 +188,7 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
     assert "the launcher wins" not in job.output.read_text()
+    assert "the job's value wins" not in job.output.read_text()
 
 
 @pytest.mark.parametrize("script", [MEGATRON_LM, in_release(BRIDGE)])

@@ -55,3 +55,11 @@ def test_a_bucket_is_refused_before_it_reaches_megatron():
     with pytest.raises(ValueError, match="need a directory"):
         _adopt_launchers_settings({"checkpoint": checkpoint}, SimpleNamespace(settings=Settings(save="s3://b/run")))
     assert (checkpoint.save, checkpoint.load) == ("/own", None)
+
+
+def test_an_overruled_field_is_not_attributed_to_the_launcher_alone():
+    lines = []
+    round = SimpleNamespace(settings=Settings(save_interval=6), rank=0, log=lambda text, level: lines.append(text))
+    _adopt_launchers_settings({"checkpoint": SimpleNamespace(save_interval=5), "train": None}, round)
+    (line,) = lines
+    assert "the job has save_interval = 6 (from the launcher or `perdure set`)" in line

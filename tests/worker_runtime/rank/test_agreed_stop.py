@@ -97,6 +97,27 @@ def test_a_rank_that_never_asked_has_passed_no_step() -> None:
         assert rank.finish()[:2] == (0, "True\n")
 
 
+def test_a_rank_in_its_first_step_has_passed_the_step_that_it_resumed_after() -> None:
+    with trainer("""
+        import signal
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+        @perdure.resilient
+        def train(round):
+            round.resumed_after(7)
+            round.ping(8)
+            signal.sigwait({signal.SIGUSR2})
+            return round.should_stop(8)
+        print(train())
+        """) as rank:
+        rank.start()
+        rank.wait_page(8)
+        assert hold(rank) == 7
+        rank.send(StopAt(0, 8))
+        rank.process.send_signal(signal.SIGUSR2)
+        rank.expect(Returned)
+        assert rank.finish()[:2] == (0, "True\n")
+
+
 def test_an_interrupt_while_held_ends_the_round() -> None:
     with trainer(ASKS) as rank:
         rank.start()

@@ -271,3 +271,11 @@ def test_an_abandoned_checkpoint_is_not_missing_in_the_summary():
     core.published(15)
     tally = core.state.saves.tallies[Tier.DURABLE]
     assert (tally.missing_last_step, tally.saved_count, tally.tried_count) == (None, 4, 4)
+
+
+def test_a_later_attempt_does_not_recommend_the_abandoned_step():
+    core = trained()
+    roll_back(core, 10)
+    core.published(15)
+    lines = next_attempt(core).logged("older_branch")
+    assert lines == ["resuming from step 15, not step 30, which a rollback has abandoned"]

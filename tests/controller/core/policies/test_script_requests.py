@@ -130,3 +130,12 @@ def test_a_forbidden_restart_ends_the_job_at_the_next_fault():
     core.fault("n0/0")
     core.settle()
     assert core.ending == (ExitCode.FAILED, "not restarting, as requested by a rank on host1: the data is gone")
+
+
+def test_a_value_of_perdure_set_is_not_attributed_to_the_launcher():
+    core = forming(soft_timeout=60.0)
+    core.state.sources = {"soft_timeout": "perdure set"}
+    core.do(ScriptConfigured({"soft_timeout": 5.0}))
+    assert core.logged("settings") == [
+        "the script has soft_timeout = 5 s, and the operator has soft_timeout = 60 s (perdure set): the operator wins"
+    ]

@@ -365,3 +365,19 @@ def test_a_stop_before_the_inventory_does_not_claim_that_no_checkpoint_exists() 
     while core.finished is None:
         core.wait()
     assert core.logged("stopped") == ["stopped before any rank had run: the checkpoints are unchanged"]
+
+
+@pytest.mark.parametrize(("saved", "level"), [(12, "info"), (10, "warning")])
+def test_ranks_that_return_before_the_stop_step_are_not_said_to_have_missed_it(saved, level):
+    core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save")).open()
+    core.published(saved)
+    core.stop(75, "SIGUSR1")
+    for slot in core.seats:
+        core.passed(slot, 12)
+    leave(core)
+    for slot in core.states:
+        core.gone(slot, 0)
+    assert core.finished.code == 75
+    (line,) = (command for command in core.commands if isinstance(command, Log) and command.event == "stopped")
+    assert line.text.startswith("the ranks returned before the stop took effect, so the training may be complete")
+    assert line.level == level
