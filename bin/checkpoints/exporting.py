@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from ...checkpoint_io.format.names import MANIFEST
+from ...checkpoint_io.format.overwritten import has_own_manifest
 from ...checkpoint_io.format.shards import read_manifest
 from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location
@@ -71,7 +71,7 @@ def newest_row(rows: Sequence[Row]) -> Row | None:
 
 def committed(directory: Location) -> tuple[Location, Resume | None]:
     """Return a checkpoint's directory and identity, which is None if torch wrote it. Raises OSError, BadFormat."""
-    if not (directory / MANIFEST).exists():
+    if not has_own_manifest(directory):
         return directory, None
     manifest = read_manifest(directory)
     return directory, Resume(manifest.save, manifest.world_size, bytes.fromhex(manifest.digest), durable=True)

@@ -11,7 +11,7 @@ from torch.distributed.checkpoint import metadata, planner, planner_helpers
 
 from ...protocol.checkpoints import SaveId
 from ..format.names import named
-from ..format.pieces import COMMON, parse_piece
+from ..format.pieces import COMMON, COMMON_ENTRY, parse_piece
 from ..restore.plan import MismatchReasons, RequiredTensor, convert_into, loses, needs_of
 from ..restore.saved_state import SavedState, prefixes
 from ..restore.target import Target
@@ -94,7 +94,10 @@ def load_sharded(directory: Location, state: ShardedState, *, partial: bool) -> 
         )
     if problems := [*filter(None, problems), *(f"{name!r} is in the state, and was not saved" for name in unsaved)]:
         raise MismatchReasons(problems)
-    _load_common(directory / COMMON, state.rest, partial=partial)
+    common_file: Location | None = directory / COMMON
+    if any(name.startswith(COMMON_ENTRY) for name in saved):  # such a file is left from an overwritten checkpoint
+        common_file = None
+    _load_common(common_file, state.rest, partial=partial)
     for name in padded.intersection(needs):
         if keys[name] in saved:
             targets[name].zero_()
@@ -103,9 +106,9 @@ def load_sharded(directory: Location, state: ShardedState, *, partial: bool) -> 
     state.deliver(reads.values)
 
 
-def _load_common(file: Location, rest: dict[str, Any], *, partial: bool) -> None:
+def _load_common(file: Location | None, rest: dict[str, Any], *, partial: bool) -> None:
     """Fill the entries that are not sharded."""
-    data = io.BytesIO(file.read_bytes()) if rest and file.exists() else None
+    data = io.BytesIO(file.read_bytes()) if rest and file is not None and file.exists() else None
     common = flatten({} if data is None else torch.load(data, map_location="cpu", weights_only=False))
     is_saved = {prefix for name in common.paths for prefix in prefixes(name)}.__contains__
     saved = SavedState(describe(common), same_world=True, saved_by_any=is_saved, saved_by_all=is_saved)

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from ...protocol.checkpoints import Resume, SaveId
 from ..directory.catalog import files_of, newest_usable
 from ..format.names import MANIFEST, committed_name, committed_step, named
+from ..format.overwritten import has_own_manifest
 from ..format.pieces import COMMON, as_chunk
 from ..format.shards import read_manifest
 from ..format.sidecar import BadFormat, Item, Sidecar
@@ -58,7 +59,7 @@ def load_from(
 ) -> int | None:
     """Fill `state` from the checkpoint called `directory`, as `rank` of `world_size`. For `partial`, see `restore`."""
     directory = files_of(directory)
-    if not (directory / MANIFEST).exists() and is_foreign(directory):
+    if not has_own_manifest(directory) and is_foreign(directory):
         step = committed_step(directory.name)
         try:
             left_out = load_foreign(directory, state, trust=trust, partial=partial)
@@ -104,7 +105,7 @@ def read_back(
     where = ShardLocations(named=directory)
     if rank is not None:
         where = ShardLocations(rank=rank, world_size=_saving_world(directory, rank), named=directory)
-    elif not (directory / MANIFEST).exists() and is_foreign(directory):
+    elif not has_own_manifest(directory) and is_foreign(directory):
         return read_foreign(directory, trust=trust)
     resume = _resume_from(directory)
     items = _items(resume, where)
@@ -146,7 +147,7 @@ def _items(resume: Resume, where: ShardLocations) -> dict[str, Item]:
 
 
 def _saving_world(directory: Location, rank: int) -> int:
-    if not (directory / MANIFEST).exists():
+    if not has_own_manifest(directory):
         raise ValueError(f"rank={rank}: {directory} was written by torch, which keeps no data per rank; leave rank out")
     world_size = _resume_from(directory).world_size
     if not 0 <= rank < world_size:
@@ -180,7 +181,7 @@ def _tracked_foreign_step(directory: Location) -> int | None:
     if step is None:
         return None
     checkpoint = directory / committed_name(step)
-    if is_foreign(checkpoint) and not (checkpoint / MANIFEST).exists():
+    if is_foreign(checkpoint) and not has_own_manifest(checkpoint):
         return step
     return None
 

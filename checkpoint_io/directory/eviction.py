@@ -16,6 +16,7 @@ from ...protocol.host.files import delete_tree, remove_file
 from ...protocol.training import TrainingRecord, may_evict
 from ..format.marks import bad_mark
 from ..format.names import MANIFEST, TRACKER, committed_name, data_name, local_name, local_save, sidecar_name
+from ..format.overwritten import has_own_manifest
 from ..format.shards import read_manifest
 from ..storage.commits.found import FoundSave
 from ..storage.commits.tracker import read_tracker
@@ -60,7 +61,7 @@ def _evictable(home: Location, shards: list[FoundSave]) -> set[SaveId]:
     step = read_tracker(home)
     if file is None or step is None or not _is_usable(directory := home / committed_name(step)) or live_owner(home):
         return set()
-    manifest = read_manifest(directory) if (directory / MANIFEST).exists() else None
+    manifest = read_manifest(directory) if has_own_manifest(directory) else None
     epoch, function = (manifest.epoch, manifest.function or 0) if manifest else (None, 0)
     idle_s = time.time() - storage(home).changed_at(witness=TRACKER)
     saves = {each.save for each in shards if each.save is not None}

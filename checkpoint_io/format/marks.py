@@ -4,6 +4,7 @@ A text file `BAD` (or `BAD-<rank>` for one shard) marks a checkpoint as bad and 
 """
 
 import re
+from collections.abc import Iterable
 
 from ..storage.location import Location, storage
 
@@ -23,6 +24,11 @@ def mark_bad(directory: Location, why: str, rank: int = -1) -> None:
     if not mark.exists():
         storage(mark).write(why.encode("utf-8", "replace") + b"\n")
         storage(directory).sync()
+
+
+def verdicts_among(names: Iterable[str]) -> list[str]:
+    """Return the file names that mark a checkpoint or a shard as bad or as certified."""
+    return [name for name in names if name == CERTIFIED or _ANY_BAD.fullmatch(name)]
 
 
 def bad_mark(directory: Location, rank: int = -1) -> str | None:

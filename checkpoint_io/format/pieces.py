@@ -27,6 +27,8 @@ CONTAINERS = "__sharded_containers__"
 """A top-level entry of nested empty dicts, which records the containers of the state that held sharded entries."""
 COMMON = "common.pt"
 """The name of both the value and the file."""
+COMMON_ENTRY = "common_state/shard_"
+"""The start of the name in `.metadata` that takes the place of the file `COMMON` in newer versions of Megatron."""
 
 _PREFIX = f"{PIECES}."
 _PLACE = re.compile("/".join([r"((?:\d{1,18},)*\d{1,18}|)"] * 3))

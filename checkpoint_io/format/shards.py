@@ -16,6 +16,7 @@ from ...protocol.host.threads import InlineFallbackExecutor
 from ..storage.interface import SmallFileReader
 from ..storage.location import Location, storage
 from .names import MANIFEST, data_name, sidecar_name
+from .overwritten import is_overwritten
 from .sidecar import BadFormat, Manifest, PackedSidecar, Sidecar, SidecarT, decode_manifest, decode_with_digest
 
 _BATCH = 128
@@ -56,7 +57,15 @@ def read_sidecar(directory: Location, rank: int) -> ReadSidecar[Sidecar]:
 
 
 def save_id_in(directory: Location) -> SaveId | None:
-    """Return the id of the checkpoint in a directory, from its manifest or else its first readable sidecar."""
+    """Return the id of the checkpoint in a directory, from its manifest or else its first readable sidecar.
+
+    Return None if that is unknown, or if another writer has overwritten the checkpoint.
+    """
+    try:
+        if is_overwritten(directory):
+            return None
+    except OSError:
+        return None
     try:
         return read_manifest(directory).save
     except (OSError, BadFormat):

@@ -18,17 +18,20 @@ import torch
 from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.directory.verify import verify_shard
 from ...checkpoint_io.format.extra_files import TRAIN_STATE, TRAIN_STATE_TRACKER
-from ...checkpoint_io.format.marks import KEEP
+from ...checkpoint_io.format.marks import KEEP, verdicts_among
 from ...checkpoint_io.format.names import (
+    BUNDLE,
     DCP_METADATA,
     MANIFEST,
     MCORE_METADATA,
     TRACKER,
     committed_name,
     committed_steps,
+    sidecar_name,
 )
-from ...checkpoint_io.format.pieces import COMMON
-from ...checkpoint_io.format.shards import read_manifest
+from ...checkpoint_io.format.overwritten import is_overwritten
+from ...checkpoint_io.format.pieces import COMMON, COMMON_ENTRY
+from ...checkpoint_io.format.shards import read_manifest, sidecar_ranks
 from ...checkpoint_io.storage.commits.tracker import copy_train_state, read_tracker
 from ...protocol.host.files import sync_directory, write_atomic
 from ..common.files import remove
@@ -43,8 +46,6 @@ LOAD_FAILED = ".perdure-load-failed"
 SUPERSEDED = "superseded"
 RELEASE = "release"
 """The name of a checkpoint that has only weights."""
-_COMMON_ENTRY = b"common_state/shard_"
-"""The entry of `.metadata` that takes the place of the file `COMMON` in newer versions of Megatron."""
 
 
 def non_persistent_root(config: Any) -> str:
@@ -95,6 +96,7 @@ def point_trackers(root: Path, step: int) -> None:
 
 
 def is_perdures(checkpoint: Path) -> bool:
+    """Whether perdure's writer has saved the checkpoint. Each round runs `remove_stale_files` before it asks."""
     return (checkpoint / MANIFEST).exists()
 
 
@@ -170,10 +172,14 @@ def _damaged_shard(checkpoint: Path) -> str:
     return ""
 
 
+def _has_common_entry(checkpoint: Path) -> bool:
+    return COMMON_ENTRY.encode() in (checkpoint / DCP_METADATA).read_bytes()
+
+
 def _required_files(checkpoint: Path) -> list[str]:
     """Return the small files that the checkpoint's writer and format imply."""
     names = os.listdir(checkpoint)
-    has_common_entry = _COMMON_ENTRY in (checkpoint / DCP_METADATA).read_bytes()
+    has_common_entry = _has_common_entry(checkpoint)
     is_torch_dist = has_common_entry or MCORE_METADATA in names or COMMON in names
     # Before version 0.21, Megatron-LM writes neither train_state.pt nor run_config.yaml.
     has_train_state = (checkpoint.parent / TRAIN_STATE_TRACKER).exists() or MANIFEST in names
@@ -226,6 +232,26 @@ def _is_intact_archive(content: bytes) -> bool:
 
 
 # ---- making room ------------------------------------------------------------------------------------------------
+
+
+def remove_stale_files(root: Path) -> list[Path]:
+    """Remove perdure's files from the checkpoints that Megatron alone has saved over them. Return these checkpoints.
+
+    Megatron would otherwise load the stale `COMMON`, which has the scheduler's state, together with its own tensors.
+    """
+    checkpoints = [root / committed_name(step) for step in steps_in(root)]
+    overwritten = [checkpoint for checkpoint in checkpoints if is_overwritten(checkpoint)]
+    for checkpoint in overwritten:
+        names = os.listdir(checkpoint)
+        stale = [ORIGIN_FILE, MANIFEST, BUNDLE, *verdicts_among(names)]
+        if _has_common_entry(checkpoint):  # otherwise Megatron has replaced the file
+            stale.append(COMMON)
+        stale += [sidecar_name(rank) for rank in sidecar_ranks(names) if rank != 0]
+        for name in stale:
+            (checkpoint / name).unlink(missing_ok=True)
+        sync_directory(checkpoint)
+        (checkpoint / sidecar_name(0)).unlink(missing_ok=True)  # last, so that an interrupted removal is repeated
+    return overwritten
 
 
 def beyond_most_recent(root: Path, newest: int, keep: int, every: int = 1) -> list[Path]:

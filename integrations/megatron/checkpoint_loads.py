@@ -145,6 +145,9 @@ class CheckpointLoad:
         text = f"{self._framework.name} resumes from step {chosen.step}"
         if chosen.root:
             text += f" in {chosen.root}"
+        announced = self._round.resume
+        if announced is not None and announced.step != chosen.step:
+            text += f", not from step {announced.step}, which perdure had chosen among its own checkpoints"
         if options:
             given = ", ".join(f"{name} = {value}" for name, value in options.items())
             text += f"; the options for the first load ({given}) were applied before that checkpoint"

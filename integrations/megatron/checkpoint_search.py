@@ -16,7 +16,16 @@ from ...checkpoint_io.directory.catalog import inspect_committed
 from ...checkpoint_io.format.extra_files import TRAIN_STATE_TRACKER
 from ...checkpoint_io.format.names import TRACKER, committed_name
 from ..common.checkpoint_choice import find_checkpoint
-from .checkpoint_directory import has_trackers, initial_weights, is_perdures, read_origin, steps_in, tracked_step
+from ..common.files import is_url
+from .checkpoint_directory import (
+    has_trackers,
+    initial_weights,
+    is_perdures,
+    read_origin,
+    remove_stale_files,
+    steps_in,
+    tracked_step,
+)
 from .checkpoint_formats import MegatronFormat
 from .checkpoint_origin import Origin, ResumeCandidate, is_same_directory, read_resumed_origin
 from .checkpoint_ranks import from_rank_zero, refuse_resume
@@ -57,6 +66,7 @@ class ResumeSearch:
     def run(self) -> ResumeCandidate | None:
         """Return the checkpoint to resume from, or None for a first load. Raises CannotResume if all are damaged."""
         round = self._round
+        from_rank_zero(self._remove_stale_files)
         restorable = self._controllers_choice()
         remote = self._framework.checkpoints_at_urls(self._current)
         others = [as_candidate(checkpoint, self._current) for checkpoint in remote]
@@ -74,6 +84,16 @@ class ResumeSearch:
         return choice.checkpoint
 
     # ---- perdure's checkpoints ------------------------------------------------------------------------------------
+
+    def _remove_stale_files(self) -> None:
+        save = self._config.checkpoint.save
+        if not save or is_url(save):
+            return
+        for checkpoint in remove_stale_files(Path(save)):
+            name = self._framework.name
+            self._round.log(
+                f"{name} has saved {checkpoint} over a checkpoint of perdure, whose stale files are removed"
+            )
 
     def _controllers_choice(self) -> ResumeCandidate | None:
         """Return the checkpoint that the controller has chosen, if perdure can restore it in this round."""

@@ -10,6 +10,7 @@ Both save and exit when their signal handler has received a signal on any rank. 
 agreed stop, which needs no collective per step, and also covers `perdure stop`, planned restarts and stragglers.
 """
 
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -17,15 +18,21 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from ... import Round, current_round, forbid_restart
+from ... import Round, RoundInterrupted, current_round, forbid_restart
 from ...protocol.patching.patches import Patches, ignored
 
 DEFAULT_STEP_TIMEOUT = "step=180"
 SCHEDULES = "megatron.core.pipeline_parallel.schedules"
+TIMER_LOGGER = "megatron.core.utils"
 STEP_HOOKS = ("on_training_step_start", "on_training_step_end")
 EVAL_HOOKS = ("on_eval_step_start", "on_eval_step_end")
 SAVE_HOOKS = ("on_checkpointing_start", "on_checkpointing_end")
 SIGNAL_HANDLER = tuple(f"DistributedSignalHandler.{name}" for name in ("__enter__", "release", "signals_received"))
+
+
+def _is_not_about_interrupt(record: logging.LogRecord) -> bool:
+    """Megatron's straggler timer logs the traceback of each exception that leaves it. An interrupt is no error."""
+    return record.funcName != "__exit__" or not isinstance(sys.exc_info()[1], RoundInterrupted)
 
 
 class LoopProgress:
@@ -55,6 +62,7 @@ class LoopProgress:
         self._has_trained = False
 
     def __enter__(self) -> None:
+        logging.getLogger(TIMER_LOGGER).addFilter(_is_not_about_interrupt)
         if self._uses_sections:
             self._report_activity()
             self._enter("setup")

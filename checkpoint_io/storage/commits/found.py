@@ -25,6 +25,7 @@ from ..location import Location, storage
 UPLOADED = "it was uploaded as a directory; move it away, and bring it here with `perdure checkpoints copy`"
 UNCOMMITTED = "not committed: it is being written, or was left unfinished"
 NOT_PERDURES = "not written by perdure"
+OVERWRITTEN = "not written by perdure: another writer has saved it over a checkpoint of perdure"
 NO_CHECKPOINT = "it has neither a manifest nor DCP's .metadata"
 REPLACED_AS_BAD = "found bad, and replaced"
 

@@ -94,9 +94,11 @@ def _refusal(job: JobState, step: int) -> str:
         return f"the job has not begun: try again, or start it with --ckpt-step {step}"
     if why := planned_restart.why_no_round(job) or job.command_limits.refusals.get("rollback"):
         return why
-    if job.round.is_unmodified_script or script.own_saves_round >= 0 or script.framework_step > step:
-        fix = "stop the job, and start it with the script's own option for the checkpoint"
+    fix = "stop the job, and start it with the script's own option for the checkpoint"
+    if job.round.is_unmodified_script or script.own_saves_round >= 0:
         return f"the trainer resumes from checkpoints that it writes by itself: {fix}"
+    if script.framework_step > step:
+        return f"the framework would load its own checkpoint of step {script.framework_step}, not step {step}: {fix}"
     if job.training.record is None:
         return "the job has no checkpoint directory, so there is nothing to roll back to"
     if job.completed:

@@ -5,12 +5,24 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 
+from perdure.checkpoint_io.directory.commit import commit
 from perdure.integrations.megatron import checkpoint_formats, checkpoint_loads, checkpoint_search
-from perdure.integrations.megatron.checkpoint_origin import FULL_LOAD, ORIGIN_FILE, Origin, omitted_state
+from perdure.integrations.megatron.checkpoint_origin import (
+    FULL_LOAD,
+    ORIGIN_FILE,
+    Origin,
+    ResumeCandidate,
+    omitted_state,
+)
 from perdure.integrations.megatron.checkpoint_ranks import CannotResume
 from perdure.integrations.megatron.lm_checkpoints import MegatronLM
+from perdure.protocol.checkpoints import SaveId
 from perdure.protocol.settings import Settings
+
+from ...checkpoint_io.sample_checkpoints import written_save
 
 
 @pytest.fixture
@@ -61,6 +73,28 @@ def test_a_checkpoint_in_the_format_zarr_is_not_taken_for_a_damaged_one(run, tmp
     (tmp_path / "iter_0000004" / "embedding.weight").mkdir()
     (tmp_path / "iter_0000004" / "embedding.weight" / ".zarray").touch()
     assert run(2, 8, load=".") == 4
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(("entry", "has_common_file"), [("common_state/shard_0_1", False), ("weight", True)])
+def test_a_checkpoint_that_megatron_has_saved_over_perdures_is_resumed(run, tmp_path, entry, has_common_file):
+    commit(tmp_path, written_save(tmp_path, SaveId(4, 5, 1)), created=1.0)
+    checkpoint = tmp_path / "iter_0000004"
+    torch.save({}, checkpoint / "common.pt")
+    (checkpoint / ORIGIN_FILE).write_text(Origin({"finetune": True}).to_json())
+    (checkpoint / "BAD-1").touch()
+    dcp.save({entry: torch.ones(1)}, checkpoint_id=checkpoint, no_dist=True)
+    assert run(2, 8, load=".") == 4
+    left = {path.name for path in checkpoint.iterdir() if path.suffix != ".distcp"}
+    assert left - {"common.pt"} == {".metadata", "metadata.json"}
+    assert ("common.pt" in left) == has_common_file
+
+
+def test_the_log_corrects_the_step_that_the_controller_has_announced():
+    round = MagicMock(resume=SimpleNamespace(step=7))
+    load = checkpoint_loads.CheckpointLoad(round, MagicMock(), Origin(), is_restart=False)
+    load._log_choice(ResumeCandidate(10, None, "save"))
+    assert "resumes from step 10 in save, not from step 7" in round.log.call_args.args[0]
 
 
 def test_another_experiment_does_not_resume_a_finished_one(run):

@@ -1,9 +1,11 @@
 """The steps that Megatron's hooks report."""
 
+import logging
 from unittest.mock import MagicMock
 
 import pytest
 
+from perdure import RoundInterrupted
 from perdure.integrations.megatron.progress import LoopProgress
 from perdure.protocol.settings import Settings
 
@@ -32,6 +34,21 @@ def test_only_the_code_around_the_last_evaluations_follows_the_training():
         getattr(progress, hook)()
     reports = [call.kwargs["has_trained"] for call in round.report_activity.call_args_list]
     assert reports == [False, False, True, False, True]
+
+
+@pytest.mark.parametrize(("kind", "is_logged"), [(RoundInterrupted, False), (ValueError, True)])
+def test_megatrons_timer_logs_the_traceback_of_an_error_but_not_of_an_interrupt(caplog, kind, is_logged):
+    class Timer:
+        def __enter__(self):
+            pass
+
+        def __exit__(self, *error):
+            logging.getLogger("megatron.core.utils").warning("a traceback")
+
+    progress = LoopProgress(MagicMock(settings=Settings()), lambda: 4, uses_sections=False)
+    with pytest.raises(kind), progress, Timer():
+        raise kind.__new__(kind)
+    assert ("a traceback" in caplog.text) == is_logged
 
 
 def test_the_upload_of_the_loggers_has_the_exit_timeout():

@@ -14,6 +14,7 @@ from pathlib import Path
 from .....protocol.checkpoints import CommitOrder, SaveId
 from .....protocol.host.files import delete_tree, rename_durably
 from ....format.names import DCP_METADATA, MANIFEST, committed_name, sidecar_name
+from ....format.overwritten import is_overwritten
 from ....format.sidecar import Manifest
 from ..found import FoundSave
 from ..interface import CommitRequest
@@ -41,6 +42,9 @@ class RenameCheckpoint:
         return self.path
 
     def is_written_by_framework(self) -> bool:
+        with suppress(OSError):
+            if is_overwritten(self.path):
+                return True
         is_perdures = any(os.path.exists(self.path / name) for name in (MANIFEST, sidecar_name(0)))
         return not is_perdures and os.path.exists(self.path)
 

@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from .....protocol.host.files import TRASH
 from ....format.marks import CERTIFIED, KEEP, bad_mark
 from ....format.names import DCP_METADATA, MANIFEST, bad_save, committed_step, committed_steps, kept_save, saving_save
+from ....format.overwritten import is_overwritten
 from ....format.shards import is_unsure, sidecar_ranks
 from ...location import storage
 from ..found import (
     NO_CHECKPOINT,
     NOT_PERDURES,
+    OVERWRITTEN,
     REPLACED_AS_BAD,
     UNCOMMITTED,
     FoundKind,
@@ -72,11 +74,15 @@ def inspect(directory: Path) -> FoundSave | None:
         names = storage(directory).names()
         mark = bad_mark(directory)
         age = age_s(directory.stat().st_mtime)
+        has_other_writer = is_overwritten(directory)
     except FileNotFoundError:
         return None
     except OSError as error:
         return replace(found, why=f"cannot be read: {error}", unsure=is_unsure(error))
-    found = replace(found, age=age, certified=CERTIFIED in names, is_kept=KEEP in names)
+    found = replace(found, age=age, is_kept=KEEP in names)
+    if has_other_writer:  # the other marks are verdicts on the overwritten checkpoint
+        return replace(found, kind=FoundKind.FOREIGN, complete=True, why=OVERWRITTEN)
+    found = replace(found, certified=CERTIFIED in names)
     if MANIFEST in names or sidecar_ranks(names):
         found = check_committed(replace(found, kind=FoundKind.COMMITTED))
     elif DCP_METADATA in names:

@@ -126,7 +126,7 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
 @pytest.mark.parametrize(
     ("prepare", "reason"),
     [
-        (lambda core: core.do(FrameworkCheckpoint(32, 0, seconds=1.0)), "checkpoints that it writes by itself"),
+        (lambda core: core.do(FrameworkCheckpoint(32, 0, seconds=1.0)), "its own checkpoint of step 32, not step"),
         (lambda core: core.next_function(), "first resilient function"),
         (lambda core: core.stop(), "already ending"),
     ],
