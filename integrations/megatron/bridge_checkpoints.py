@@ -194,7 +194,7 @@ class Bridge(Framework):
 
         def on_train_start(context: Any) -> None:
             checkpoints.finish_load()
-            checkpoints.start_writer(context)
+            checkpoints.begin_training(context)
 
         bridge = self._bridge
         patches.wrap(bridge, "init_checkpointing_context", init_checkpointing_context, also_in=IMPORTERS)

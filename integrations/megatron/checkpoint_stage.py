@@ -28,8 +28,16 @@ class RoundCheckpoints:
         writer: None if Megatron writes the checkpoints of the whole round.
     """
 
-    def __init__(self, round: Round, load: CheckpointLoad, saves: MegatronSaves, writer: PerdureWriter | None) -> None:
+    def __init__(
+        self,
+        round: Round,
+        framework: Framework,
+        load: CheckpointLoad,
+        saves: MegatronSaves,
+        writer: PerdureWriter | None,
+    ) -> None:
         self._round = round
+        self._framework = framework
         self.load = load
         self.saves = saves
         self.writer = writer
@@ -47,8 +55,9 @@ class RoundCheckpoints:
         if is_in_save:
             self.saves.saved_step = chosen.step
 
-    def start_writer(self, context: Any) -> None:
+    def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
+        self._round.resumed_after(self._framework.step)
         if self.writer is None:
             return
         self.saves.lines.on_resume()
@@ -135,7 +144,7 @@ class StageCheckpoints:
                 option = framework.option(f"save_{part}", value=False)
                 text = "no exact resume is possible, so a fault after the first save ends the job"
                 warn_once(round, f"{option}: {text}; remove that option, or use local checkpoints")
-        return RoundCheckpoints(round, load, saves, writer)
+        return RoundCheckpoints(round, framework, load, saves, writer)
 
     def _writer(self, round: Round, framework: Framework, origin: Origin, saves: MegatronSaves) -> PerdureWriter | None:
         if self._choice is WriterChoice.OTHER:

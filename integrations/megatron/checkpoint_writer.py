@@ -115,7 +115,6 @@ class PerdureWriter:
             return
         self._source = source
         self._context = context
-        self._round.resumed_after(self._framework.step)
         self._mark_updates(context.optimizer, source)
         if self._round.rank == 0:
             resume = self._round.resume

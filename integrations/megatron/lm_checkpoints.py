@@ -249,13 +249,13 @@ class MegatronLM(Framework):
         if hasattr(checkpointing, "wandb_utils"):  # up to version 0.20
             patches.wrap(checkpointing.wandb_utils, "on_save_checkpoint_success", checkpoints.saves.report_after_commit)
         if self._callbacks is not None:
+            self._callbacks.register("on_train_start", checkpoints.begin_training)
             self._callbacks.register("on_train_end", partial(self._repeat_last_save, checkpoints))
         if checkpoint.non_persistent_ckpt_type == "local":
             checkpoint.replication = False  # perdure replicates
             checkpoint.replication_jump = None
             patches.replace(import_module(LOCAL_MANAGERS), "LocalCheckpointManager", ignored)
         if checkpoints.writer is not None:
-            self._callbacks.register("on_train_start", checkpoints.start_writer)
             patches.wrap(import_module(ASYNC_SAVES), "maybe_finalize_async_save", finalize, also_in=IMPORTERS)
             checkpoints.writer.connect(loop, patches)
 
