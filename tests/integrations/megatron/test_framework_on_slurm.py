@@ -22,9 +22,10 @@ from .jobs import reports, resumed_from, tracked_step, weights
 pytestmark = [pytest.mark.slurm, pytest.mark.timed, pytest.mark.stub]
 
 PLAIN_LINE = """
-    srun --nodes=2 --ntasks-per-node=1 bash -c 'RANK=$SLURM_PROCID WORLD_SIZE=2 LOCAL_RANK=0 exec python train.py "$0"'
+    srun --nodes=2 --ntasks-per-node=1
+    bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_PROCID WORLD_SIZE=2 exec python train.py "$0"'
 """
-"""Megatron-LM does not read its rank from Slurm's variables."""
+"""Megatron-LM does not read its rank from Slurm's variables. Its first barrier uses the GPU with the rank's number."""
 LINE = """
     srun --nodes=3 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
     perdure run --framework megatron --nproc 1 --active-world-size 2 --run-dir run --network-interface lo train.py
