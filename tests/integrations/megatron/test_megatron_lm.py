@@ -57,7 +57,7 @@ def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(p
     faults = ["nan:1:2", *holds(3, 6), "raise_in_forward:0:5", "kill:1:7", "preempt:0:10"]
     given = {"arguments": f"--enable-ft-package {OVERLAPS}", "faults": faults}
     settings = {"save": root, "save_interval": 6, "active_world_size": 2}
-    job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", **settings)
+    job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", recovery_timeout=60, **settings)
     wait_before(job, 3)
     assert "step 3 is committed" in save(job, 3, "--keep")
     wait_before(job, 6)
