@@ -81,6 +81,7 @@ def attach(training: FrameworkRound, *, is_function: bool = False) -> None:
     calls = _TrainCalls(training)
     if is_function:
         patches.after(_module.TrainingArguments, "__post_init__", calls.note_arguments)
+        patches.before(kind, "hyperparameter_search", calls.refuse_search)
     else:  # they may precede the import of the trainer's module
         calls.note_arguments()
     patches.wrap(kind, "__init__", calls.create_trainer)
@@ -112,6 +113,12 @@ class _TrainCalls:
                 "process group after a restart: create or parse them inside it, or remove the decorator and start the "
                 "script with perdure run --framework huggingface"
             )
+
+    def refuse_search(self) -> None:
+        self._training.refuse(
+            "hyperparameter_search runs inside the decorated function, so a restart would draw other trials and give "
+            "them the checkpoints of the earlier ones: search in a job of its own, and pass the result to this one"
+        )
 
     def create_trainer(self, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
         """Also intercept the `train` of subclasses, which may load their own state from the checkpoint."""

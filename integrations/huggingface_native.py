@@ -53,6 +53,8 @@ class TrainerCheckpoints:
         """perdure wants a checkpoint of the present step."""
         self._is_deferred = False
         """That checkpoint has to wait until the trainer has evaluated."""
+        self._has_begun = False
+        """The trainer has begun its loop. With `auto_find_batch_size`, it begins again after running out of memory."""
         self._is_finished = False
         """The loaded checkpoint ends the training, so no step may run."""
         self._has_ended = False
@@ -101,6 +103,10 @@ class TrainerCheckpoints:
 
     def _begin(self) -> None:
         trainer = self._trainer
+        if self._has_begun:
+            self._begin_again()
+            return
+        self._has_begun = True
         native = self._training.native
         chosen = native.chosen
         if chosen is not None:
@@ -114,6 +120,19 @@ class TrainerCheckpoints:
             warn_of_own_resume(trainer, is_whole=chosen is None or chosen.is_whole)
         if self.is_alone:
             self._training.begin_steps(lambda: trainer.state.global_step, trainer.model)
+
+    def _begin_again(self) -> None:
+        """Discard the steps with a batch size that was too large. The trainer keeps their updates in the model."""
+        trainer = self._trainer
+        training = self._training
+        self._ended_step = None
+        self._saved_step = self._written_step = self._scripts_step = -1
+        self._is_wanted = self._is_deferred = False
+        self._full_save.close()
+        if self.is_alone:
+            training.phases.end_step()
+            training.native.abandon_after(trainer.state.global_step)
+            training.begin_steps(lambda: trainer.state.global_step)
 
     def _receive_metrics(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         """Only a stop because of metrics is final. Other callbacks stop at a time limit or a signal, for example."""

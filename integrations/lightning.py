@@ -26,16 +26,10 @@ from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import LongWork, StateParts
-from .lightning_fallback import (
-    LightningSaves,
-    attach_callback,
-    fallback_reason,
-    has_known_loops,
-    has_known_state,
-    is_tuning,
-)
+from .lightning_fallback import LightningSaves, attach_callback, fallback_reason, has_known_loops, has_known_state
 from .lightning_long_work import FitForecast
 from .lightning_schedule import FitSchedule
+from .lightning_search import Searches, is_tuning
 from .pytorch.dealing import length_of
 from .pytorch.loader import FrameworkLoader
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
@@ -86,8 +80,9 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
     """Patch `lightning.pytorch` or `pytorch_lightning` for one round."""
     patches = training.patches
     phases = training.phases
+    searches = Searches(training, package)
     if not has_known_loops(package):
-        attach_callback(training, package)
+        attach_callback(training, package, searches)
         return
 
     def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -95,11 +90,11 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
             reason = fallback_reason(trainer, package)
             can_restore = has_known_state(trainer, package)
             training.begin_training(trainer.default_root_dir, fallback=reason, can_restore=can_restore)
-            _FitAdapter(training, trainer, package)
+            _FitAdapter(training, trainer, package, searches)
         return original(trainer, *args, **kwargs)
 
     patches.wrap(package.Trainer, "fit", fit)
-    patches.wrap(package.Trainer, "save_checkpoint", partial(_save_checkpoint, training))
+    searches.outside().wrap(package.Trainer, "save_checkpoint", partial(_save_checkpoint, training))
     for loop, step in (
         (package.loops._EvaluationLoop, "_evaluation_step"),
         (package.loops._PredictionLoop, "_predict_step"),
@@ -119,9 +114,10 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
 class _FitAdapter:
     """Connects one call of `Trainer.fit` to the round."""
 
-    def __init__(self, training: FrameworkRound, trainer: Any, package: Any) -> None:
+    def __init__(self, training: FrameworkRound, trainer: Any, package: Any, searches: Searches) -> None:
         self._training = training
         self._trainer = trainer
+        self._searches = searches
         self._is_sharded = isinstance(trainer.strategy, package.strategies.ModelParallelStrategy)
         self._loaders: list[FrameworkLoader[Any]] = []
         self._buckets: Mapping[str, Any] = {}
@@ -142,19 +138,21 @@ class _FitAdapter:
         """The modules that define an `on_save_checkpoint` which does nothing."""
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
-        self._saves = LightningSaves(training, trainer, package)
+        self._saves = LightningSaves(training, trainer, package, searches)
         self._forecast = FitForecast(trainer)
-        patches = training.patches
         loop = trainer.fit_loop
         connector = trainer._checkpoint_connector
-        self._schedule = FitSchedule(trainer, patches, resumes=training.resumes)
-        patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
-        patches.wrap(connector, "resume_start", self._restore)
+        patches = training.patches  # these apply during a search too, because the training uses its last loaders
         patches.wrap(package.loops.fetchers._DataFetcher, "setup", self._track_loaders)
         patches.wrap(package.loops.fetchers._DataFetcher, "__iter__", self._iterate)
         patches.wrap(loop._data_source, "dataloader", self._create_loaders)
         patches.wrap(loop._data_source, "dataloader", self._keep_global_batch)
         patches.callback(self._close_loaders)
+        searches.follow(trainer)
+        patches = self._patches = searches.outside()
+        self._schedule = FitSchedule(trainer, patches, resumes=training.resumes)
+        patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
+        patches.wrap(connector, "resume_start", self._restore)
         patches.wrap(package.callbacks.ModelCheckpoint, "file_exists", self._is_taken)
         patches.wrap(loop, "run", self._run)
         patches.wrap(loop, "on_advance_start", self._begin_epoch)
@@ -243,8 +241,8 @@ class _FitAdapter:
         elif not self._is_sharded and any(getattr(kind, name) is not getattr(base, name) for name in methods):
             self._training.forgo_rescue(f"{kind.__name__} collects the state in its own way")
         else:
-            self._training.patches.after(trainer.precision_plugin, "_after_closure", self._begin_update)
-            self._training.patches.wrap(trainer.strategy, "teardown", self._tear_down_in_place)
+            self._patches.after(trainer.precision_plugin, "_after_closure", self._begin_update)
+            self._patches.wrap(trainer.strategy, "teardown", self._tear_down_in_place)
 
     def _tear_down_in_place(self, original: Any) -> None:
         """After a fault, leave the model and the optimizers on their device.
@@ -339,7 +337,8 @@ class _FitAdapter:
         """Adjust the accumulation as soon as the batch size is known, before Lightning derives numbers of steps."""
         trainer = self._trainer
         loader = original()
-        if self._batch is not None:
+        is_trial = self._searches.is_trying_batch_sizes
+        if self._searches.awaits_batch_size or (self._batch is not None and not is_trial):
             return loader
         is_scheduled = any(
             isinstance(each, self._package.callbacks.GradientAccumulationScheduler) for each in trainer.callbacks
@@ -350,7 +349,7 @@ class _FitAdapter:
         batch = self._batch = GlobalBatch(
             given, loader, adjustable=adjustable, replicas=sampling and sampling["num_replicas"]
         )
-        if self._training.resumes:
+        if self._training.resumes and not is_trial:
             saved = self._restored or read_entry("progress", SavedProgress()).value
             batch.resume(saved.get("global_batch"))
             self._schedule.resume(saved.get("schedule"), is_resized=batch.size != batch.saved.size)
@@ -451,7 +450,7 @@ class _FitAdapter:
             training.use_native_checkpoints("perdure cannot save the state of a ZeroRedundancyOptimizer")
         self._check_updates()
         self._buckets = bucket_layouts("model", trainer.strategy.model)
-        training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
+        training.begin_steps(self._searches.finished_steps, trainer.lightning_module)
         self._find_abandoned()
         self._saves.restore_stop()
         if saved is not None:
@@ -493,6 +492,7 @@ class _FitAdapter:
         reload_callbacks = self._reload_callbacks
         self._reload_callbacks = ignored
         loop = self._trainer.fit_loop
+        self._searches.are_repeated = saved is not None and saved["in_epoch"]
         if saved is None:
             self._saves.before_boundary()
             self._training.end_step(self._trainer.global_step, self)  # now known not to be the last one
@@ -510,6 +510,7 @@ class _FitAdapter:
             counters.started = counters.started - 1
         with _kept_hyperparameters(self._trainer.optimizers):
             original()
+        self._searches.are_repeated = False
         reload_callbacks()
         once = self._training.patches.enter_context(Patches())
         once.replace(loop.epoch_loop, "reset", ignored)

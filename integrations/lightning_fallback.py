@@ -15,8 +15,9 @@ from ..protocol.patching.internals import UnsupportedVersion
 from ..protocol.patching.patches import Patches, argument, ignored
 from .common.files import is_url
 from .common.training import FrameworkRound
+from .lightning_search import Searches, is_tuning
 
-OPTIONAL_INTERNALS = ("_checkpoint_io", "_early_exit", "_ensure_setup")
+OPTIONAL_INTERNALS = ("_checkpoint_io", "_ensure_setup")
 
 TESTED = "2.6"
 OLDEST = (2, 5)
@@ -53,19 +54,14 @@ def fallback_reason(trainer: Any, package: Any) -> str:
     return ""
 
 
-def is_tuning(trainer: Any) -> bool:
-    """Whether `Tuner` has called `fit`, only to search for a learning rate or a batch size."""
-    return any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
-
-
 class LightningSaves:
     """Lightning's own checkpoints in one call of `Trainer.fit`."""
 
-    def __init__(self, training: FrameworkRound, trainer: Any, package: Any) -> None:
+    def __init__(self, training: FrameworkRound, trainer: Any, package: Any, searches: Searches) -> None:
         self._training = training
         self._trainer = trainer
         self._committed_step = -1
-        training.patches.wrap(trainer, "save_checkpoint", self._save)
+        searches.outside().wrap(trainer, "save_checkpoint", self._save)
         training.patches.wrap(package.callbacks.ModelCheckpoint, "load_state_dict", self._keep_best)
         for hook in ("on_train_epoch_end", "on_validation_end"):
             training.patches.wrap(package.callbacks.EarlyStopping, hook, self._check_metric)
@@ -132,25 +128,30 @@ class LightningSaves:
         original(callback, state)
 
 
-def attach_callback(training: FrameworkRound, package: Any) -> None:
+def attach_callback(training: FrameworkRound, package: Any, searches: Searches) -> None:
     """Connect a version of Lightning with unknown loops to the round."""
-    training.patches.wrap(package.Trainer, "fit", partial(_fit, training, package))
+    training.patches.wrap(package.Trainer, "fit", partial(_fit, training, package, searches))
     with suppress(AttributeError, UnsupportedVersion):
         if training.round.settings.exit_signal_handler:  # Lightning's handler exits without saving
             connector = package.trainer.connectors.signal_connector._SignalConnector
             training.patches.replace(connector, "register_signal_handlers", ignored)
 
 
-def _fit(training: FrameworkRound, package: Any, original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+def _fit(
+    training: FrameworkRound, package: Any, searches: Searches, original: Any, trainer: Any, *args: Any, **kwargs: Any
+) -> Any:
     if is_tuning(trainer):
         return original(trainer, *args, **kwargs)
     reason = f"perdure does not know the loops of Lightning {package.__version__}"
     training.begin_training(trainer.default_root_dir, fallback=reason)
-    saves = LightningSaves(training, trainer, package)
+    saves = LightningSaves(training, trainer, package, searches)
+    with suppress(AttributeError, UnsupportedVersion):
+        searches.follow(trainer)
     evaluation = ExitStack()
 
     class Boundaries(package.Callback):
         def on_train_start(self, *_: Any) -> None:
+            searches.are_repeated = False
             training.begin_steps(lambda: trainer.global_step, trainer.lightning_module)
             saves.restore_stop()
 

@@ -25,8 +25,8 @@ class FitSchedule:
         self._is_resized = self._is_planned = False
         if resumes:
             patches.inside(trainer.strategy, "setup_optimizers", self._as_planned)
-        self._once = patches.enter_context(Patches())
-        self._once.before(trainer.fit_loop.epoch_loop, "advance", self._begin)
+        self._has_begun = False
+        patches.before(trainer.fit_loop.epoch_loop, "advance", self._begin)
 
     def state(self) -> tuple[Any, ...] | None:
         return self._schedule and (self._limits, tuple(self._schedule))
@@ -55,7 +55,9 @@ class FitSchedule:
             yield
 
     def _begin(self) -> None:
-        self._once.close()
+        if self._has_begun:
+            return
+        self._has_begun = True
         trainer = self._trainer
         done = self._trainer.global_step
         last = self._last_step()

@@ -182,12 +182,12 @@ class Record(NativeCheckpointFormat[Committed]):
 
     def clear(self, step: int) -> None:
         """Empty the stored list, because the training continues from perdure's checkpoint of `step`."""
-        self._abandon_after(step)
+        self.abandon_after(step)
         self.checkpoints = []
         self.write()
         self._delete_links(kept=None)
 
-    def _abandon_after(self, step: int) -> None:
+    def abandon_after(self, step: int) -> None:
         """Take the later steps off the list. A script that looks for its highest step must not get one of them."""
         self.abandoned = {path: digests for path, digests in self.abandoned.items() if os.path.exists(path)}
         for checkpoint in self.checkpoints:
@@ -212,7 +212,7 @@ class Record(NativeCheckpointFormat[Committed]):
             OSError: If the record cannot be stored. The next commit then lists this checkpoint too.
         """
         before = [entry for entry in self.checkpoints if entry.path != checkpoint.path]
-        self._abandon_after(checkpoint.step)
+        self.abandon_after(checkpoint.step)
         self.abandoned.pop(checkpoint.path, None)
         self.unfinished = [path for path in self.unfinished if path != checkpoint.path]
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]

@@ -194,6 +194,13 @@ class NativeCheckpoints:
         if is_restored and record.checkpoints:  # they are older, or a rollback has abandoned them
             record.clear(step)
 
+    def abandon_after(self, step: int) -> None:
+        """Note that the framework has gone back to `step` by itself, so that no restart resumes from a later step."""
+        self.listed = [checkpoint for checkpoint in self.listed if checkpoint.step <= step]
+        if self._record is not None and self._round.rank == 0:
+            self._record.abandon_after(step)
+            self._write(self._record)
+
     def _check_loaded(self, steps: set[int]) -> None:
         if self.chosen is None:
             is_right = len(steps) == 1

@@ -20,6 +20,18 @@ class Net(torch.nn.Linear):
         return {"loss": super().forward(torch.dropout(x, 0.2, self.training)).square().mean()}
 
 
+class Large(Net):
+    """Runs out of memory in the sixth step, unless its batches have become smaller."""
+
+    calls = 0
+
+    def forward(self, x, return_loss=True):
+        self.calls += 1
+        if self.calls >= 6 and len(x) == ARGS["per_device_train_batch_size"]:
+            raise RuntimeError("CUDA out of memory.")
+        return super().forward(x, return_loss)
+
+
 class Annealing(transformers.Trainer):
     """Stores a value of its own in the checkpoints, as subclasses usually do."""
 
@@ -80,7 +92,8 @@ def plain_trainer(directory="out"):
     args = transformers.TrainingArguments(directory, **device, **ARGS)
     kind, rows = Annealing if OPTIONS.get("subclass") else transformers.Trainer, [{"x": x} for x in torch.randn(24, 4)]
     callbacks = [transformers.EarlyStoppingCallback(OPTIONS["patience"])] if "patience" in OPTIONS else []
-    return kind(Net(4, 4), args, train_dataset=rows, eval_dataset=rows[:4], callbacks=[TimeLimit, *callbacks])
+    model = Large(4, 4) if args.auto_find_batch_size else Net(4, 4)
+    return kind(model, args, train_dataset=rows, eval_dataset=rows[:4], callbacks=[TimeLimit, *callbacks])
 
 
 def train_unfinished_folds():
