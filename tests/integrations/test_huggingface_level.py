@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-import torch
 
 from perdure.integrations.huggingface_level import further_state
 from perdure.protocol.patching.patches import Patches
@@ -19,7 +18,7 @@ class Own(Trainer):
 
 
 def sign(body="    pass", callbacks=(), **args):
-    names = {"torch": torch, "__name__": "script"}
+    names = {"__name__": "script"}
     exec(HEAD + body, names)
     Patches().before(names["Own"], "train", print)  # as --framework does, whether or not the class defines it
     trainer = names["Own"]()
@@ -28,42 +27,28 @@ def sign(body="    pass", callbacks=(), **args):
     return further_state(trainer, names["Trainer"])
 
 
-def subclass(initial, statement):
-    return f"    def __init__(self): self.value = {initial}\n    def compute_loss(self, inputs):\n        {statement}"
-
-
 @pytest.mark.parametrize(
-    ("initial", "statement"),
+    "body",
     [
-        ("0.5", "return self.value * inputs.pop('labels')"),
-        ("torch.ones(2)", "labels = inputs.pop('labels'); return [self.value * each * labels for each in inputs]"),
-        ("torch.nn.CrossEntropyLoss(torch.ones(2))", "return self.value(inputs)"),
-        ("torch.nn.Linear(2, 2).eval()", "return self.value(inputs)"),
-        ("{'a': (1, 2)}", "return self.value['a']"),
-        ("[]", "self.optimizer = inputs"),
+        "    def compute_loss(self): return advance(self)",
+        "    compute_loss = __import__('functools').partialmethod(print)",
+        "    compute_loss = property(print)",
     ],
 )
-def test_constants_are_safe(initial, statement):
-    assert sign(subclass(initial, statement)) == ""
+def test_a_subclass_with_any_code_needs_a_declaration(body):
+    assert sign(body).startswith("Own.compute_loss may keep state")
+    assert sign(body).endswith("set Own.perdure_stateless = True)")
+    assert sign(f"{body}\n    perdure_stateless = True") == ""
 
 
-@pytest.mark.parametrize(
-    ("initial", "statement"),
-    [
-        ("1.0", "self.value *= 0.7"),
-        ("None", "[self.value for self.value in inputs]"),
-        ("[]", "self.value.append(inputs)"),
-        ("{}", "self.value[0] = inputs"),
-        ("([],)", "self.value[0].extend(inputs)"),
-        ("torch.ones(2)", "self.value.mul_(0.9)"),
-        ("torch.nn.Linear(2, 2)", "return self.value(inputs)"),
-        ("torch.Generator()", "return torch.rand(1, generator=self.value)"),
-        ("iter(range(9))", "return next(self.value)"),
-        ("0", "global value; value += 1"),
-    ],
-)
-def test_mutable_state_is_found(initial, statement):
-    assert "'value'" in sign(subclass(initial, statement))
+def test_a_subclass_that_only_configures_the_trainer_is_safe():
+    assert sign("    name = 'own'\n    def __init__(self): self.rate = 0.1") == ""
+
+
+def test_a_declaration_covers_neither_a_further_subclass_nor_an_override_of_the_resume():
+    declared = "    perdure_stateless = True\n"
+    assert "Own.log may keep" in sign(f"{declared}class Own(Own):\n    def log(self): ...")
+    assert sign(f"{declared}    def train(self): ...") == "Own overrides train"
 
 
 @pytest.mark.parametrize("name", ["train", "_save_checkpoint", "_load_optimizer_and_scheduler"])
@@ -74,30 +59,21 @@ def test_an_override_of_the_resume_is_found(name):
 
 def test_a_callback_counts_if_it_may_save_its_state():
     class Counts:
-        def on_step_end(self):
-            self.count = 1
+        def on_step_end(self): ...
 
     class Uploads:
         def on_save(self): ...
 
-    class Saves(Counts, Uploads): ...
-
-    assert sign(callbacks=[Counts(), Uploads()]) == ""
-    assert "on_save" in sign(callbacks=[Saves()])
-
-
-def test_a_callback_counts_if_it_saves_another_object_or_the_trainer_rebuilds_it():
-    class Writes:
-        def on_save(self):
-            torch.save(HEAD, "average.pt")
+    class Both(Counts, Uploads): ...
 
     class Exports:
-        def state(self):
-            self.count = 1
+        def state(self): ...
 
-    assert sign(callbacks=[Writes()]) == "Writes.on_save calls save"
-    assert sign(callbacks=[Exports()]) == ""
-    assert "count" in sign(callbacks=[Exports()], restore_callback_states_from_checkpoint=True)
+    assert sign(callbacks=[Counts(), Exports()]) == ""
+    assert "Exports.state" in sign(callbacks=[Exports()], restore_callback_states_from_checkpoint=True)
+    assert "Uploads.on_save" in sign(callbacks=[Both()])
+    Uploads.perdure_stateless = True
+    assert sign(callbacks=[Both()]) == ""
 
 
 def test_a_patch_of_the_trainer_itself_is_found():
