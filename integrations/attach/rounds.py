@@ -195,7 +195,7 @@ class _Attachment:
             self._first.note(0, self._first_call)  # the script may have caught an exception of it
             self._first.note(1, call)
             self._detach("trains a second time")
-        elif not self._is_first(call, resumes=bool(requested)):
+        elif not self._is_first(call):
             self._detach("may have skipped the first of its trainings")
         if self._stage is _Stage.DETACHED:
             _refuse_extra(self.training, directory, requested)
@@ -211,9 +211,9 @@ class _Attachment:
             self._first.note(0, call)
         return result
 
-    def _is_first(self, call: Call, *, resumes: bool) -> bool:
+    def _is_first(self, call: Call) -> bool:
         try:
-            return self._first.is_same(self.training.round, call, resumes=resumes)
+            return self._first.is_same(self.training.round, call)
         except ValueError as error:
             self.training.refuse(str(error))
 

@@ -204,7 +204,7 @@ def test_a_later_fold_does_not_get_the_weights_of_a_skipped_one(script):
     run = script(ranks=1, folds="fold{}")
     job = run.run_job({"trained 0": "raise 0", "trained 1": "raise 0"})
     assert "may have skipped the first of its trainings" in job.output()
-    assert len((run.work / "steps").read_text().splitlines()) == 3 * 14, "only the second fold is repeated"
+    assert len((run.work / "steps").read_text().splitlines()) == 4 * 14, "both folds are repeated, as without perdure"
     assert run.digests() == run.run_alone()
 
 
