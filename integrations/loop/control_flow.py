@@ -12,12 +12,15 @@ import dis
 import functools
 from collections.abc import Iterator
 from inspect import CO_GENERATOR
-from itertools import pairwise, takewhile
+from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 _POPS = frozenset({"POP_TOP", "POP_ITER"})
-_EXITS = ("exit", "_exit", "quit", "SystemExit")
+_WITHOUT_EFFECT = (
+    *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "PRECALL"),
+    *("LOAD_", "COMPARE_OP", "IS_OP", "CONTAINS_OP", "TO_BOOL"),
+)
 _ENDS_BLOCK = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
@@ -36,38 +39,62 @@ def running_statements(frame: FrameType | None) -> list[ForStatement]:
 
 def is_breaking(frame: FrameType | None, statements: list[ForStatement]) -> bool:
     """Return whether `frame`, or a frame beyond wrappers, is leaving one of `statements` by `break` or `return`."""
-    return any(
-        _drops_iterator(each.f_code, statement.offset, each.f_lasti)
-        for each in _consumers(frame)
-        for statement in statements
-        if statement.frame == id(each) and statement.code is each.f_code
-    )
+    return _exit_of(frame, statements) is not None
 
 
-def is_at_last_line(frame: FrameType | None, statements: list[ForStatement]) -> bool:
-    """Return whether the trainer's frame is at the last line of its loop's body, so that a `break` skips no code."""
-    _, code, start = statements[-1]
-    if dis.opname[code.co_code[start]] != "FOR_ITER":
+def skips_no_code(frame: FrameType | None, statements: list[ForStatement]) -> bool:
+    """Return whether the running `break` or `return` leaves a step of which nothing else would have run.
+
+    This holds if each condition that has chosen the exit would otherwise have gone straight to the next step.
+    """
+    found = _exit_of(frame, statements)
+    if found is None:
         return False
-    end = _flow(code)[start].instruction.argval
-    lines = {line for offset, _, line in code.co_lines() if offset < end and line is not None}
-    # From Python 3.12 on, a `break` may be followed by a copy of the code after the loop.
-    last = max(lines - _lines_from(code, end), default=0)
-    return any(each.f_code is code and each.f_lineno >= last for each in _consumers(frame))
+    statement, exit_offset = found
+    flow = _flow(statement.code)
+    forward = {offset: list(node.successors) for offset, node in flow.items()}
+    backward: dict[int, list[int]] = {offset: [] for offset in flow}
+    for offset, targets in forward.items():
+        for target in targets:
+            backward[target].append(offset)
+    # The loop's `FOR_ITER` and the exit bound each search, so that it stays within one step.
+    in_step = flow.keys() - {statement.offset, exit_offset}
+    may_continue = _reached(backward[statement.offset], backward, in_step)
+    must_exit = {exit_offset, *_reached(backward[exit_offset], backward, in_step - may_continue)}
+    conditions = [offset for offset in may_continue if must_exit.intersection(forward[offset])]
+    alternatives = [target for offset in conditions for target in forward[offset]]
+    skipped = _reached(alternatives, forward, in_step - must_exit)
+    return bool(conditions) and all(_has_no_effect(flow, offset) for offset in skipped)
 
 
-def _lines_from(code: CodeType, start: int) -> set[int]:
-    """Return the lines that can run from the offset `start` on, without an exception or a jump to before `start`."""
-    flow = _flow(code)
+def _exit_of(frame: FrameType | None, statements: list[ForStatement]) -> tuple[ForStatement, int] | None:
+    """Return the statement that is being left deliberately, and the offset of the instruction that does so."""
+    for consumer in _consumers(frame):
+        for statement in statements:
+            is_own = statement.frame == id(consumer) and statement.code is consumer.f_code
+            if is_own and _drops_iterator(statement.code, statement.offset, consumer.f_lasti):
+                return statement, consumer.f_lasti
+    return None
+
+
+def _reached(starts: list[int], edges: dict[int, list[int]], allowed: set[int]) -> set[int]:
     reached = set[int]()
-    todo = [start]
+    todo = list(starts)
     while todo:
         offset = todo.pop()
-        if offset >= start and offset not in reached:
+        if offset in allowed and offset not in reached:
             reached.add(offset)
-            todo += flow[offset].successors
-    positions = [flow[offset].instruction.positions for offset in reached]
-    return {position.lineno for position in positions if position is not None and position.lineno is not None}
+            todo += edges[offset]
+    return reached
+
+
+def _has_no_effect(flow: "dict[int, _Node]", offset: int) -> bool:
+    """Return whether an instruction only tests or jumps, or ends a `with` block, which a `break` does too."""
+    operation = flow[offset].instruction.opname
+    if operation != "CALL":
+        return operation.startswith(_WITHOUT_EFFECT)
+    before = [node.instruction for at, node in flow.items() if at < offset and node.instruction.opname != "PRECALL"]
+    return [instruction.argrepr for instruction in before[-3:]] == ["None"] * 3  # the arguments of `__exit__`
 
 
 def uses_length(statements: list[ForStatement]) -> bool:
@@ -89,35 +116,6 @@ def uses_length(statements: list[ForStatement]) -> bool:
         and (use.opname.startswith("STORE") or use.argrepr in ("/", "/="))
         for function, argument, call, use in zip(body, body[1:], body[2:], body[3:], strict=False)
     )
-
-
-class LaterLoop(NamedTuple):
-    """A call of `round.steps`. `is_certain`: the function can neither return nor exit before such a call."""
-
-    line: int
-    is_certain: bool
-
-
-def later_loop(frame: FrameType | None) -> LaterLoop | None:
-    """Return a call of `round.steps` that can follow the running `for` statement of `frame`, if any."""
-    for each in _consumers(frame):
-        flow = _flow(each.f_code)
-        calls = {
-            method.offset: method.positions.lineno or 0
-            for (owner, _), (method, _) in pairwise(flow.values())
-            if (owner.argval, method.argval) == ("round", "steps") and method.positions
-        }
-        reached = set[int]()
-        todo = [_offset(each)]
-        while todo:
-            if (offset := todo.pop()) not in reached and offset in flow:
-                reached.add(offset)
-                todo += () if offset in calls else flow[offset].successors
-        if lines := [line for offset, line in calls.items() if offset in reached]:
-            before = (flow[offset].instruction for offset in reached)
-            may_end = any(one.opname.startswith(("RETURN", "YIELD")) or one.argval in _EXITS for one in before)
-            return LaterLoop(lines[0], not may_end)
-    return None
 
 
 def _offset(frame: FrameType) -> int:

@@ -31,7 +31,7 @@ from ..pytorch.resizing import GlobalBatch
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
-from .control_flow import LaterLoop, is_at_last_line, is_breaking, later_loop, running_statements, uses_length
+from .control_flow import is_breaking, running_statements, skips_no_code, uses_length
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
@@ -165,7 +165,7 @@ class TrainingLoop:
         # `_consumer` must be called from this frame, and its result must not be kept in a variable.
         statements = running_statements(_consumer())
         is_adjustable = self._accumulate is not None and uses_length(statements)
-        self._begin(later_loop(_consumer()), is_adjustable=is_adjustable)
+        self._begin(is_adjustable=is_adjustable)
         while True:
             next_batch = self._begin_step()
             if not next_batch:
@@ -181,21 +181,18 @@ class TrainingLoop:
         if self._round.over or not is_breaking(_consumer(), statements):
             return
         try:
-            self._leave(is_step_finished=is_at_last_line(_consumer(), statements))
+            self._leave(is_step_finished=skips_no_code(_consumer(), statements))
         except BaseException as error:
             self._error = error
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
-    def _begin(self, later: LaterLoop | None, *, is_adjustable: bool) -> None:
+    def _begin(self, *, is_adjustable: bool) -> None:
         """Restore the state, and begin to observe the body.
 
-        later: a further loop that follows in the trainer's code.
         is_adjustable: the body scales its loss by the number of batches, so that number may change.
         """
         self._enter_scope()
-        if later is not None:
-            self._object_to_later_loop(later)
         self._refuse_used_iterator()
         self._build_state(is_adjustable=is_adjustable)
         if self._training.saves:
@@ -226,11 +223,6 @@ class TrainingLoop:
 
     def _is_in_step(self) -> bool:
         return self._stage is _Stage.IN_STEP
-
-    def _object_to_later_loop(self, later: LaterLoop) -> None:
-        if later.is_certain:
-            self._refuse(f"a second loop over round.steps follows in line {later.line}, but {ONE_LOOP}")
-        self._warn(f"the job will fail if it reaches round.steps in line {later.line} after this loop: {ONE_LOOP}")
 
     def _refuse_used_iterator(self) -> None:
         loader = self._loader

@@ -7,20 +7,21 @@ from contextlib import nullcontext, suppress
 import pytest
 from tqdm import tqdm
 
-from perdure.integrations.loop.control_flow import is_breaking, later_loop, running_statements, uses_length
+from perdure.integrations.loop.control_flow import is_breaking, running_statements, skips_no_code, uses_length
 
 
 class Probe:
     def __init__(self):
-        self.exits, self.later = [], []
+        self.exits = []
+        self.is_step_finished = None
 
     def steps(self):
         statements = running_statements(sys._getframe(1))
-        self.later.append(later_loop(sys._getframe(1)))
         try:
             yield from range(3)
         except GeneratorExit:
             self.exits.append(is_breaking(sys._getframe(1), statements))
+            self.is_step_finished = skips_no_code(sys._getframe(1), statements)
 
     __iter__ = steps
 
@@ -67,18 +68,29 @@ def test_an_exception_from_a_debugger_at_an_inner_break_is_no_break():
     assert run("for each in round:\n for inner in 'ab':\n  break", trace).exits == [False]
 
 
+@pytest.mark.parametrize("items", ["round", "enumerate(round)", "tqdm(round, disable=True)"])
 @pytest.mark.parametrize(
-    ("body", "line"),
+    ("end", "is_finished"),
     [
-        ("for each in round.steps(): pass\nfor each in round.steps(): pass", (3, True)),
-        ("for each in round.steps(): pass\nif round:\n for each in round.steps(): pass", (4, False)),
-        ("for each in round.steps(): round or exit()\nfor each in round.steps(): pass", (3, False)),
-        ("for epoch in 'ab':\n for each in round.steps(): pass", (3, False)),
-        ("if round:\n for each in round.steps(): pass\nelse:\n for each in round.steps(): pass", None),
+        ("if round: break", True),
+        ("if round: return str(each)", True),
+        ("if round and str(each):\n  print(each)\n  break", True),
+        ("if round or each == 7: break", True),
+        ("if not round:\n  str(each)\n  continue\n if round: break", True),
+        ("if round:\n  if round: break\n else: str(each)", True),
+        ("with nullcontext():\n  if round: break", True),
+        ("if round: break\n str(each)", False),
+        ("if not round: str(each)\n else: break", False),
+        ("if round or str(each): break", False),
+        ("if not round: str(each); continue\n break", False),
+        ("if round: break\n if each: break", False),
+        ("try:\n  [][0]\n  str(each)\n except IndexError: break", False),
     ],
 )
-def test_a_later_loop_is_found_when_the_first_begins(body, line):
-    assert run(body).later[0] == line
+def test_a_break_finishes_its_step_only_if_no_other_code_would_have_run(items, end, is_finished):
+    probe = run(f"for each in {items}:\n str(each)\n {end}\nstr(round)")
+    assert probe.exits == [True]
+    assert probe.is_step_finished == is_finished
 
 
 @pytest.mark.parametrize(

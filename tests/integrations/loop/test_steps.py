@@ -444,17 +444,6 @@ def test_gradients_that_are_cleared_or_overwritten_are_not_saved(train):
     assert Run(train, calm.saved, 1).result == calm.result
 
 
-def test_a_second_loop_that_is_certain_is_refused_before_the_first_step():
-    def train(round):
-        for _ in round.steps(2):
-            pytest.fail("has trained")
-        for _ in round.steps(4):
-            pass
-
-    with pytest.raises(RuntimeError, match=r"second loop .* follows in line"):
-        Run(train)
-
-
 def test_a_requested_save_happens_once_at_the_next_boundary():
     def train(round):
         model, optimizer, loader = build()
