@@ -14,7 +14,7 @@ import functools
 import inspect
 import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 import torch.distributed as dist
@@ -74,6 +74,7 @@ class FrameworkRound:
         rescue: save the last finished step at a fault.
         can_fall_back: the framework has its own checkpoints, for a state that perdure cannot save.
         """
+        cast("Any", round)._declare_boundary()
         self.round = round
         self.patches = Patches()
         self.phases = TrainingPhases(round)

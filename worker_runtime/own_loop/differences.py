@@ -1,7 +1,6 @@
 """Compares states entry by entry: two snapshots, or through hashes the states of two processes."""
 
 import pickle
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
@@ -12,21 +11,17 @@ from xxhash import xxh3_64_intdigest
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rescue.snapshot import Live, Saved, Snapshots, read_bytes, small_tree
 from ..rescue.watching import TensorWatch, referenced
+from .known import is_loader
 from .skipped_changes import Hashes, Kind
 
 _GENERATORS = ".random.generators"
-_CLOCK = re.compile(r"(?<![a-z])((run|wall)?(time|clock)(r|s|stamp)?|elapsed|duration|sec(ond)?s?|hours|t0)(?![a-z])")
-
-
-def is_loader(value: object) -> bool:
-    return "Loader" in value.__class__.__name__
 
 
 def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
     """Hash each small value, and a sample of each top-level entry's large tensors.
 
     Loaders check their own position. Of what `exact_state` adds, only the generators count, because a step may set
-    the rest, such as training modes, again. A float that is named like a clock is left out: no two runs agree on it.
+    the rest, such as training modes, again.
     """
     found: dict[str, tuple[Kind, int]] = {}
     for key, entry in map_statefuls(state, lambda _, each: None if is_loader(each) else each).items():
@@ -39,8 +34,6 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
                 kind = "random"
             elif name.removesuffix(".last_epoch") in snapshot.schedules or (snapshot.optimizers and name[-3:] == ".lr"):
                 kind = "schedule"
-            elif isinstance(value, float) and _CLOCK.search(name.lower()):
-                continue
             if key != "perdure" or kind == "random":
                 found.setdefault(name, (kind, xxh3_64_intdigest(_bytes_of(value))))
     return found

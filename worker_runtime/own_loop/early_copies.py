@@ -14,7 +14,7 @@ from ...checkpoint_io.restore.plan import StateMismatch
 from ...protocol.checkpoints import SaveId
 from ...protocol.messages.agent_rank import Enter
 from .own_checkpoints import SAVE_LAST
-from .skipped_changes import Change, ChangesFile, Hashes
+from .skipped_changes import Change, ChangesFile, Hashes, Kind
 
 CHANGES_OF_A_KIND = 8
 """How many entries of each kind are listed for one checkpoint."""
@@ -28,6 +28,7 @@ class _Copy:
 
     is_stored: a checkpoint holds it.
     is_running: the rest of the iteration is running or, with `is_after_loop`, the code after the loop.
+    latest: the state when it was last compared with `hashes`.
     """
 
     step: int
@@ -37,6 +38,7 @@ class _Copy:
     is_after_loop: bool = False
     changes: dict[str, Change] = field(default_factory=dict[str, Change])
     is_listed: bool = False
+    latest: Hashes = field(default_factory=dict[str, tuple[Kind, int]])
 
 
 class EarlyCopies:
@@ -91,8 +93,7 @@ class EarlyCopies:
         was_running = copy.is_running
         if was_running and not (has_left_loop and copy.is_after_loop):
             changed = self._changed(copy)
-            kinds = _NEVER_UNDONE if copy.is_after_loop else (*_NEVER_UNDONE, "tensor")
-            usual = {name for name in changed if copy.hashes[name][0] in kinds}
+            usual = {name for name in changed if not copy.is_after_loop or copy.hashes[name][0] in _NEVER_UNDONE}
             self._usual[copy.is_after_loop] = self._usual.get(copy.is_after_loop, usual) & usual
             copy.changes = _with_changes(copy, changed)
         copy.is_running = has_left_loop
@@ -122,7 +123,7 @@ class EarlyCopies:
         self._retry_listing()
         copy = self._copy
         self._copy = None
-        if copy is None or not (copy.is_listed or any(each.kind == "tensor" for each in copy.changes.values())):
+        if copy is None or not (copy.is_listed or copy.changes):
             return
         now = self._hashes()
         copy.is_running = False
@@ -132,6 +133,7 @@ class EarlyCopies:
             return
         for name in copy.changes.keys() & now.keys():
             copy.changes[name].expected = now[name][1]
+            copy.changes[name].changes_again = now[name] != copy.latest.get(name)
         copy.changes = {name: each for name, each in copy.changes.items() if each.expected != each.saved}
         self._list(copy)
         if change := next((each for each in copy.changes.values() if not each.is_after_loop), None):
@@ -139,8 +141,8 @@ class EarlyCopies:
             self._warn(f"the trainer changes {change} after its save; a resume that skips this {outcome}: {SAVE_LAST}")
 
     def _changed(self, copy: _Copy) -> list[str]:
-        now = self._hashes()
-        return [name for name, then in copy.hashes.items() if now.get(name) != then]
+        copy.latest = self._hashes()
+        return [name for name, then in copy.hashes.items() if copy.latest.get(name) != then]
 
     def _list(self, copy: _Copy) -> None:
         changes = _with_changes(copy, sorted(self._usual.get(copy.is_after_loop, ())) if copy.is_running else ())

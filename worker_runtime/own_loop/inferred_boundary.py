@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 
 FRUITLESS_ROUNDS = 3
 """After this many rounds that may have lost a deferred save, the next is not deferred: the code after it may fail."""
+_LATE_STOP = (
+    "waits for the code that follows should_stop, so one more step runs and is not saved; to avoid that, call "
+    "should_stop last in the loop"
+)
 
 
 class Stop(Protocol):
@@ -83,6 +87,7 @@ class InferredBoundary:
         checkpoints: RankCheckpoints,
         *,
         edge: CodeType,
+        log: Callable[[str], None],
         warn: Callable[[str], None],
         undeferred_rounds: deque[int],
     ) -> None:
@@ -90,6 +95,7 @@ class InferredBoundary:
 
         Args:
             edge: The code that calls the training function.
+            log: Logs a line.
             warn: Logs a warning.
             undeferred_rounds: The earlier rounds that have ended without a deferred save. This one may be added.
         """
@@ -97,15 +103,20 @@ class InferredBoundary:
         self._call = call
         self._checkpoints = checkpoints
         self._edge = edge
+        self._log = log
         self._warn = warn
         self._undeferred_rounds = undeferred_rounds
         self._steps: InferredSteps | None = None
         """None until the first `Round.update`."""
         self._loop: OwnLoop | None = None
         """None unless the trainer has called `restore` itself."""
+        self._is_declared = False
         self._has_deferred = False
         self._saved_for_trainer = -1
         """The step that `delays_stop` has saved, unless the trainer's own save has replaced that."""
+
+    def declare(self) -> None:
+        self._is_declared = True
 
     def close(self) -> None:
         if self._steps is not None:
@@ -136,12 +147,12 @@ class InferredBoundary:
     # ---- the trainer's calls of the checkpointer ------------------------------------------------------------------
 
     def note_restore(self, state: Mapping[str, Any]) -> None:
-        from .own_loop import OwnLoop, is_in_integration  # the trainer has imported torch by now
+        from .own_loop import OwnLoop  # the trainer has imported torch by now
 
-        if not self._checkpoints.keeps:
+        if self._is_declared or not self._checkpoints.keeps:
             return
         context = self._checkpoints.current.context
-        if context is None or is_in_integration(self._edge):
+        if context is None:
             return
         if self._loop is None:
             self._loop = OwnLoop(self._enter, context, self._edge, self._warn)
@@ -199,11 +210,13 @@ class InferredBoundary:
             self._saved_for_trainer = -1
             steps.drop_deferred()
         is_agreed = stop.step is not None and step >= stop.step
-        is_last_chance = is_agreed or step >= stop.limit or is_last_round(self._enter)
-        if is_last_chance and (loop is None or not loop.changes_follow()):
+        is_stopping = is_agreed or step >= stop.limit
+        if loop is None and (is_stopping or is_last_round(self._enter)):
             return None
         if is_agreed and loop is not None:
-            loop.meet_before_copy(step)
+            loop.meet_before_copy(step)  # also a rank that copies now, because the others may defer
+        if is_stopping and loop is not None and not loop.may_change_state():
+            return None
         if self._call.depth:  # a save inside `Round.atomic` stays there
             return None
         if not is_agreed and self._needs_checkpoint():
@@ -240,8 +253,10 @@ class InferredBoundary:
             loop.skip_unplanned_meeting(step)
         is_prompt = stop.signalled or stop.own_handlers or stop.is_repeated
         may_delay = stop.late_step is None and not is_prompt
-        if may_delay and loop.changes_follow(at_stop=True) and self._ensure_saved(step):
+        if may_delay and loop.may_any_rank_change_state(step) and self._ensure_saved(step):
             stop.late_step = step
+            if self._enter.rank == 0:
+                self._log(f"the stop after step {step} {_LATE_STOP}")
             return True
         if stop.late_step == step and self._must_finish_step(loop):
             return True
@@ -273,7 +288,7 @@ class InferredBoundary:
         """Return whether a late stop stays delayed in a further call of `should_stop` with the same step."""
         if loop.is_in_further_loop:
             return not self.prepare_to_park()
-        return loop.changes_follow()
+        return loop.has_trailing_code()
 
     def prepare_to_park(self) -> bool:
         if self._steps is not None and self._steps.has_swapped_weights:

@@ -1,17 +1,46 @@
-"""Decides whether one rank may call an object's `state_dict` at any time, without other ranks or a preparation."""
+"""Reads an object's state on one rank at any time, without other ranks or a preparation.
+
+An object's `state_dict` is called only if it merely collects attributes. Otherwise the attributes stand for the state,
+so that no object goes unchecked.
+"""
 
 import dis
+from collections import deque
 from collections.abc import Iterator
 from types import CodeType
-from typing import Any
+from typing import Any, cast
 
+import numpy as np
+from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from ...checkpoint_io.state.kinds import is_ordinary, is_stateful
+from ...checkpoint_io.state.kinds import SCALARS, attributes_of, entries_of, is_ordinary, is_stateful
+from .known import is_loader
 
 _READERS = frozenset({"__dict__", "vars", "dict", "OrderedDict", "list", "items", "copy", "detach", "clone", "cpu"})
 _DEPTH = 3
 """How many levels of objects that hold other objects are examined."""
+_MOST_ENTRIES = 10_000
+"""Of a larger container in an attribute, such as a dataset, only the length is read."""
+
+
+def readable_state(value: object, depth: int = 2 * _DEPTH) -> object:
+    """Return `value` if it is data or has a local state dict, and otherwise the data among its contents."""
+    if type(value) in SCALARS or isinstance(value, Tensor | np.ndarray | np.generic):
+        return cast("object", value)
+    if not depth or is_loader(value):
+        return None
+    if is_stateful(value):
+        if has_local_state_dict(value):
+            return value
+        contents = attributes_of(value)
+    elif isinstance(value, dict | list | tuple | deque):
+        if len(cast("Any", value)) > _MOST_ENTRIES:
+            return len(cast("Any", value))
+        contents = entries_of(value)
+    else:
+        return None
+    return {key: readable_state(inner, depth - 1) for key, inner in contents.items() if type(key) in SCALARS}
 
 
 def has_local_state_dict(stateful: Any, depth: int = _DEPTH) -> bool:

@@ -11,7 +11,8 @@ from ...checkpoint_io.state.kinds import entries_of
 from ..rescue.snapshot import Saved, Snapshot, small_tree
 from ..rescue.watching import TensorWatch
 from .deferred_save import DeferredSaving
-from .differences import differences, is_loader
+from .differences import differences
+from .known import is_loader
 
 SAVE_LAST = "move due and save to the end of the loop, or use round.steps"
 

@@ -1,7 +1,8 @@
 """Finds the changes that follow a hand-written loop's calls of `due`, `save` and `should_stop` within their step.
 
-`inferred_boundary.py` asks whether there may be any. A checkpoint that is copied before them is an early copy, and a
-resume that skips a change is refused (`early_copies.py`).
+After each save, the state is compared with that at the head of the loop, whatever code lies between. A checkpoint that
+is copied before a change is an early copy, and a resume that skips the change is refused (`early_copies.py`). Only a
+stop has to know in advance whether a change may follow (`trailing_code.py`).
 
 Without `Round.update`, the state is the one that was restored, and an optimizer's hook marks the update. Nothing is
 deferred then, because nothing could save the state if the rest of the step were interrupted.
@@ -12,7 +13,6 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from inspect import currentframe
 from time import monotonic, sleep
-from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any
 
@@ -26,27 +26,18 @@ from ...protocol.messages.agent_rank import Enter
 from ..rescue.snapshot import Snapshots
 from ..rescue.updates import EARLY_STEPS, State, entries_of_state
 from .boundary import BoundarySearch, enclosing_loops
-from .differences import hashes_of, is_loader
+from .differences import hashes_of
 from .early_copies import EarlyCopies
 from .inferred_steps import InferredSteps
-from .local_state import has_local_state_dict
+from .known import is_loader
+from .local_state import readable_state
 from .skipped_changes import Hashes
-from .trailing_code import may_change_state
+from .trailing_code import Trailing, judge_trailing_code
 
 POLL_S = 0.005
 INTERRUPT_S = 5.0
 """How long a rank expects its interrupt after the store has failed, which another rank's abort may cause."""
 _RUNTIME = ("perdure.worker_runtime.", "perdure.checkpoint_io.", "perdure.protocol.")
-
-
-def is_in_integration(edge: CodeType) -> bool:
-    """Whether one of perdure's integrations is among the callers. They save at the boundary by construction."""
-    for frame, _ in walk_stack(currentframe()):
-        if frame.f_code is edge:
-            break
-        if _module_of(frame).startswith("perdure.integrations."):
-            return True
-    return False
 
 
 class OwnLoop:
@@ -108,7 +99,7 @@ class OwnLoop:
             return hashes_of(entries_of_state(self._state), self._snapshots)
         with suppress(UnsavableState):  # it need not be the state that the trainer saves
             entries = {name: entry for state in self._restored for name, entry in state.items()}
-            return hashes_of(map_statefuls(entries, _if_known), self._snapshots)
+            return hashes_of(map_statefuls(entries, lambda _, stateful: readable_state(stateful)), self._snapshots)
         return {}
 
     # ---- the update -----------------------------------------------------------------------------------------------
@@ -150,17 +141,45 @@ class OwnLoop:
         if is_copied:
             self._meet(waits=False)
         search = self._search()
-        if search is not None and self._changes_follow(search, after_loop=is_copied):
+        if search is None:
+            return
+        if search.is_in_iteration or (is_copied and len(search.loops) > 1):
             self._follow(search)
             self._snapshots.forget_modules()  # only here, because FSDP leaves other parameters after an evaluation
             self.copies.begin(step, is_stored=is_copied, is_running=search.is_in_iteration)
 
-    def changes_follow(self, *, at_stop: bool = False) -> bool:
-        """Whether the state may change between the running call and the place at which a resumed trainer begins."""
+    def has_trailing_code(self) -> bool:
+        """Return whether any code follows the running call in its iteration. All ranks answer alike."""
+        return self._trailing_code() is not Trailing.EMPTY
+
+    def may_change_state(self) -> bool:
+        """Return whether that code may change the state on this rank."""
+        return self._trailing_code() is Trailing.MAY_CHANGE_STATE
+
+    def _trailing_code(self, *, at_stop: bool = False) -> Trailing:
+        """Judge the code between the running call and the place at which a resumed trainer begins."""
         search = self._search()
         if search is None or not search.is_in_iteration:
-            return False
-        return self._changes_follow(search, after_loop=at_stop and not self._has_loader)
+            return Trailing.EMPTY
+        if at_stop and not self._has_loader:
+            return judge_trailing_code(_caller(), search.loops)
+        return judge_trailing_code(_caller(), search.loops[:1])
+
+    def may_any_rank_change_state(self, step: int) -> bool:
+        """Return whether the code after `should_stop(step)` may change the state on any rank.
+
+        The ranks vote, because a name may stand for another object on each, as that of a logger often does.
+        """
+        trailing = self._trailing_code(at_stop=True)
+        may_change = trailing is Trailing.MAY_CHANGE_STATE
+        world_size = self._context.world_size
+        if trailing is Trailing.EMPTY or world_size == 1:
+            return may_change
+        vote = 1
+        if may_change:
+            vote += world_size  # this ends the wait of all ranks
+        total = self._count_ranks(f"perdure/trailing/{step}", vote, waits=True)
+        return may_change or total > world_size
 
     @property
     def is_in_further_loop(self) -> bool:
@@ -206,25 +225,32 @@ class OwnLoop:
             self._met_step = step
 
     def _meet(self, *, waits: bool) -> None:
-        context = self._context
         key = self._meeting
         self._meeting = ""
-        if not key or context.store is None:
-            return
+        if key:
+            self._count_ranks(key, 1, waits=waits)  # the copy is valid even if the meeting times out
+
+    def _count_ranks(self, key: str, amount: int, *, waits: bool) -> int:
+        """Add to a counter in the store, and return its value. waits: until it reaches the world size, or `lead_s`."""
+        context = self._context
+        if context.store is None:
+            return 0
         until = monotonic() + self._lead_s
         pause_s = POLL_S * context.world_size**0.5
         store = None
-        has_arrived = False
+        total = 0
         with context.pause(self._lead_s):
-            while monotonic() < until:  # the copy is valid without the meeting
+            while monotonic() < until:
                 try:
                     store = store or context.store()
-                    if store.add(key, int(not has_arrived)) >= context.world_size or not waits:
-                        return
-                    has_arrived = True
+                    total = store.add(key, amount)
+                    if total >= context.world_size or not waits:
+                        break
+                    amount = 0
                 except RuntimeError:
                     until = min(until, monotonic() + INTERRUPT_S)
                 sleep(pause_s)
+        return total
 
     def _search(self) -> BoundarySearch | None:
         """Return the search for the running step's boundary, which may not have been started."""
@@ -237,11 +263,6 @@ class OwnLoop:
         if self._own_search is not None and self._own_search.is_in_iteration:
             return self._own_search
         return BoundarySearch(enclosing_loops(_caller(), self._edge), _NoRescue())
-
-    def _changes_follow(self, search: BoundarySearch, *, after_loop: bool) -> bool:
-        if not search.is_in_iteration:
-            return after_loop and len(search.loops) > 1
-        return may_change_state(_caller(), search.loops if after_loop else search.loops[:1])
 
     def _follow(self, search: BoundarySearch) -> None:
         search.observer = partial(self._note_place, search.loops)
@@ -271,10 +292,6 @@ class _NoRescue:
     def small_state(self) -> object: ...
     def finish(self) -> None: ...
     def abandon(self, why: str) -> None: ...
-
-
-def _if_known(name: str, stateful: Any) -> Any:
-    return stateful if has_local_state_dict(stateful) else None
 
 
 def _module_of(frame: FrameType) -> str:

@@ -32,6 +32,7 @@ class Change(msgspec.Struct, omit_defaults=True):
 
     saved, expected: its hash in the checkpoint, and at the next update if the saving run got there.
     is_after_loop: it has changed after the inner loop that saved, and not in the same iteration.
+    changes_again: the next step has changed it once more before its update.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Change(msgspec.Struct, omit_defaults=True):
     saved: int
     expected: int | None = None
     is_after_loop: bool = False
+    changes_again: bool = False
 
     def is_skipped(self, now: int, *, is_comparable: bool) -> bool:
         """Judge the hash of a resumed run. is_comparable: its next step is known to be that of the saving run."""
@@ -50,7 +52,8 @@ class Change(msgspec.Struct, omit_defaults=True):
             return self.kind == "random" and not self.is_after_loop
         if self.is_after_loop:
             return is_comparable and self.kind in ("random", "schedule")
-        return self.kind != "value"  # a value may be a timer
+        # Unless the next step has changed a value, the trainer's set-up has replaced it, as it does a start time.
+        return self.kind != "value" or self.changes_again
 
     def __str__(self) -> str:
         return "its random number generators" if self.kind == "random" else repr(self.name)

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from queue import Empty, SimpleQueue
 from threading import get_ident, main_thread
 from time import monotonic
@@ -113,6 +114,7 @@ class Rescuing:
             call,
             services.checkpoints,
             edge=FunctionCall.run.__code__,
+            log=partial(services.note, "info"),
             warn=self.warn,
             undeferred_rounds=services.undeferred_rounds,
         )

@@ -722,6 +722,11 @@ class Round:
         if interval:
             self._stop.limit = (step // interval + 1) * interval
 
+    def _declare_boundary(self) -> None:
+        """For `steps` and the integrations, which save only at the step boundary, so that nothing is inferred."""
+        if self._rescuing is not None:
+            self._rescuing.boundary.declare()
+
     def _leave_page(self) -> None:
         """Make all further writes go to private memory instead of the heartbeat page."""
         private_words = memoryview(bytearray(PAGE_BYTES)).cast("q")

@@ -20,6 +20,9 @@ class StepBoundary(TrainerCalls, Protocol):
     As a `TrainerCalls`, it receives the loop's calls of `restore`, `due` and `save`.
     """
 
+    def declare(self) -> None:
+        """Note that `Round.steps` or an integration runs the loop, so that later calls of `restore` are theirs."""
+
     def note_update(self, updates: "Updates", state: "State") -> None:
         """Note a call of `Round.update`. `updates` is the same object in all calls of a round."""
 

@@ -13,6 +13,7 @@ import perdure
 from perdure.checkpoint_io.restore.plan import StateMismatch
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings
+from perdure.worker_runtime.own_loop.known import is_loader
 from perdure.worker_runtime.own_loop.own_loop import OwnLoop
 
 
@@ -31,6 +32,27 @@ class Average:
         self.total = state["total"].clone()
 
 
+class CurriculumLoader:
+    """Neither a data loader nor a logger, despite its names."""
+
+    def __init__(self):
+        self.calls = 0
+
+    def log(self):
+        self.calls += 1
+
+    def state_dict(self):
+        return {"calls": self.calls}
+
+    def load_state_dict(self, state):
+        self.calls = state["calls"]
+
+
+class Opaque(CurriculumLoader):
+    def state_dict(self):
+        return copy.deepcopy({"calls": self.calls})
+
+
 class Trainer:
     """One round without `round.update`. It saves step 4, from which a later round resumes."""
 
@@ -41,6 +63,8 @@ class Trainer:
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
         self.objects = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
         self.objects["average"] = self.average = Average()
+        self.objects["loader"] = self.loader = CurriculumLoader()
+        self.objects["opaque"] = self.opaque = Opaque()
         self.state = perdure.exact_state(
             **self.objects, clock=0.0, train_time=float(self.done), epsilon=float(self.done)
         )
@@ -106,6 +130,21 @@ def saves_first(t):
         t.step()
 
 
+def logs_to_an_object(t):
+    for step in range(t.done + 1, 7):
+        t.step()
+        t.save(step)
+        t.loader.log()
+
+
+def counts_before_and_after(t):
+    for step in range(t.done + 1, 7):
+        t.loader.log()
+        t.step()
+        t.save(step)
+        t.loader.log()
+
+
 def negate(t, step=0):
     t.model.weight.data.neg_()
 
@@ -124,6 +163,11 @@ def stamps(t, step):
 
 SKIPPING = {
     "value": (followed_by(lambda t, step: t.state.update(epsilon=step + 1.0)), "'epsilon'"),
+    "named_like_a_clock": (followed_by(lambda t, step: t.state.update(train_time=step + 1.0)), "'train_time'"),
+    "named_like_logging": (logs_to_an_object, "'loader.calls'"),
+    "cut_before_a_count": (followed_by(lambda t, step: (t.fail(step), t.loader.log())), "'loader.calls'"),
+    "counted_twice": (counts_before_and_after, "'loader.calls'"),
+    "opaque_state_dict": (followed_by(lambda t, step: t.opaque.log()), "'opaque.calls'"),
     "scheduler": (followed_by(lambda t, step: t.scheduler.step()), "'optimizer.0.lr' after saving it"),
     "evaluation": (followed_by(lambda t, step: step == 4 and torch.rand(1)), "random number generators"),
     "weights": (swaps_for_the_save, "'model'"),
@@ -135,7 +179,7 @@ EXACT = {
     "nothing": followed_by(lambda t, step: t.model.eval()),
     "other_step": followed_by(lambda t, step: step == 2 and torch.rand(1)),
     "timer": followed_by(stamps),
-    "restored_timer": followed_by(lambda t, step: t.state.update(train_time=step + 1.0)),
+    "logging": followed_by(lambda t, step: print(step, t.average.total.item())),
     "cut_in_swap": followed_by(lambda t, step: (negate(t), t.fail(step), negate(t))),
     "same_epoch": epochs(lambda done: max(done - 1, 0) // 2),
     "swaps_back": lambda t: (t.done and negate(t), swaps_for_the_save(t)),
@@ -155,6 +199,11 @@ def test_a_resume_that_skips_a_change_needs_permission(tmp_path, script, what):
 @pytest.mark.parametrize("script", EXACT.values(), ids=EXACT)
 def test_a_resume_that_skips_nothing_continues(tmp_path, script):
     Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script).warn.assert_not_called()
+
+
+def test_a_loader_is_known_by_its_type():
+    assert is_loader(perdure.ResumableLoader(range(3)))
+    assert not is_loader(CurriculumLoader())
 
 
 def test_restored_state_dicts_are_not_kept_alive(tmp_path):
