@@ -44,7 +44,6 @@ class Restorer:
         self.differing_values: tuple[str, ...] = ()
         self._initial = InitialValues()
         self._has_restored = False
-        self._has_warned_of_rollback = False
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
 
@@ -55,7 +54,6 @@ class Restorer:
         self.differing_values = ()
         self._initial = InitialValues()
         self._has_restored = False
-        self._has_warned_of_rollback = False
         self._unrestored = None
 
     def end_round(self) -> None:
@@ -186,23 +184,24 @@ class Restorer:
             self._unrestored = set()
 
     def check_rollback(self, step: int) -> None:
-        """Refuse or warn about saving a step below the resumed one, because retention may then delete higher steps."""
+        """Refuse to save a step below the resumed one, because the controller would discard the trainer's work.
+
+        A trainer that has not restored this job's own checkpoint may go on, because it only repeats steps.
+        """
         context = self._context
         resume = context.resume
-        if resume is None or step >= resume.step or self._has_warned_of_rollback:
+        if resume is None or step >= resume.step:
             return
-        if resume.save.epoch != context.epoch and not self._has_restored:
+        other_ways = "to start over use another directory, to roll back set ckpt_step"
+        if self._has_restored:
+            why = f"the trainer has restored step {resume.step}, and now saves the lower step {step}"
+            raise StateMismatch(resume.save, [f"{why}: count on from the step that restore returns; {other_ways}"])
+        if resume.save.epoch != context.epoch:
             why = (
                 f"the trainer has not called restore, and its step {step} would displace the checkpoint of the "
                 "earlier job"
             )
-            fix = "call restore on every rank; to start over use another directory, to roll back set ckpt_step"
-            raise StateMismatch(resume.save, [f"{why}: {fix}"])
-        self._has_warned_of_rollback = True
-        if context.rank == 0:
-            text = f"step {step} is saved though this round was to resume from step {resume.step}"
-            consequence = "it counts as the newest checkpoint, so checkpoints of higher steps may be deleted"
-            self._log("warning", f"{text}: {consequence}")
+            raise StateMismatch(resume.save, [f"{why}: call restore on every rank; {other_ways}"])
 
     def flatten(self, state: Mapping[str, Any], rank: int) -> Flat:
         """Flatten a state for saving. Restored entries stay sharded, and the options' initial values are added."""

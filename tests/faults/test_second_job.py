@@ -153,6 +153,6 @@ def test_a_trainer_that_forgets_to_restore_displaces_no_checkpoint(launch: Calla
     code, there, said = ended(STEP="10")
     assert (code, there) == (97, ["iter_0000100"])
     assert "has not called restore, and its step 10 would displace" in said
-    code, _, said = ended(STEP="10", RESTORES="1")
-    assert code == 0
-    assert "step 10 is saved though this round was to resume from step 100" in said
+    code, there, said = ended(STEP="10", RESTORES="1")
+    assert (code, there) == (97, ["iter_0000100"])
+    assert "has restored step 100, and now saves the lower step 10" in said

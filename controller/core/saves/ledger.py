@@ -7,6 +7,7 @@ Rules:
 3. A node's shards are remembered until its agent is replaced by a new process, which then reports its own inventory.
 4. Each resilient function commits a step at most once.
 5. Each checkpoint produces one log line, however many ranks report on it.
+6. A checkpoint below the step that its round resumes from never completes (`lower_steps.py`).
 """
 
 from msgspec.structs import replace
@@ -45,6 +46,7 @@ from . import (
     certification,
     lead_time,
     local_log,
+    lower_steps,
     orders,
     outcomes,
     progress,
@@ -103,6 +105,10 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Apply a report that one shard has advanced, is written or has failed."""
+    if _round_of(job, report) is not None and lower_steps.is_below_resume(job, report.save.step):
+        if report.event is not SaveEvent.PROGRESS:  # without its progress, no write is awaited or carried
+            lower_steps.discard(job, _record_of(job, report), report)
+        return
     if job.saves.carried:
         is_carried = carried_writes.take(job, report)
         if is_carried and report.event is SaveEvent.FAILED:

@@ -32,6 +32,8 @@ class Attempt(World):
     """If set, the same for a disk that writes one shard per rank at a time; see `slow_writer.py`."""
     carries_writes = has_standbys = False
     """Whether writes may continue after their round, and whether each unsaved step is a standby checkpoint."""
+    searches = False
+    """Whether the script saves trial steps before it restores."""
     is_old_release = False
     """Whether the job stores no identity, like the releases before that existed."""
 
@@ -89,6 +91,7 @@ class Attempt(World):
     def check(self, commands: list[Command]) -> None:
         super().check(commands)
         rules.check_bounds(self)
+        rules.check_trials(self)
         for command in commands:
             if isinstance(command, Log) and command.event == "struck":
                 rules.check_quarantine(self, command.fields["step"])
@@ -126,6 +129,13 @@ class Attempt(World):
         training.disks.checkpoints.setdefault(save, checkpoint)
         if is_rescue:
             self.covers("rescue")
+        return save
+
+    def begin_trial(self, rank: Trainer, step: int) -> SaveId:
+        save = SaveId(step, rank.order.epoch, rank.round)
+        trial = Checkpoint(save, rank.truth.size, self.training.name, self.training.branch, False, False, is_trial=True)
+        self.training.disks.checkpoints.setdefault(save, trial)
+        self.covers("search")
         return save
 
     def write(self, save: SaveId, rank: int, tier: Tier, node: str) -> str:

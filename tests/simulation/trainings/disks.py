@@ -17,6 +17,7 @@ class Checkpoint:
     is_poisoned: the checkpoint can be read, but training fails after restoring it.
     is_damaged: no rank can read the checkpoint.
     is_old_format: a release that stored no identity has written it.
+    is_trial: a search has saved it before its round restored a higher step.
     """
 
     save: SaveId
@@ -27,6 +28,7 @@ class Checkpoint:
     is_old_format: bool
     is_poisoned: bool = False
     is_damaged: bool = False
+    is_trial: bool = False
 
     @property
     def step(self) -> int:

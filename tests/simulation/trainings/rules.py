@@ -53,10 +53,18 @@ def check_bounds(attempt: Attempt) -> None:
         require(len(kept) <= QUARANTINED_LIMIT, Rule.ENDS, f"{len(kept)} quarantined directories")
 
 
+def check_trials(attempt: Attempt) -> None:
+    """Check that no step below the resumed one has been committed, where it would supersede the training's."""
+    if attempt.searches:
+        trials = [checkpoint for checkpoint in attempt.training.stored() if checkpoint.is_trial]
+        require(not trials, Rule.ROLLBACK, f"a lower step is committed: {trials}")
+
+
 def check_resume(attempt: Attempt, round: TrueRound) -> None:
     """Check the checkpoint from which a new round resumes."""
     training, resume, best = attempt.training, round.resume, attempt.training.best()
     require(resume is None or training.owns(resume), Rule.OWN_TRAINING, f"{training.name} resumes from {resume}")
+    require(resume is None or not resume.is_trial, Rule.ROLLBACK, f"resumes from the lower step of {resume}")
     if attempt.rounds and not (before := attempt.rounds[-1]).has_failed:
         require(round.step >= before.step, Rule.PLANNED, f"back from step {before.step} to step {round.step}")
     wanted = attempt.settings.ckpt_step
@@ -95,6 +103,13 @@ def check_quarantine(attempt: Attempt, step: int) -> None:
 def check_deletion(attempt: Attempt, directory: Directory, checkpoint: Checkpoint) -> None:
     """Check a deletion that is about to happen."""
     training = attempt.training
+    if checkpoint.is_trial:
+        return
+    if attempt.searches and attempt.rounds and not attempt.over:
+        round = attempt.rounds[-1]
+        is_awaited = checkpoint is round.resume and not round.was_restored and not round.has_failed
+        is_needed = training.directory is None or checkpoint.save in directory.committed.values()
+        require(not (is_awaited and is_needed), Rule.ROLLBACK, f"{checkpoint} is deleted before it is restored")
     if directory is training.directory and checkpoint is training.best():
         has_later = any(each.step > checkpoint.step and each.branch == training.branch for each in training.stored())
         require(has_later, Rule.EVIDENCE, f"the best checkpoint is deleted: {checkpoint}")

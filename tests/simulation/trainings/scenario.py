@@ -25,6 +25,8 @@ SLOW_SEEDS = range(2_000_000, 4_000_000)
 """With these seeds, a durable write takes up to ten save intervals, which is longer than `save_timeout`."""
 CARRYING_SEEDS = range(3_000_000, 4_000_000)
 """With these slow seeds, writes continue across a restart, and the next round restores from memory."""
+SEARCHING_SEEDS = range(5_000_000, 6_000_000)
+"""With these seeds, each round saves trial steps before it restores."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -148,6 +150,7 @@ class Scenario:
             attempt.slow_write_s = chance.choice((0.0, 0.5, 1.0, 3.0, 10.0, chance.uniform(0.0, 10.0)))
         if self._seed in CARRYING_SEEDS:
             attempt.carries_writes, attempt.has_standbys = True, chance.random() < 0.5
+        attempt.searches = self._seed in SEARCHING_SEEDS
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
         while not (attempt.controller.finished and not attempt.living()) and attempt.clock.step(END_WITHIN_S):

@@ -9,13 +9,13 @@ import pytest
 from perdure.controller.core.job import RULES
 from perdure.controller.core.phases import planning, tentative_restart
 from perdure.controller.core.policies import escalation
-from perdure.controller.core.saves import outcomes, quarantine, repeated_save, rollback
+from perdure.controller.core.saves import lower_steps, outcomes, quarantine, repeated_save, rollback
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol import training
 
 from .rules import Rule, Violation
-from .scenario import PAIRS, Scenario
+from .scenario import PAIRS, SEARCHING_SEEDS, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +34,11 @@ def test_rules_hold_in_every_pair_of_situations() -> None:
                 seen |= attempt.covered
     assert not wanted
     assert seen >= {"quarantine", "call-off", "eviction", "repeated last save"}
+
+
+def test_rules_hold_if_each_round_saves_trial_steps_before_it_restores() -> None:
+    attempts = [attempt for seed in SEARCHING_SEEDS[:12] for attempt in Scenario(seed).run().attempts]
+    assert any("search" in attempt.covered for attempt in attempts)
 
 
 REGRESSIONS = {
@@ -133,6 +138,10 @@ FAULTS = {
     "each requeue rolls back again": (
         Rule.ROLLBACK, "instead of", 19,
         [(rollback, "_is_rollback_done", returns(value=False))],
+    ),
+    "trial steps count as checkpoints": (
+        Rule.ROLLBACK, "a lower step is committed", SEARCHING_SEEDS[0],
+        [(lower_steps, "is_below_resume", returns(value=False))],
     ),
     "a job whose saves fail completes": (
         Rule.STORED, "is not stored", 3,

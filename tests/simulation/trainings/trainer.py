@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from .attempt import Attempt
 
 STEP_S = 0.1
+TRIAL_STEPS = (1, 2, 10)
 POISON = ScriptFault(Where.STEP, "FloatingPointError", None)
 """The failure in the first step after restoring a poisoned checkpoint."""
 
@@ -209,7 +210,23 @@ class Trainer(SimRank):
         self.is_before_restore = order.resume is not None
         self.say(Entered(order.round))
         self.attempt.entered(self)
-        self.clock.after(self.clock.chance.uniform(0.02, 0.05), self._in_function(self._restore))
+        self.clock.after(self.clock.chance.uniform(0.02, 0.05), self._in_function(self._search))
+
+    def _search(self) -> None:
+        """With `Attempt.searches`, save trial steps below the resumed one, as many as retention keeps and more."""
+        resume = self.truth.resume
+        if not self.attempt.searches or resume is None:
+            self._restore()
+            return
+        for step in (step for step in TRIAL_STEPS if step < resume.step):
+            self._saved[step] = self._tiers
+            self._write(self.attempt.begin_trial(self, step), self.rank, self._tiers)
+
+        def restore() -> None:
+            self._saved.clear()
+            self._restore()
+
+        self._wait(lambda: all(save.round != self.round for save, _ in self._writing), self._in_function(restore))
 
     def _restore(self) -> None:
         if self.fails(Where.SETUP):

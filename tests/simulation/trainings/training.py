@@ -90,7 +90,10 @@ class Training:
         disks, directory = self.disks, self.directory
         if directory is not None:
             return [disks.checkpoints[save] for save in directory.committed.values()]
-        return [each for each in disks.checkpoints.values() if self.owns(each) and disks.is_complete_locally(each.save)]
+        own = (
+            checkpoint for checkpoint in disks.checkpoints.values() if self.owns(checkpoint) and not checkpoint.is_trial
+        )
+        return [checkpoint for checkpoint in own if disks.is_complete_locally(checkpoint.save)]
 
     def best(self) -> Checkpoint | None:
         """Return the highest intact checkpoint that was stored after the latest rollback."""

@@ -19,7 +19,7 @@ from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
 from ...state.saves import CheckpointRecord
-from .. import resumable, speeds
+from .. import lower_steps, resumable, speeds
 from . import costs, writes
 
 STAGED_BYTES = 8 << 20
@@ -56,7 +56,7 @@ def plan(job: JobState, step: int) -> RescuePlan | None:
     settings = job.settings
     is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
     needs_durable = settings.save is not None and (is_overdue or costs.may_lose_local_tier(job))
-    if resumable.usable_step(job, durable=needs_durable) >= step:
+    if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
 
     offers = _offers_of(job, step)

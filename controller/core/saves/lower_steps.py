@@ -1,0 +1,36 @@
+"""Discards the checkpoints of a round whose steps are below the one that the round resumes from.
+
+Such a checkpoint does not continue the training. The trainer has started over, or is running trial steps before it
+restores. If the checkpoint counted, it would be the newest: retention would delete the one that the round is about to
+restore, its commit could replace an earlier one of its step, and the next job would take it for a rollback. So the
+ledger never sees it. Only `ckpt_step`, `perdure rollback` and a fallback go back, and they lower the resumed step.
+"""
+
+from ....protocol.checkpoints import SaveEvent, SaveReport
+from ....protocol.log_events.checkpoints import SaveFailedEvent
+from ..state.job_state import JobState
+from ..state.saves import CheckpointRecord
+from . import cancellation, outcomes, retention
+
+
+def is_below_resume(job: JobState, step: int) -> bool:
+    plan = job.round.resumes_from
+    return plan is not None and step < plan.resume.step
+
+
+def discard(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
+    """Handle a written or failed shard of such a checkpoint."""
+    plan = job.round.resumes_from
+    assert plan is not None
+    why = f"it is below step {plan.resume.step}, from which this round was to resume"
+    if report.last or 0 < job.stop.step <= record.step:
+        outcomes.note_failed(job, record.save, why)
+    if not any(on_tier.dropped for on_tier in record.on.values()):
+        fix = "call restore on every rank before the first save, and count on from the step that it returns"
+        text = f"{record.save} is not kept, because {why}: {fix}"
+        job.log(SaveFailedEvent(text, level="warning", step=record.step, tier=report.tier.value))
+        cancellation.cancel(job, record.save)
+    if not record.on[report.tier].dropped:
+        retention.drop(job, record, report.tier)
+    if report.event is SaveEvent.WRITTEN:
+        retention.drop_again(job, report)
