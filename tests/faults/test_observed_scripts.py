@@ -183,18 +183,22 @@ import torch, torch.distributed as dist
 dist.init_process_group("gloo")
 torch.save(torch.ones(1), f"features-{RANK}.pt")
 time.sleep(0.02)  # file times have a resolution of some milliseconds
-weight = torch.nn.Parameter(torch.ones(1))
+model = torch.nn.Linear(1, 1)
+weight = model.weight
 optimizer = torch.optim.SGD([weight], lr=0.1)
 first = torch.ones(1)
-if RANK == 0 and "resume" in os.environ and os.path.exists("last.pt"):
-    first += torch.load("last.pt")
+if RANK == 0 and os.path.exists("last.pt"):
+    saved_step, saved_model = torch.load("last.pt")  # the read alone is no resume
+    if "resume" in os.environ:
+        model.load_state_dict(saved_model)
+        first += saved_step
 dist.broadcast(first, 0)
 for step in range(int(first), 21):
     weight.sum().backward()
     optimizer.step()
     if step % 5 == 0:
         time.sleep(0.02)  # a file from the first 10 ms of the training may be from the setup
-        torch.save(step, "other.pt" if RANK else "last.pt")
+        torch.save((step, model.state_dict()), "other.pt" if RANK else "last.pt")
     dist.barrier()
     if (RESTART, RANK, step) == (0, 1, 10):
         os.kill(os.getpid(), signal.SIGKILL)
@@ -206,7 +210,7 @@ os._exit(0)
 def saved_step(job):
     import torch
 
-    return torch.load(job.folder / "last.pt")
+    return torch.load(job.folder / "last.pt")[0]
 
 
 def test_a_restart_that_starts_over_ends_before_it_overwrites_the_checkpoint(launch):

@@ -74,12 +74,12 @@ def decide(job: JobState) -> bool:
     if not job.is_due(Timer.OVERWRITE) or not path or job.phase not in IN_THE_FUNCTION:
         return False
     text = f"the restarted script has started over: it is about to overwrite or delete {path}, a checkpoint of an"
-    text = f"{text} earlier round, and no rank has opened any of those"
+    text = f"{text} earlier round, and no rank has loaded any of those into its model or optimizer"
     if why := _why_restarts_are_wanted(job):
         job.log(StartedOverEvent(f"{text}; continuing, because {why}", level="warning"))
         _permit(job)
         return False
-    fix = "make the command resume by itself, or pass --max-restarts=10 to permit this"
+    fix = "make the command resume by itself with load_state_dict, or pass --max-restarts=10 to permit this"
     return job.end(ExitCode.STATE_MISMATCH, f"{text}; the file is unchanged; {fix}")
 
 

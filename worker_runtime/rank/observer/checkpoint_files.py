@@ -4,8 +4,8 @@ Such a file was last modified while an earlier round trained, and looks like a c
 bytes. The time excludes pretrained weights and the caches that a script writes before it trains, and needs no record of
 the files that the earlier rounds wrote.
 
-A doubt must never end a job. So the read of almost any such file counts as a resume (`step_of`), but only the loss of
-a finished checkpoint counts as proof of the opposite (`is_finished`).
+Almost any such file may be the source of a resume (`step_of`), but only the loss of a finished checkpoint ends a job
+(`is_finished`).
 """
 
 import os
@@ -98,13 +98,15 @@ class EarlierCheckpoints:
         # No step has followed, so other files of this save may be missing, however long the round continued.
         return bool(_WHOLE.match(_name(path))) and not _NUMBERED.search(_name(directory))
 
-    def was_read(self, path: str) -> bool:
-        """Whether any process has read the checkpoint after its round, if the file system records that.
-
-        This reveals the reads of native code and of other programs, such as a wrapper that copies the file.
-        """
-        found = self._written(path)
-        return found is not None and os.stat(path).st_atime > found[0].ended_at
+    def is_pretrained(self, path: str) -> bool:
+        """Whether the file at `path` holds weights that were written before the job's first step."""
+        name = _name(path)
+        if not (_WEIGHTS.search(name) or name.endswith(".bin")):
+            return False
+        about = os.stat(path)
+        if not stat.S_ISREG(about.st_mode) or about.st_mtime >= self._spans[0].began_at:
+            return False
+        return name.endswith((".ckpt", ".distcp", ".safetensors")) or bool(_STATE_KEY.search(_read(path)))
 
     def lost_with(self, path: str) -> list[str]:
         """Return the checkpoints in the file or directory `path`; nothing if another one is found beside it.
@@ -158,8 +160,8 @@ def _is_serialized(head: bytes) -> bool:
 
 
 def _read(path: str, *, end: bool = False) -> bytes:
-    """Return the beginning or the end of a file, without changing its access time (see `was_read`)."""
-    with open(os.open(path, os.O_RDONLY | os.O_NOATIME), "rb") as file:
+    """Return the beginning or the end of a file."""
+    with open(path, "rb") as file:
         if end:
             file.seek(max(os.fstat(file.fileno()).st_size - BYTES_SEARCHED, 0))
         return file.read(BYTES_SEARCHED)

@@ -35,7 +35,7 @@ from .step_counter import SETUP_STEPS, StepCounter, steps_of
 Function = Callable[..., Any]
 
 BACKWARD = ("torch.autograd", "_engine_run_backward")
-_NOT_COMPILED = ("agent_socket", "checkpoint_files", "process", "restart_guard", "step_counter")
+_NOT_COMPILED = ("agent_socket", "checkpoint_files", "process", "restart_guard", "resume_watch", "step_counter")
 
 
 class ScriptObserver:
@@ -124,7 +124,7 @@ class ScriptObserver:
                     self._loaded_steps = steps
                     self._steps.resume_after(steps)
                 if self._guard is not None:
-                    self._guard.on_optimizer_loaded(steps)
+                    self._guard.resume.on_optimizer_loaded(steps)
             return result
 
         return load_state_dict

@@ -1,7 +1,7 @@
 """Holds a restarted script before it destroys a checkpoint from which it has not resumed.
 
-The guard reports two things: that the script has resumed, and that it is about to overwrite or delete an earlier
-round's checkpoint. Another rank may have read the checkpoint for all, so the controller decides
+The guard reports that the script has resumed (`resume_watch.py`), or that it is about to overwrite or delete an earlier
+round's checkpoint. Another rank may have loaded the checkpoint for all, so the controller decides
 (`controller/core/policies/overwrite_guard.py`), and the write waits until the agent permits it or kills the process.
 
 An audit hook sees what Python opens, renames and deletes. `torch.save` and safetensors open files in native code, so
@@ -25,12 +25,13 @@ from ....protocol.patching.patches import Patches
 from ....protocol.reports.observation import ResumeEvidence, TrainingSpan
 from ...shared.beat_page import W_MAY_OVERWRITE
 from .checkpoint_files import EarlierCheckpoints, is_search_cut
+from .resume_watch import ResumeWatch
 from .step_counter import StepCounter
 
 POLL_S = 0.02
 """The interval at which a held write checks for the permission."""
 
-_EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
+_EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree", "pickle.find_class"})
 
 
 class RestartGuard:
@@ -46,10 +47,9 @@ class RestartGuard:
     ) -> None:
         self._round = round
         self._words = words
-        self._steps = steps
         self._send = send
         self._files = EarlierCheckpoints(spans)
-        self._first_step = spans[0].first_step
+        self.resume = ResumeWatch(spans, steps, self._resumed)
         self._thread = threading.local()
         self._has_warned = False
         self.is_active = True
@@ -60,21 +60,14 @@ class RestartGuard:
                 self._on_event(event, arguments)
 
         sys.addaudithook(audit)
+        self.resume.install(patches)
         patches.when_imported("torch.serialization", functools.partial(self._wrap_torch, patches))
         patches.when_imported("safetensors", functools.partial(self._wrap_safetensors, patches))
-
-    def on_optimizer_loaded(self, steps: int) -> None:
-        """Handle an optimizer's restored state, which may come from a place that the guard cannot see.
-
-        steps: the state's step counter, or 0. At the job's first step, it is from a checkpoint older than the job.
-        """
-        if self.is_active and (not steps or steps >= self._first_step):
-            self._resumed()
 
     def on_training(self) -> None:
         """Warn if the script trains without any sign of having resumed."""
         if self.is_active and os.environ.get("RANK") == "0":
-            text = "rank 0 trains without having opened a checkpoint of an earlier round, so it has probably started"
+            text = "rank 0 trains without having loaded a checkpoint of an earlier round, so it has probably started"
             self._warn(f"{text} over; the command must resume by itself")
 
     def _warn(self, text: str) -> None:
@@ -90,7 +83,7 @@ class RestartGuard:
                 patches.decorate(module, "serialize_file", self._writing(1, "filename"))
 
         def opened(handle: object, filename: object = None, *args: Any, **kwargs: Any) -> None:
-            self._check(self._on_read, filename)
+            self._check(self.resume.on_read, filename)
 
         # Libraries import the class by name, so only a change of the class itself reaches them all.
         with suppress(AttributeError, TypeError):
@@ -114,11 +107,13 @@ class RestartGuard:
             case "open", (path, _, int(flags)) if flags & os.O_TRUNC:
                 self._check(self._on_overwrite, path)
             case "open", (path, _, int(flags)) if not flags & (os.O_WRONLY | os.O_APPEND):
-                self._check(self._on_read, path)
+                self._check(self.resume.on_read, path)
             case "os.rename", (_, path, _, -1):
                 self._check(self._on_overwrite, path)
             case ("os.remove", (path, -1)) | ("shutil.rmtree", (path, *_)):
                 self._check(self._on_delete, path)
+            case "pickle.find_class", (str(module), _) if module.startswith("torch.nn.modules."):
+                self.resume.on_module_unpickled()
             case _:
                 pass
 
@@ -133,15 +128,10 @@ class RestartGuard:
         finally:
             self._thread.is_busy = False
 
-    def _on_read(self, path: str) -> None:
-        # A late read counts too, because a script may run steps to warm up before it resumes.
-        if (step := self._files.step_of(path)) is not None:
-            self._steps.resume_after(step)
-            self._resumed()
-
     def _resumed(self) -> None:
-        self.is_active = False
-        self._send(ResumeEvidence(self._round))
+        if self.is_active:
+            self.is_active = False
+            self._send(ResumeEvidence(self._round))
 
     def _on_delete(self, path: str) -> None:
         if lost := self._files.lost_with(path):
@@ -152,13 +142,11 @@ class RestartGuard:
             self._on_loss([path])
 
     def _on_loss(self, checkpoints: Sequence[str], *, may_have_others: bool = False) -> None:
-        if any(map(self._files.was_read, checkpoints)):
-            self._resumed()
-        elif not may_have_others and (path := next(filter(self._files.is_finished, checkpoints), None)):
+        if not may_have_others and (path := next(filter(self._files.is_finished, checkpoints), None)):
             self._hold(path)
         elif not self._has_warned and os.environ.get("RANK") == "0":
             self._has_warned = True
-            text = f"rank 0 overwrites or deletes {_shown(checkpoints[0])} without having opened a checkpoint of an"
+            text = f"rank 0 overwrites or deletes {_shown(checkpoints[0])} without having loaded a checkpoint of an"
             why = "it may be from the setup or an unfinished save"
             why = "there are too many files beside it to search for another checkpoint" if may_have_others else why
             self._warn(f"{text} earlier round; continuing, because {why}")

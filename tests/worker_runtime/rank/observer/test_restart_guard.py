@@ -40,6 +40,7 @@ def train():
         steps.count()
 
 state, model = {"w": torch.ones(2)}, GPT2Model(GPT2Config(n_layer=1, n_head=1, n_embd=2, n_positions=2, vocab_size=2))
+layer = torch.nn.Linear(1, 1)
 results, root, os.environ["RANK"] = {}, os.getcwd(), "0"
 for name, (earlier, restarted, _) in json.loads(sys.argv[1]).items():
     os.chdir(tempfile.mkdtemp(dir=root))
@@ -74,6 +75,9 @@ MODEL, CKPT, OTHER = "torch.save(state, 'model.pt')", "torch.save(state, 'ckpt.p
 AFTER_LAST_STEP, NO_STEPS = "times[''] = 20.5", "span = TrainingSpan(0, 10.0, 21.0, 21.0)"
 ANY_NAME = "torch.save(model.state_dict(), 'tiny_gpt.pt')"
 RESULTS = "; ".join(map(OTHER, ("preds.pt", "model_outputs.pt", "rank0.pt", "memory_snapshot.pickle")))
+WEIGHTS, BASE = "torch.save(layer.state_dict(), 'ckpt.pt')", "torch.save(layer.state_dict(), 'pretrained.pt')"
+LOAD, LOAD_BASE = (f"layer.load_state_dict(torch.load('{name}.pt'))" for name in ("ckpt", "pretrained"))
+HUB_MODEL = "model.save_pretrained('pretrained')"
 
 CASES = {
     "torch.save": (SAVE, SAVE, "held"),
@@ -86,12 +90,34 @@ CASES = {
     "rotation": (PRETRAINED, "train(); shutil.rmtree('out')", "held"),
     "fine-tuning": (f"{SAVE}; torch.save(1, 'pretrained.pt')", f"torch.load('pretrained.pt'); {SAVE}", "held"),
     "a log is no resume": (f"{SAVE}; {LOG}", f"open('checkpoint.log').read(); open('a.json').read(); {SAVE}", "held"),
-    "torch.load": (f"{SAVE}; {BEST}", f"torch.load('state'); {BEST}", "resumed"),
-    "load_file": (f"{TENSORS}; {BEST}", f"load_file('model.safetensors'); {BEST}", "resumed"),
+    "torch.load alone": (SAVE, f"torch.load('state'); {SAVE}", "held"),
+    "load_state_dict": (WEIGHTS, f"{LOAD}; {WEIGHTS}", "resumed"),
+    "load_file": (TENSORS, f"layer.load_state_dict(load_file('model.safetensors'), False); {TENSORS}", "resumed"),
+    "a whole model": ("torch.save(layer, 'ckpt.pt')", f"torch.load('ckpt.pt', weights_only=False); {CKPT}", "resumed"),
+    "pretrained weights": (f"{WEIGHTS}; {BASE}", f"{LOAD_BASE}; {WEIGHTS}", "held"),
+    "a read and pretrained weights": (f"{WEIGHTS}; {BASE}", f"torch.load('ckpt.pt'); {LOAD_BASE}; {WEIGHTS}", "held"),
+    "pretrained weights and a resume": (
+        f"{WEIGHTS}; {BASE}",
+        f"saved = torch.load('ckpt.pt'); {LOAD_BASE}; layer.load_state_dict(saved); {WEIGHTS}",
+        "resumed",
+    ),
+    "a pretrained model": (
+        f"{WEIGHTS}; {HUB_MODEL}",
+        f"torch.load('ckpt.pt'); GPT2Model.from_pretrained('pretrained'); {WEIGHTS}",
+        "held",
+    ),
+    "a pretrained optimizer": (
+        f"{WEIGHTS}; {BASE}",
+        f"{LOAD_BASE}; guard.resume.on_optimizer_loaded(0); {WEIGHTS}",
+        "held",
+    ),
+    "a copy of the model": (WEIGHTS, f"layer.load_state_dict(layer.state_dict()); {WEIGHTS}", "held"),
+    "a staged copy": (WEIGHTS, f"shutil.copy('ckpt.pt', 'a.pt'); {LOAD.replace('ckpt', 'a')}; {WEIGHTS}", "resumed"),
+    "a read without torch": (f"{PICKLE}; {NO_STEPS}", f"open('ckpt.pkl', 'rb').read(); {PICKLE}", "resumed"),
     "from_pretrained": (PRETRAINED, f"GPT2Model.from_pretrained('out'); {PRETRAINED}", "resumed"),
     "dcp.load": (DCP, f"dcp.load(state, checkpoint_id='out', no_dist=True); {DCP}", "resumed"),
-    "from a bucket": (SAVE, f"guard.on_optimizer_loaded(50); {SAVE}", "resumed"),
-    "no step counter": (SAVE, f"guard.on_optimizer_loaded(0); {SAVE}", "resumed"),
+    "from a bucket": (SAVE, f"guard.resume.on_optimizer_loaded(50); {SAVE}", "resumed"),
+    "no step counter": (SAVE, f"guard.resume.on_optimizer_loaded(0); {SAVE}", "resumed"),
     "logs": (LOG, LOG, "allowed"),
     "a new name": (SAVE, TENSORS, "allowed"),
     "an interrupted save": (INTERRUPTED, DCP, "warned"),
@@ -120,15 +146,15 @@ CASES = {
     "cleaning up the only save": (f"series(10); {AFTER_LAST_STEP}", "shutil.rmtree('out/step_10')", "warned"),
     "cleaning up the newest save": ("series(10, 20)", "shutil.rmtree('out/step_20')", "allowed"),
     "removing a link": (f"{SAVE}; os.symlink('state', 'last')", "os.remove('last')", "allowed"),
-    "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "resumed"),
-    "after a warm-up": (f"{SAVE}; {TENSORS}", f"train(); torch.load('state'); {TENSORS}", "resumed"),
-    "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "resumed"),
+    "a backup": (SAVE, f"train(); shutil.copy('state', 'old'); {SAVE}", "held"),
+    "after a warm-up": (WEIGHTS, f"train(); {LOAD}; {WEIGHTS}", "resumed"),
+    "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "held"),
     "before the first periodic save": (BEST, f"train(); {BEST}", "allowed"),
     "initial weights": ("torch.save(1, 'model_init.pt')", "torch.save(1, 'model_init.pt')", "allowed"),
 }
 
 
-def test_a_write_is_held_only_if_it_would_destroy_an_unread_checkpoint(tmp_path):
+def test_a_write_is_held_only_if_it_would_destroy_a_checkpoint_that_was_not_loaded(tmp_path):
     done = run_warm([sys.executable, "-W", "ignore", "-c", PROGRAM, json.dumps(CASES)], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {name: expected for name, (_, _, expected) in CASES.items()}
