@@ -1,5 +1,6 @@
 """Compares states entry by entry: two snapshots, or through hashes the states of two processes."""
 
+import io
 import pickle
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
@@ -56,7 +57,22 @@ def _bytes_of(value: Any) -> bytes:
     if isinstance(value, np.ndarray) and not cast("Any", value).dtype.hasobject:
         return value.tobytes()
     entries = _entries(value)
-    return b",".join(map(_bytes_of, entries.values())) if entries else pickle.dumps(value)
+    return b",".join(map(_bytes_of, entries.values())) if entries else _pickled(cast("object", value))
+
+
+class _ContentPickler(pickle.Pickler):
+    """Writes a tensor as its contents. torch writes the address of its storage too, also for a generator's state."""
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if isinstance(obj, Tensor):
+            return bytes, (read_bytes([obj])[0],)
+        return NotImplemented
+
+
+def _pickled(value: Any) -> bytes:
+    file = io.BytesIO()
+    _ContentPickler(file).dump(value)
+    return file.getvalue()
 
 
 def have_same_tensors(one: Mapping[str, Any], other: Mapping[str, Any], snapshots: Snapshots) -> bool:
@@ -111,4 +127,4 @@ def _is_same_value(one: Any, other: Any) -> bool:
     if isinstance(one, np.ndarray) and not cast("Any", one).dtype.hasobject:
         one, other = ((each.dtype.str, each.shape, each.tobytes()) for each in cast("list[Any]", [one, other]))
         return one == other
-    return pickle.dumps(one) == pickle.dumps(other)
+    return _pickled(cast("object", one)) == _pickled(other)
