@@ -1,6 +1,7 @@
 """The evaluation loaders that a `Trainer` keeps with their persistent workers."""
 
 import pickle
+import random
 from pathlib import Path
 
 import pytest
@@ -99,6 +100,26 @@ def test_another_dataset_for_the_scripts_loader_is_refused():
     trainer.evaluate(range(100, 124))
     with pytest.raises(ValueError, match="had 24 samples before the restart, and would now have 12"):
         trainer.restarted().evaluate()
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __init__(self, first):
+        self.first = first
+        self.rng = random.Random()
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return self.first + index + self.rng.random() + torch.rand(()).item()
+
+
+def test_another_dataset_of_the_same_length_is_refused_but_random_augmentation_is_not():
+    trainer = Trainer()
+    trainer.evaluate(Augmented(0))
+    trainer.restarted().evaluate(Augmented(0))
+    with pytest.raises(ValueError, match="had other samples before the restart"):
+        trainer.restarted().restarted().evaluate(Augmented(100))
 
 
 def test_a_subclass_may_keep_a_named_dataset_under_another_name():
