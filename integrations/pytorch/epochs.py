@@ -4,7 +4,7 @@
 |---|---|
 | a DataLoader or StatefulDataLoader with a map-style dataset | skipping indices (`seeking.py`) |
 | has `state_dict` and `load_state_dict` that hold more than a count | those methods |
-| anything else | loading the epoch's earlier batches again |
+| anything else, and a stream whose state dict lacks its shuffle buffer | loading the epoch's earlier batches again |
 
 The order of an epoch depends on the generators and counters when its iterator is created, and on the random numbers
 that are drawn while it is read (`replay.py`). A resume repeats both, and then puts the generators back.
@@ -33,6 +33,7 @@ from .positions import LoaderShape, Method, Position, continuation, decoded, fro
 from .replay import END, Recorder, Recording
 from .resizing import global_seeds, launched_rank, log_once, refuse_unless_allowed, seeds_of_new_rank
 from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_dataloader
+from .shuffle_buffers import has_shuffle_buffer
 
 _REPEATABLE = (
     "create the loader inside the resilient function, from the same data, seeds and number of workers, or give it "
@@ -56,7 +57,6 @@ class EpochReader:
         self._seeking = SeekingLoader(loader)
         self._recorder = Recorder(self.parts, Recording())
         self._batches: Iterator[Any] = iter(())
-        self._torchdata_iterator: Any = None
         self._seeds: dict[str, int] = {}
         self._has_failed = False
         start = getattr(loader.__class__, "__iter__", None)
@@ -77,16 +77,12 @@ class EpochReader:
 
     def fork(self) -> "EpochReader":
         """Return a reader for further epochs. This one keeps the running epoch, until `reinstate` continues it."""
-        self._torchdata_iterator = getattr(self._loader, "_iterator", None)
         other = copy.copy(self)
         other._seeking = SeekingLoader(self._loader)
-        other._torchdata_iterator = None
         return other
 
     def reinstate(self) -> None:
-        if is_torchdata_loader(self._loader):
-            self._loader._iterator = self._torchdata_iterator
-            self._torchdata_iterator = None
+        self._seeking.lend_iterator()
 
     def begin(self) -> None:
         """Begin the epoch with the number `at.epoch`."""
@@ -134,7 +130,7 @@ class EpochReader:
             workers=dict(self._seeking.workers),
             seeding=self._seeking.seeding,
             # Before the first epoch, StatefulDataLoader.state_dict would start the workers and draw random numbers.
-            own_state=self._loader.state_dict() if at.method == "own" and at.start else None,
+            own_state=self._seeking.own_state() if at.method == "own" and at.start else None,
         )
 
     # ---- restoring --------------------------------------------------------------------------------------------
@@ -160,6 +156,10 @@ class EpochReader:
             refuse_unless_allowed(problem, fix, outcome, size)
         elif note:
             log_once(note)
+        if at.running and at.method == "own" and has_shuffle_buffer(self._loader):
+            log_once(
+                "the loader continues from its own state, which lacks the samples in its shuffle buffer", "warning"
+            )
         if self.readers != 1:
             self._seeds = seeds_of_new_rank("loader", size, self.parts.generators(), at.generators)
         self.return_to(replace(at, generators=reseeded(at.generators, self._seeds)))
@@ -282,6 +282,8 @@ class EpochReader:
         loader = self._loader
         if not _is_stateful(loader):
             return "indices" if iterates_like_dataloader(loader) and not is_stream else "batches"
+        if is_stream and self._must_refill_buffer():
+            return "batches"
         if is_stream or not (is_torchdata_loader(loader) and is_torchdata_loader(loader, "state_dict")):
             return "own"
         parts = (
@@ -289,6 +291,18 @@ class EpochReader:
         )
         is_loaded = loader.next_iter_state is not None or getattr(loader, "_initial_iter_for_state_dict", False)
         return "own" if is_loaded or any(map(_is_stateful, parts)) else "indices"
+
+    def _must_refill_buffer(self) -> bool:
+        """Whether to read a stream again although it has a state dict, because that lacks a shuffle buffer."""
+        loader = self._loader
+        round = current_round()
+        if round is not None and round.settings.inexact_data == "allow":
+            return False
+        if isinstance(loader, IterableDataset):
+            return has_shuffle_buffer(self._loader)
+        # A loader with a `state_dict` method of its own may save more than its position.
+        is_torchdatas = is_torchdata_loader(loader, "state_dict") and loader.next_iter_state is None
+        return is_torchdatas and has_shuffle_buffer(loader)
 
     def _only_counts(self) -> bool:
         """Whether torchdata would resume by reading the stream again, without its random numbers and unchecked."""

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from ...checkpoint_io.host_random import state_bytes, state_tensor
 from .loader_parts import LoaderParts
 
-OPTIONAL_INTERNALS = ("_initial_iter_for_state_dict",)
+OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict")
 
 Indices = Callable[[], Iterator[Any]]
 
@@ -75,6 +75,19 @@ class _WorkerRandom:
                 self._parts.set_counters(counters)
 
 
+class _LentIterator:
+    """Gives a StatefulDataLoader the state of its copy's iterator, but not that iterator's persistent workers.
+
+    The loader would reuse them for its own next pass, with the copy's sampler and `collate_fn`.
+    """
+
+    def __init__(self, iterator: Any) -> None:
+        self.state_dict = iterator.state_dict
+
+    def _reset(self, loader: Any) -> None:
+        loader._iterator = loader._get_iterator()
+
+
 def iterates_like_dataloader(loader: object) -> bool:
     return vars(DataLoader)["__iter__"] is getattr(type(loader), "__iter__", None)
 
@@ -97,6 +110,7 @@ class SeekingLoader:
         self._persistent: Any = None
         """The copy of the loader that owns the persistent workers."""
         self._given = _GivenSampler(())
+        self._lent: _LentIterator | None = None
         self.workers: dict[int, bytes] = {}
         self.seeding = b""
 
@@ -106,6 +120,24 @@ class SeekingLoader:
 
     def close(self) -> None:
         self._persistent = None
+        self._lent = None
+
+    def lend_iterator(self) -> None:
+        """Make a StatefulDataLoader's `state_dict` describe the epoch of the latest `open`."""
+        if self._lent is not None:
+            self._loader._iterator = self._lent
+
+    def own_state(self) -> Any:
+        """Return the loader's state dict for the latest `open`, even after a pass over the loader itself."""
+        loader = self._loader
+        if self._lent is None or loader.next_iter_state is not None:
+            return loader.state_dict()
+        latest = loader._iterator
+        loader._iterator = self._lent
+        try:
+            return loader.state_dict()
+        finally:
+            loader._iterator = latest
 
     def discarded(self, start: int) -> int:
         """Return how many batches before batch `start` must be loaded. Without workers, one starts the sampler."""
@@ -121,7 +153,9 @@ class SeekingLoader:
         if not (iterates_like_dataloader(loader) or is_torchdata_loader(loader)):
             return iter(loader)
         if getattr(loader, "_initial_iter_for_state_dict", False) and indices is None:
-            return iter(loader)  # torchdata has already created this epoch's iterator
+            created: Iterator[Any] = iter(loader)  # torchdata has already created this epoch's iterator
+            self._lent = _LentIterator(created)
+            return created
         is_new = self._persistent is None or bool(indices) != bool(self._given.indices)
         source: Any = self._copy(discarded) if is_new else self._persistent
         if is_new and indices:  # DataLoader refuses to set its sampler
@@ -135,7 +169,8 @@ class SeekingLoader:
                 self._given.ignores_next = True
         batches: Iterator[Any] = iter(source)
         if is_torchdata_loader(loader):
-            loader._iterator = batches  # for its `state_dict`
+            self._lent = _LentIterator(batches)
+            self.lend_iterator()
         return map(self._unpacked, batches) if loader.num_workers else batches
 
     def skip_loaded_epoch(self, *, is_exhausted: bool) -> None:

@@ -397,3 +397,36 @@ def test_has_next_does_not_trust_a_custom_samplers_length(estimate):
     sampler = type("Packing", (Buckets,), {"__len__": lambda self: estimate})()
     loader = perdure.ResumableLoader(DataLoader(Augmented(), batch_sampler=sampler))
     assert [loader.has_next() for _ in loader] == [True] * 7 + [False]
+
+
+def shuffled_stream():
+    datasets = pytest.importorskip("datasets")
+    stream = datasets.Dataset.from_dict({"id": list(range(12))}).to_iterable_dataset()
+    return stream.shuffle(seed=0, buffer_size=6).map(dict)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [shuffled_stream, lambda: stateful(shuffled_stream(), collate_fn=next_of)])
+def test_a_stream_whose_state_lacks_its_shuffle_buffer_is_read_again(make):
+    loader = perdure.ResumableLoader(make())
+    batches = iter(loader)
+    taken = list(islice(batches, 4))
+    assert [*taken, *restarted(loader, make)] == list(make())
+
+
+def next_of(samples):
+    return samples[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_persistent", [True, in_release(False)])
+def test_a_pass_over_a_wrapped_stateful_loader_leaves_its_wrapper_alone(is_persistent):
+    def make():
+        return stateful(Cursor(), 3, num_workers=1, persistent_workers=is_persistent)
+
+    inner = make()
+    loader = perdure.ResumableLoader(inner)
+    batches = iter(loader)
+    next(batches)
+    assert [len(batch) for batch in inner] == [len(batch) for batch in make()]
+    assert [batch.tolist() for batch in restarted(loader, make)] == [batch.tolist() for batch in batches]
