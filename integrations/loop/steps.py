@@ -27,7 +27,7 @@ from ...protocol.patching.patches import Patches
 from ..common.backends import has_save_interval
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
-from ..pytorch.resizing import GlobalBatch
+from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
@@ -80,6 +80,7 @@ class TrainingLoop:
         total: int | None,
         epochs: int | None,
         accumulate: int | None,
+        keep_global_batch: bool | None,
         loader: Iterable[Any] | None,
     ) -> None:
         self._round = round
@@ -88,6 +89,7 @@ class TrainingLoop:
         self._total = _count("total", total, least=0)
         self._epochs = _count("epochs", epochs, least=0)
         self._accumulate = _count("accumulate", accumulate, least=1)
+        self._accumulation = Accumulation(self._accumulate, keep_global_batch=keep_global_batch)
         self._loader = loader
         self._check_arguments()
         self._batches: StepBatches | None = None
@@ -164,8 +166,7 @@ class TrainingLoop:
     def __iter__(self) -> Generator[tuple[int, Any]]:
         # `_consumer` must be called from this frame, and its result must not be kept in a variable.
         statements = running_statements(_consumer())
-        is_adjustable = self._accumulate is not None and uses_length(statements)
-        self._begin(is_adjustable=is_adjustable)
+        self._begin(has_length=uses_length(statements))
         while True:
             next_batch = self._begin_step()
             if not next_batch:
@@ -187,19 +188,20 @@ class TrainingLoop:
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
-    def _begin(self, *, is_adjustable: bool) -> None:
+    def _begin(self, *, has_length: bool) -> None:
         """Restore the state, and begin to observe the body.
 
-        is_adjustable: the body scales its loss by the number of batches, so that number may change.
+        has_length: the body uses the number of its batches.
         """
         self._enter_scope()
         self._refuse_used_iterator()
-        self._build_state(is_adjustable=is_adjustable)
+        self._build_state()
         if self._training.saves:
             self._resumed_step = self._state.restore(self._round)
             self.step = self._resumed_step
         self._warn_of_few_saves()
-        self._log_accumulation(is_adjustable=is_adjustable)
+        if self._training.saves:
+            self._accumulation.check(self._global_batch, has_length=has_length)
         self._resume_after_break()
         if self.step == 0:
             for module in self._contents.modules.values():
@@ -236,7 +238,7 @@ class TrainingLoop:
         else:
             kept["iterator"] = lambda: loader
 
-    def _build_state(self, *, is_adjustable: bool) -> None:
+    def _build_state(self) -> None:
         entries = self._entries
         loader = None
         if self._batches is not None:
@@ -244,7 +246,7 @@ class TrainingLoop:
             entries = {**entries, "loader": loader}
         self._contents = StateContents(self._entries)
         self._observer = StepObserver(self._contents)
-        self._global_batch = GlobalBatch(self._accumulate or 1, loader, adjustable=is_adjustable)
+        self._global_batch = self._accumulation.global_batch(loader)
         carryover = Carryover(self._contents, self._observer)
         self._state = LoopState(entries, self._progress, self._global_batch, carryover, self._forecast.work_after)
 
@@ -257,17 +259,6 @@ class TrainingLoop:
             )
         elif not has_save_interval(self._round):
             self._warn("round.steps saves only at a fault, at a stop and at the end: set save_interval")
-
-    def _log_accumulation(self, *, is_adjustable: bool) -> None:
-        training = self._training
-        count = self._global_batch.accumulation
-        if count != (self._accumulate or 1):
-            training.log(f"len(batches) is now {count} instead of {self._accumulate}, to keep the global batch")
-        elif self._accumulate is not None and training.saves and not is_adjustable:
-            training.log(
-                f"accumulate={count} applies in a world of any size; to let round.steps keep the global batch instead, "
-                "divide the loss by len(batches) in the loop's body"
-            )
 
     def _resume_after_break(self) -> None:
         """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""

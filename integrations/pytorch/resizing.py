@@ -115,6 +115,7 @@ class GlobalBatch:
 
     Attributes:
         accumulation: The number of micro-batches per step, which `load_state_dict` may change.
+        fitting: The value that `accumulation` would have if it were adjustable.
     """
 
     FORMAT = 1
@@ -131,6 +132,7 @@ class GlobalBatch:
         """`replicas` and `batch_size` default to those of `loader`. `adjustable`: the accumulation may change."""
         division = division_of(loader)
         self.accumulation = accumulation
+        self.fitting = accumulation
         self._adjustable = adjustable
         self._replicas = replicas or (division and division.is_sharded and division.replicas) or launched_world_size()
         size = batch_size or (division and division.batch_size) or getattr(loader, "batch_size", None)
@@ -164,9 +166,13 @@ class GlobalBatch:
         if tuple(given) == self._given:
             self._target = target
             count, rest = divmod(target, self._batch_size * self._replicas)
-            self.accumulation = count if self._adjustable and not rest else self._given[0]
-            why = "perdure cannot change this loop's gradient accumulation"
-            why = f"no gradient accumulation gives {target}" if rest else why
+            self.fitting = self._given[0]
+            if not rest:
+                self.fitting = count
+            if self._adjustable:
+                self.accumulation = self.fitting
+            why = "this loop's gradient accumulation is fixed"
+            why = f"{target} is no multiple of the ranks times the batch size" if rest else why
             why = "that was its original size" if self.size == target else why
         now = f"{self._replicas} data-parallel ranks x batch size {self._batch_size} x accumulation {self.accumulation}"
         if self.size != size:

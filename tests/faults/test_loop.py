@@ -86,8 +86,7 @@ def test_another_world_keeps_the_global_batch_of_a_loop(launch, tmp_path):
         def train(round):
             dist.init_process_group("gloo")
             loader = DataLoader(range(24), 2, sampler=DistributedSampler(range(24)))
-            for step, batches in round.steps(epochs=1, accumulate=2, loader=loader):
-                weight = 1 / len(batches)
+            for step, batches in round.steps(epochs=1, accumulate=2, keep_global_batch=True, loader=loader):
                 emit("step", round, step=step, samples=[each.item() for batch in batches for each in batch])
 
         train()

@@ -251,6 +251,7 @@ class Round:
         *,
         epochs: int | None = None,
         accumulate: int | None = None,
+        keep_global_batch: bool | None = None,
         loader: Iterable[Any] | None = None,
         **state: Any,
     ) -> Steps[Any]:
@@ -263,9 +264,11 @@ class Round:
         Args:
             total: The number of the last step. The first is 1. None means no limit.
             epochs: The number of passes over `loader`. None means no limit.
-            accumulate: Yield a list of this many batches in each step, or fewer at the end of an epoch. In a world of
-                another size, the number changes so that the global batch stays the same, if the sizes allow that
-                and the body divides by `len(batches)`.
+            accumulate: Yield a list of this many batches in each step, or fewer at the end of an epoch.
+            keep_global_batch: If True, that number changes in a world of another size so that the global batch stays
+                the same, if the sizes allow that. The body must then divide its loss by `len(batches)`. If False,
+                the number never changes. None is like False, but a body that uses `len(batches)` must choose one of
+                the two before it resumes in such a world.
             loader: A DataLoader or any other iterable. The loop saves its position and calls its sampler's
                 `set_epoch`. Without a loader, each batch is None.
             **state: Everything that training changes, under any names: models, optimizers, schedulers, scalers,
@@ -292,7 +295,16 @@ class Round:
         if self._observer is not None:
             self._observer.on_steps(state if loader is None else {**state, "loader": loader})
         loop = resolve_name(IMPLEMENTATION)
-        return loop(self, self._scope, state, total=total, epochs=epochs, accumulate=accumulate, loader=loader)
+        return loop(
+            self,
+            self._scope,
+            state,
+            total=total,
+            epochs=epochs,
+            accumulate=accumulate,
+            keep_global_batch=keep_global_batch,
+            loader=loader,
+        )
 
     def keep_initial_random(self) -> None:
         """Make new processes and later launches enter the function with this rank's first random number generators.

@@ -18,7 +18,7 @@ def train(round):
     optimizer, loader = torch.optim.AdamW(adapter.parameters(), 0.01), DataLoader(toy.vectors(26), 2, shuffle=True)
     warmup = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / 10))
     for _, batches in round.steps(
-        500, accumulate=3, loader=loader, adapter=adapter, optimizer=optimizer, warmup=warmup
+        500, accumulate=3, keep_global_batch=True, loader=loader, adapter=adapter, optimizer=optimizer, warmup=warmup
     ):
         for x, y in batches:
             (F.cross_entropy(base(x) + adapter(x), y) / len(batches)).backward()
