@@ -110,6 +110,27 @@ def _generators_in(value: Any, name: str = "", depth: int = _DEPTH) -> Iterator[
             yield from _generators_in(each, f"{name}.{key}", depth - 1) if isinstance(key, str | int) else ()
 
 
+def send_text(context: RoundContext, scope: str, text: str) -> None:
+    """Put other evidence about this rank's set-up into the round's store, without waiting for a reader."""
+    with context.pause(WAIT_S):
+        store = _connect(context, time.monotonic() + WAIT_S)
+        key = _key(scope, context.rank)
+        store.set(key, text)
+        store.check([key])  # `set` alone does not wait for the server
+
+
+def receive_text(context: RoundContext, scope: str, *, rank: int) -> str:
+    """Wait for the `send_text` of another rank."""
+    until = time.monotonic() + WAIT_S
+    with context.pause(WAIT_S):
+        store = _connect(context, until)
+        if not _appears(store, _key(scope, rank), until):
+            raise TimeoutError(
+                f"rank {rank} has not restored its state ({scope}) within {WAIT_S:g} s: restore it on all ranks"
+            )
+        return store.get(_key(scope, rank)).decode()
+
+
 def _key(scope: str, rank: int) -> str:
     return f"perdure/streams/{scope}/{rank}"
 
@@ -123,14 +144,20 @@ def _connect(context: RoundContext, until: float) -> Any:
     raise TimeoutError(f"rank 0 has not served the round's store within {WAIT_S:g} s")
 
 
-def _read(store: Any, scope: str, rank: int, until: float) -> dict[str, StreamHashes]:
+def _appears(store: Any, key: str, until: float) -> bool:
     pause_s = _POLL_S
-    while not store.check([_key(scope, rank)]):
+    while not store.check([key]):
         if time.monotonic() > until:
-            raise TimeoutError(
-                f"rank {rank} has not restored its random generators ({scope}) within {WAIT_S:g} s, so this new rank "
-                "cannot choose its own: restore them on all ranks"
-            )
+            return False
         time.sleep(pause_s := min(1.2 * pause_s, 1.0))
+    return True
+
+
+def _read(store: Any, scope: str, rank: int, until: float) -> dict[str, StreamHashes]:
+    if not _appears(store, _key(scope, rank), until):
+        raise TimeoutError(
+            f"rank {rank} has not restored its random generators ({scope}) within {WAIT_S:g} s, so this new rank "
+            "cannot choose its own: restore them on all ranks"
+        )
     lines = (line.split(" ", 2) for line in store.get(_key(scope, rank)).decode().split("\n"))
     return {name: StreamHashes(int(fresh), int(saved)) for fresh, saved, name in lines}

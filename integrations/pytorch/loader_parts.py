@@ -149,6 +149,11 @@ def samplers_of(loader: object) -> list[Any]:
     return parts[1:]
 
 
+def parts_of(*loaders: object) -> list[object]:
+    """Return the loaders, and the samplers, datasets and transforms that they consist of."""
+    return [part for _, part, _ in _walk(loaders)]
+
+
 def has_exact_length(loader: object) -> bool:
     """Whether only well-known code decides the number of batches. A packing sampler's length may be an estimate."""
     methods = (getattr(each.__class__, "__iter__", None) for each in (loader, *samplers_of(loader)))

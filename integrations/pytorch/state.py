@@ -8,6 +8,7 @@ from .added_groups import AddedGroups
 from .ddp_models import DdpModels, bucket_layouts
 from .module_state import ModuleState
 from .random_state import RandomState
+from .readers import READERS, Readers
 from .stateful_loaders import follow_world_size
 
 __all__ = ["ADDED", "bucket_layouts", "exact_state"]
@@ -56,5 +57,6 @@ def exact_state(**entries: Any) -> dict[str, Any]:
             "buckets": DdpModels(entries),
             "modules": ModuleState(entries),
             "groups": AddedGroups(entries),
+            READERS: Readers(entries, ADDED),
         },
     }
