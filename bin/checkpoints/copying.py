@@ -17,6 +17,7 @@ from ...checkpoint_io.format import names
 from ...checkpoint_io.format.directory_key import NoKey, add_keys, read_keys
 from ...checkpoint_io.format.pieces import COMMON
 from ...checkpoint_io.format.shards import read_all, read_manifest
+from ...checkpoint_io.format.side_files import files_for_copy
 from ...checkpoint_io.format.sidecar import (
     CHUNK,
     BadFormat,
@@ -46,6 +47,7 @@ class CommittedSource:
             raise CopyError(f"{name} was not written by perdure and has no digests to verify a copy with; use cp -r")
         if not found.usable and found.why != UPLOADED:
             raise CopyError(f"{name} is not a valid checkpoint: {found.why}")
+        self._root = name.parent
         self.directory = found.path
         try:
             self.manifest = read_manifest(self.directory)
@@ -84,6 +86,13 @@ class CommittedSource:
             yield COMMON, (self.directory / COMMON).read_bytes()
         for name in (names.MCORE_METADATA, names.MANIFEST):
             yield name, (self.directory / name).read_bytes()
+
+    def side_files(self) -> Iterator[tuple[str, bytes]]:
+        """Like `sidecar_files`, for the side files on which a resume depends."""
+        try:
+            yield from files_for_copy(self._root, self.manifest.function or 0, self.manifest.save, self.directory)
+        except ValueError as error:
+            raise CopyError(f"a side file of {self.directory} cannot be copied: {error}") from error
 
 
 def copy(source: CommittedSource, to: Location, progress: Progress) -> Location:

@@ -2,7 +2,8 @@
 
 A commit checks all sidecars, and adds the sidecar bundle, DCP's `.metadata`, Megatron's `metadata.json` and the
 manifest (`format/commit_files.py`). One atomic step of the storage then gives the checkpoint its name, `iter_N`
-(`storage/commits/`). Last, the tracker file is updated.
+(`storage/commits/`). Last, the tracker file is updated. The checkpoint also gets copies of the side files on which a
+resume depends (`format/side_files.py`).
 
 Rules:
 1. A commit is idempotent, and may run in several processes at once.
@@ -18,10 +19,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ...protocol.checkpoints import CommitOrder, SaveId
+from ...protocol.host.files import TRANSIENT
 from ..format.commit_files import OnDiffering, ignore
 from ..format.marks import CERTIFIED, KEEP
 from ..format.names import TRACKER
-from ..format.shards import read_manifest
+from ..format.shards import read_manifest, read_sidecar
+from ..format.side_files import CHANGES, INITIAL_RANDOM, mirror_all_changes, names_in, pack_initial_random
 from ..format.sidecar import BadFormat, Manifest
 from ..storage.commits.interface import CommitFailed as CommitFailed  # programs catch it under this path
 from ..storage.commits.interface import CommitRequest
@@ -46,7 +49,7 @@ def commit(
     root: the durable tier's directory.
     created: Unix time to record in the manifest.
     on_differing: called with the names whose contents differ between ranks, if there are any.
-    warn: called if the tracker file could not be updated. The checkpoint is committed regardless.
+    warn: called if the tracker file or a side file could not be written. The checkpoint is committed regardless.
     guard: called immediately before each change, which it prevents by raising; see `fence.py`.
     discards: delete the shards if another checkpoint has the name. Otherwise a second order can still replace that one.
 
@@ -54,12 +57,32 @@ def commit(
     CommitFailed if a retry would not help, and OSError for errors of the storage.
     """
     store = checkpoint_store(root)
+    try:
+        _add_initial_random(root, store.saving_directory(order.save))
+    except OSError as error:
+        if error.errno in TRANSIENT:
+            raise  # the commit is retried
+        warn(f"a copy of step {order.save.step} needs {root / INITIAL_RANDOM} beside it: {error}")
     manifest = store.commit(CommitRequest(order, created, on_differing, guard, discards))
+    try:
+        mirror_all_changes(root, manifest.function or 0, manifest.save, store.committed_directory(manifest.save))
+    except (OSError, ValueError) as error:
+        warn(f"a copy of step {manifest.step} needs {root / CHANGES} beside it: {error}")
     try:
         point_tracker(store, good=manifest.save, guard=guard)
     except OSError as error:
         warn(f"{root / TRACKER} may name an older step than {manifest.step}: {error}")
     return manifest
+
+
+def _add_initial_random(root: Location, directory: Location) -> None:
+    """Pack the ranks' initial generators into an uncommitted checkpoint. Raises OSError."""
+    if not names_in(root / INITIAL_RANDOM):
+        return
+    with suppress(FileNotFoundError, BadFormat):  # it is committed already, or the commit will report the problem
+        function = read_sidecar(directory, 0).sidecar.function
+        for name, content in pack_initial_random(root, function):
+            storage(directory / name).write(content)
 
 
 def mark_to_keep(root: Location, save: SaveId) -> None:

@@ -22,6 +22,7 @@ from ..format.extra_files import read_extra_files
 from ..format.names import DCP_METADATA, MANIFEST, MCORE_METADATA, committed_step, data_name
 from ..format.pieces import COMMON
 from ..format.shards import read_manifest, read_sidecar
+from ..format.side_files import verify_archives
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
 from ..storage.location import Location, storage
 
@@ -67,6 +68,7 @@ def verify_save(directory: Location) -> Iterator[ReadProgress]:
     problems += _verify_bundle(directory, manifest)
     if not problems and checkpoint_digest(digests).hex() != manifest.digest:
         problems.append(f"the sidecars do not match {MANIFEST}")
+    problems += verify_archives(directory)
     problems += _verify_belonging(sidecars, manifest)
     problems += verify_replicas(sidecars)
     total = sum(sidecar.nbytes for sidecar in sidecars)

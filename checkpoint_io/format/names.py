@@ -7,8 +7,7 @@
         iter_0000100.kept-<epoch>-<round>/            committed, and set aside for that of another resilient function
         latest_checkpointed_iteration.txt
         MOVED                                         see `directory/training_file.py`
-        .perdure-key-<user>                           see `directory_key`
-        .perdure-training.json                        see `directory/training_file.py`
+        .perdure-*                                    see `side_files.py`
     <non_persistent_local_ckpt_dir>/<node>/           local tier of one node
         iter_0000150.<epoch>-<round>/
             __<rank>_0.distcp  __<rank>_1.distcp  __<rank>.shard

@@ -17,6 +17,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from ...checkpoint_io.directory.training_file import lists_framework_checkpoints
+from ...checkpoint_io.format.side_files import RUN_VALUES
 from ...checkpoint_io.restore.outages import patiently
 from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.messages.agent_rank import Enter
@@ -25,7 +26,7 @@ from ...protocol.training import ID_BITS, NO_ID, training_id_of
 
 T = TypeVar("T")
 
-DIRECTORY = ".perdure-run"
+DIRECTORY = RUN_VALUES
 FORMAT = 1
 
 

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from ...checkpoint_io.restore.outages import patiently
 from ...checkpoint_io.restore.plan import StateMismatch
@@ -67,7 +68,7 @@ class EarlyCopies:
         if (resume := enter.resume) is not None:
             file = self._file(enter.rank % resume.world_size, resume.directory)
             try:
-                self._resumed = patiently(file.read, enter.settings.save_timeout).get(resume.save, [])
+                self._resumed = patiently(partial(file.changes_after, resume.save), enter.settings.save_timeout)
             except (OSError, ValueError) as error:
                 is_lasting = isinstance(error, PermissionError | ValueError)
                 if not is_lasting and enter.settings.inexact_data != "allow":

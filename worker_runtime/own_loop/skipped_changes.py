@@ -4,7 +4,7 @@ A resumed trainer may make such a change again, as an epoch loop does that enter
 the two runs are compared at a place that both pass: the beginning of the next update.
 
 The checkpoint may be committed before the changes are known. So each rank lists them in a file of its own in the
-checkpoint directory. The file has only names and hashes.
+checkpoint directory, of which the checkpoint gets a copy (`side_files.py`). The file has only names and hashes.
 """
 
 from collections.abc import Mapping
@@ -13,11 +13,14 @@ from typing import Literal
 
 import msgspec
 
+from ...checkpoint_io.directory.catalog import committed_directory
 from ...checkpoint_io.format.names import committed_name
+from ...checkpoint_io.format.shards import read_manifest
+from ...checkpoint_io.format.side_files import CHANGES, mirror_changes, own_changes_file, rank_file
+from ...checkpoint_io.format.sidecar import BadFormat
 from ...checkpoint_io.storage.location import Location, location_of, storage
 from ...protocol.checkpoints import SaveId
 
-DIRECTORY = ".perdure-changes"
 FORMAT = 1
 CHECKPOINTS_LISTED = 256
 """This many of the latest checkpoints stay listed even if the directory lacks them, as it does the local ones."""
@@ -68,28 +71,38 @@ _unwritten: dict[Location, dict[SaveId, list[Change]]] = {}
 """What this process has yet to add to each file, because a write has failed. Later rounds read it from here."""
 
 
+def _read_file(path: Location) -> dict[SaveId, list[Change]]:
+    try:
+        contents = msgspec.json.decode(path.read_bytes(), type=_Contents)
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
+    if contents.format != FORMAT:
+        raise ValueError(f"it has format {contents.format}, not {FORMAT}")
+    return dict(contents.checkpoints)
+
+
 class ChangesFile:
     """The file of one rank. Its methods raise OSError, or ValueError if it is damaged."""
 
     def __init__(self, directory: str, function: int, rank: int) -> None:
-        self.path = location_of(directory) / DIRECTORY / f"function{function}-rank{rank}.json"
+        self._root = location_of(directory)
+        self._rank = rank
+        self.path = rank_file(self._root, CHANGES, function, rank)
+
+    def changes_after(self, save: SaveId) -> list[Change]:
+        """Return the changes of one checkpoint. If it was copied here, only the checkpoint itself lists them."""
+        listed = self.read()
+        if save not in listed:
+            listed = _read_file(own_changes_file(committed_directory(self._root, save), self._rank))
+        return listed.get(save, [])
 
     def read(self) -> dict[SaveId, list[Change]]:
         directory = self.path.parent
         if storage(directory).rejects_writes():
             raise PermissionError(f"{directory} is not a writable directory")  # so a saving run may have failed too
-        return self._read_file() | _unwritten.get(self.path, {})
-
-    def _read_file(self) -> dict[SaveId, list[Change]]:
-        with suppress(FileNotFoundError, NotADirectoryError):
-            try:
-                contents = msgspec.json.decode(self.path.read_bytes(), type=_Contents)
-            except msgspec.DecodeError as error:
-                raise ValueError(str(error)) from None
-            if contents.format != FORMAT:
-                raise ValueError(f"it has format {contents.format}, not {FORMAT}")
-            return dict(contents.checkpoints)
-        return {}
+        return _read_file(self.path) | _unwritten.get(self.path, {})
 
     def write(self, save: SaveId, changes: list[Change]) -> None:
         _unwritten[self.path] = self._still_needed(_unwritten.get(self.path, {}) | {save: changes})
@@ -101,7 +114,16 @@ class ChangesFile:
             return
         listed = self._still_needed({save: changes for save, changes in self.read().items() if changes})
         storage(self.path).write_own(msgspec.json.encode(_Contents(FORMAT, list(listed.items()))))
+        for save in _unwritten[self.path]:
+            self._mirror(save)
         del _unwritten[self.path]
+
+    def _mirror(self, save: SaveId) -> None:
+        """Update the copy inside the checkpoint if that is committed. Otherwise its commit will make the copy."""
+        checkpoint = committed_directory(self._root, save)
+        with suppress(FileNotFoundError, NotADirectoryError, BadFormat):
+            if read_manifest(checkpoint).save == save:
+                mirror_changes(self.path, save, own_changes_file(checkpoint, self._rank))
 
     def _still_needed(self, listed: dict[SaveId, list[Change]]) -> dict[SaveId, list[Change]]:
         """Return the latest entries, and the older ones of steps that the checkpoint directory still has."""
@@ -109,7 +131,7 @@ class ChangesFile:
         if not older:
             return listed
         try:
-            names = {name.partition(".")[0] for name in storage(self.path.parent.parent).names()}
+            names = {name.partition(".")[0] for name in storage(self._root).names()}
         except OSError:
             return listed
         deleted = {save for save in older if committed_name(save.step) not in names}

@@ -7,7 +7,10 @@ Another process may have other generators: the script is unseeded, seeds by the 
 function. So they are also stored for each rank in the checkpoint directory. A later launch uses that file only if the
 checkpoints include the generators. Otherwise an unseeded script would draw its first launch's numbers again.
 
-If that file is unusable, such a resume is refused, unless the function seeds each generator before it draws from it.
+Each durable checkpoint has a copy of the file (`side_files.py`). That copy comes first, because the checkpoint may have
+been copied into a directory that has no such file, or that of another training.
+
+If the generators cannot be read, such a resume is refused, unless the function seeds each one before it draws from it.
 
 This module imports neither torch nor NumPy, and the file holds no pickle.
 """
@@ -21,6 +24,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ...checkpoint_io.directory.catalog import committed_directory
+from ...checkpoint_io.format.side_files import INITIAL_RANDOM, initial_random_archive, rank_file, unpack_initial_random
 from ...checkpoint_io.host_random import host_streams, libraries, set_host_streams, state_tensor
 from ...checkpoint_io.restore.outages import patiently
 from ...checkpoint_io.storage.client import StoreError
@@ -29,7 +34,6 @@ from ...protocol.messages.agent_rank import Enter
 from ...protocol.patching.patches import Patches
 from ..collectives.devices import devices_with_context
 
-DIRECTORY = ".perdure-random"
 FORMAT = 1
 LARGEST_CHOSEN_SEED = 2**48
 """torch's own seeds are random 64-bit numbers, so a smaller one is from `manual_seed`, which also seeds the GPUs."""
@@ -48,6 +52,8 @@ class InitialRandom:
         self._is_kept = self._has_run = False
         self._error: Exception | None = None
         """Why the file that this round's resume may depend on is unusable."""
+        self._unusable: Location | None = None
+        """That file."""
         self._seeded = set[str]()
         self._patches = Patches()
 
@@ -58,7 +64,11 @@ class InitialRandom:
         self._enter = None
         if previous is None or previous.rank != enter.rank or self._error:
             stored = self._read(enter)
-            self._used, self._is_kept = (stored["generators"], stored["kept"]) if stored else (self._own, False)
+            self._used = self._own
+            self._is_kept = False
+            if stored:
+                self._used = stored["generators"]
+                self._is_kept = stored["kept"]
             if stored and stored["attempt"] != enter.epoch and enter.rank == 0:
                 self._log_other_seed()
             if not (stored or self._error) and enter.function:  # a replacement would not run the earlier functions
@@ -105,7 +115,7 @@ class InitialRandom:
         if isinstance(error, OSError) and not isinstance(error, PermissionError):
             raise error  # the storage may recover for the next round
         reason = (
-            f"cannot use {_path(enter)} ({_reason(error)}), so this rank may have split its data or built its model "
+            f"cannot use {self._unusable} ({_reason(error)}), so this rank may have split its data or built its model "
             "with other random numbers than the saved run: put the file back, or delete it if the script sets the "
             "same seeds as then"
         )
@@ -113,9 +123,9 @@ class InitialRandom:
 
     def _is_confirmed_by_store(self, enter: Enter) -> bool:
         """Wait for an object store that was unavailable. Return whether the round has used the right generators."""
-        if (path := _path(enter)) is not None:
+        if self._unusable is not None:
             with suppress(OSError):
-                patiently(path.read_bytes, enter.settings.save_timeout)
+                patiently(self._unusable.read_bytes, enter.settings.save_timeout)
         earlier = self._error
         stored = self._read(enter)
         if stored is not None and stored["generators"] != self._used:
@@ -131,30 +141,45 @@ class InitialRandom:
             )
 
     def _read(self, enter: Enter) -> dict[str, Any] | None:
+        """Return the stored generators that apply to this round. If there are none, set `_error` if a read failed."""
         self._error = None
         if (path := _path(enter)) is None or not (enter.round or enter.resume):
             return None
+        stored = self._read_from(path, path.read_bytes, enter)
+        if (archive := _archive(enter)) is not None:
+            inside = self._read_from(
+                archive, partial(unpack_initial_random, archive, enter.function, enter.rank), enter
+            )
+            if inside is not None and (stored is None or stored["generators"] != inside["generators"]):
+                stored = inside
+                self._store(path, inside)  # for the checkpoints that follow
+        if stored is not None:
+            self._error = None
+        if self._error is not None:
+            self._warn_of(self._error, self._unusable or path)
+        if enter.resume is None:
+            self._error = None
+        return stored
+
+    def _read_from(self, path: Location, read: Callable[[], bytes | None], enter: Enter) -> dict[str, Any] | None:
         try:
-            stored = json.loads(path.read_bytes())
-            if stored["format"] != FORMAT:
-                raise NotImplementedError(f"format {stored['format']} needs a newer perdure")
-            if stored.get("checksum") not in (None, _checksum(stored["generators"])):  # the first files have none
-                raise ValueError("wrong checksum")
-            applies = (stored["kept"] and enter.resume is not None) or stored["attempt"] == enter.epoch
-            return stored if applies else None
+            return _applicable(read(), enter)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, KeyError, TypeError, NotImplementedError) as error:
-            self._error = None if enter.resume is None else error
-            self._warn_of(error, path)
+            self._error = error
+            self._unusable = path
             return None
 
     def _write(self, enter: Enter, *, kept: bool) -> bool:
         if (path := _path(enter)) is None:
             return True
         stored = {"format": FORMAT, "attempt": enter.epoch, "kept": kept, "generators": self._used}
+        return self._store(path, stored | {"checksum": _checksum(self._used)})
+
+    def _store(self, path: Location, stored: dict[str, Any]) -> bool:
         try:
-            storage(path).write_own(json.dumps(stored | {"checksum": _checksum(self._used)}).encode() + b"\n")
+            storage(path).write_own(json.dumps(stored).encode() + b"\n")
         except OSError as error:
             self._warn_of(error, path)
             return False
@@ -165,6 +190,20 @@ class InitialRandom:
             f"cannot use {path.parent} ({_reason(error)}), so a new process may enter the training function with other "
             "random numbers: seed the generators inside the function"
         )
+
+
+def _applicable(content: bytes | None, enter: Enter) -> dict[str, Any] | None:
+    """Decode a rank's file, and return it if it applies to this round. Raises if it is damaged or too new."""
+    if content is None:
+        return None
+    stored = json.loads(content)
+    if stored["format"] != FORMAT:
+        raise NotImplementedError(f"format {stored['format']} needs a newer perdure")
+    if stored.get("checksum") not in (None, _checksum(stored["generators"])):  # the first files have none
+        raise ValueError("wrong checksum")
+    if (stored["kept"] and enter.resume is not None) or stored["attempt"] == enter.epoch:
+        return stored
+    return None
 
 
 def _reason(error: Exception) -> str:
@@ -182,7 +221,18 @@ def _seed_of(state: list[int]) -> int:
 
 def _path(enter: Enter) -> Location | None:
     save = enter.settings.save
-    return None if save is None else location_of(save) / DIRECTORY / f"function{enter.function}-rank{enter.rank}.json"
+    if save is None:
+        return None
+    return rank_file(location_of(save), INITIAL_RANDOM, enter.function, enter.rank)
+
+
+def _archive(enter: Enter) -> Location | None:
+    """Return where the round's checkpoint has this rank's generators, if it is on the durable tier."""
+    resume = enter.resume
+    if resume is None or not resume.durable or enter.settings.save is None:
+        return None
+    root = location_of(resume.directory or enter.settings.save)
+    return initial_random_archive(committed_directory(root, resume.save), enter.rank)
 
 
 def _generators() -> Generators:

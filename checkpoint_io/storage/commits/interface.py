@@ -84,6 +84,10 @@ class CopySource(Protocol):
         """Yield the name and content of each sidecar, and of the other metadata files."""
         ...
 
+    def side_files(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the name and content of each side file that belongs inside the copy; see `format/side_files.py`."""
+        ...
+
 
 class StoredCheckpoint(Protocol):
     """The checkpoint at one path or URL, such as `iter_0000100`. It need not exist yet."""

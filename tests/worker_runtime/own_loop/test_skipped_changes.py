@@ -49,6 +49,6 @@ def test_a_failed_write_is_known_to_later_rounds_and_is_retried(tmp_path):
 
 
 def test_a_directory_that_cannot_be_written_is_no_evidence_of_an_exact_resume(tmp_path):
-    (tmp_path / skipped_changes.DIRECTORY).touch()
+    (tmp_path / ".perdure-changes").touch()
     with pytest.raises(PermissionError, match="not a writable directory"):
         ChangesFile(str(tmp_path), 0, 0).read()

@@ -3,16 +3,19 @@
 import random
 import shutil
 from pathlib import Path
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 
 from perdure import StateMismatch
+from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.rank.initial_random import DIRECTORY, InitialRandom
+from perdure.worker_runtime.rank.initial_random import InitialRandom
+
+DIRECTORY = ".perdure-random"
+RESUME = Resume(SaveId(3, 0, 0), 2, durable=True)
 
 
 def process(seed, warn=pytest.fail):
@@ -44,17 +47,17 @@ def test_kept_generators_follow_the_rank(draws):
     assert (
         draws(other, 1)
         == draws(process(3), 1)
-        == draws(process(4, (warnings := []).append), epoch=1, resume=object())
+        == draws(process(4, (warnings := []).append), epoch=1, resume=RESUME)
         == first
     )
     assert "the seed 4, but the training resumes with the random numbers of its first seed, 1" in warnings[0]
-    assert draws(process(1), epoch=1, resume=object()) == first, "no warning for the same seed"
+    assert draws(process(1), epoch=1, resume=RESUME) == first, "no warning for the same seed"
     assert draws(process(5), 1, epoch=1) != first, "a new training"
 
 
 def test_a_later_function_shares_them_only_within_the_attempt_unless_they_are_kept(draws):
     first = draws(process(1), function=1)
-    assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, epoch=1, resume=object())
+    assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, epoch=1, resume=RESUME)
 
 
 def test_a_stored_file_opens_and_a_damaged_one_is_reported(draws, tmp_path):
@@ -80,9 +83,9 @@ def test_a_resume_that_depends_on_an_unusable_file_is_refused(draws, tmp_path, o
     (file,), original = (tmp_path / DIRECTORY).iterdir(), torch.manual_seed
     file.write_text(contents := file.read_text().replace(old, new))
     for seeds in ((), SEEDS[1:], (lambda: torch.rand(1), *SEEDS)):
-        draws(initial := process(2, print), resume=Mock(), seeds=seeds)
+        draws(initial := process(2, print), resume=RESUME, seeds=seeds)
         with pytest.raises(StateMismatch, match=f"rank0.json .{text}.*delete it"):
             initial.keep()
-    draws(initial, 1, resume=Mock(), seeds=SEEDS)
+    draws(initial, 1, resume=RESUME, seeds=SEEDS)
     initial.keep()
     assert (file.read_text(), torch.manual_seed) == (contents, original)

@@ -59,6 +59,8 @@ def _upload(
     """Upload the shards into `directory`, and return the order that commits them."""
     for file in source.data_files(progress):
         (directory / file.name).upload(file.chunks, file.size, is_new=True)
+    for name, content in source.side_files():
+        (directory / name).write(content)
     digests: list[bytes] = []
     for name, original in source.sidecar_files():
         content = _sealed_for(root, original, source.directory.parent)

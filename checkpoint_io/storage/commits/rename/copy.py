@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import Callable
+from itertools import chain
 from pathlib import Path
 
 from .....protocol.host.files import delete_tree, rename_durably, sync_directory, write_atomic
@@ -51,7 +52,7 @@ def _check_room(root: Path, needed: int) -> None:
 def _fill(directory: Path, source: CopySource, progress: Callable[[int], object]) -> None:
     for file in source.data_files(progress):
         write_new_file(directory / file.name, file.chunks)
-    for name, content in source.small_files():
+    for name, content in chain(source.small_files(), source.side_files()):
         write_atomic(directory / name, content)
     items = read_sidecar(directory, 0).sidecar.items
     write_extra_files(directory, read_extra_files(directory, items))
