@@ -262,6 +262,8 @@ class TrainerCheckpoints:
         with self._training.phases.saving(), Patches() as patches:
             if self._is_committed():
                 native.begin(str(self._path()))
+            else:
+                native.begin_uncommitted(str(self._path()), step)
             for owner, name in ((_module, "rotate_checkpoints"), (self._trainer, "_rotate_checkpoints")):
                 if hasattr(owner, name):
                     patches.wrap(owner, name, self._delete_later)

@@ -79,6 +79,8 @@ class TitanCheckpoints:
         is_awaited = not training.saves and (training.native.is_requested or training.round.must_save(curr_step))
         with training.phases.saving():
             self._mark_unfinished(curr_step)
+            if self._is_local:
+                training.native.begin_uncommitted(str(self._path(curr_step)), curr_step)
             training.framework_saved = True
             result = original(curr_step, last_step=last_step)
             is_complete = is_awaited or last_step or self._future() is None

@@ -6,11 +6,11 @@ Rules:
 1. A checkpoint is *committed* once all ranks have finished it and the training's record lists it.
 2. The record wins over the checkpoint that the script requests, unless that has a later step. The training has then
    been continued without perdure, or the framework has finished an asynchronous save by itself.
-3. When the training restores or commits a step, it *abandons* its committed checkpoints of later steps. The record
-   identifies them by their content, so another checkpoint at the same path is not abandoned, whether the framework
-   has saved it with or without perdure.
+3. When the training restores or commits a step, it *abandons* the checkpoints of later steps that it has written,
+   committed or not. A path stays abandoned until the training writes it again.
 4. A request for an unfinished or abandoned checkpoint is never followed. The newest committed checkpoint replaces it,
-   or else the one from which the training began.
+   or else the one from which the training began. If something else has changed an abandoned checkpoint, it may be an
+   edited one or a new save, so the request is an error.
 5. `save` has hard links to the newest checkpoint, if the file system allows that. A script that empties its output
    directory at each start then loses nothing.
 """
@@ -76,6 +76,7 @@ class Record(NativeCheckpointFormat[Committed]):
     Attributes:
         checkpoints: The committed checkpoints. The oldest is first.
         unfinished: The paths that have been begun but not committed.
+        uncommitted: The step of each checkpoint that the training has written without a commit, by its path.
         abandoned: The `files.digests_of` each abandoned checkpoint, by its path.
         initial: The checkpoint from which the script began this training.
     """
@@ -87,6 +88,7 @@ class Record(NativeCheckpointFormat[Committed]):
         stored = self._read()
         self.checkpoints = [Committed(**fields) for fields in stored.get("checkpoints", ())]
         self.unfinished: list[str] = stored.get("unfinished", [])
+        self.uncommitted: dict[str, int] = stored.get("uncommitted_steps", {})
         self.abandoned: dict[str, dict[str, str]] = stored.get("abandoned_digests", {})
         self.initial: str | None = stored.get("initial")
         self._surplus: list[str] = []
@@ -113,6 +115,8 @@ class Record(NativeCheckpointFormat[Committed]):
             "unfinished": self.unfinished,
             "checkpoints": [checkpoint._asdict() for checkpoint in self.checkpoints],
         }
+        if self.uncommitted:
+            content["uncommitted_steps"] = self.uncommitted
         if self.abandoned:
             content["abandoned_digests"] = self.abandoned
         files.write_durably(self.path, json.dumps(content, indent=1))
@@ -139,7 +143,10 @@ class Record(NativeCheckpointFormat[Committed]):
         Raises:
             FileNotFoundError: If all committed checkpoints are gone.
             ValueError: If the request is refused, nothing is committed, and the training's start is abandoned too.
+                Also if the request would win, but is an abandoned checkpoint that has changed.
         """
+        if not self.checkpoints or requested_step > self.checkpoints[-1].step:
+            self._refuse_changed(requested)
         if self._is_unfinished(requested) or self.is_abandoned(requested):
             if not self.checkpoints and self.is_abandoned(self.initial):
                 raise ValueError(
@@ -163,13 +170,25 @@ class Record(NativeCheckpointFormat[Committed]):
         return isinstance(requested, str | Path) and os.path.abspath(requested) in self.unfinished
 
     def is_abandoned(self, requested: object) -> bool:
-        """Return whether `requested` is a path that still holds an abandoned checkpoint."""
+        """Return whether `requested` is an existing path that the training has abandoned."""
         if not isinstance(requested, str | Path):
             return False
-        digests = self.abandoned.get(os.path.abspath(requested))
-        if not digests:
-            return False
-        return all(files.digest(path) == digest for path, digest in digests.items())
+        return os.path.abspath(requested) in self.abandoned and os.path.exists(requested)
+
+    def _refuse_changed(self, requested: Any) -> None:
+        if not self.is_abandoned(requested) or self._is_unfinished(requested):
+            return
+        for path, digest in self.abandoned[os.path.abspath(requested)].items():
+            if files.digest(path) not in (digest, None):
+                raise ValueError(
+                    f"the training has gone back to a step before {requested}, and {path} has changed since, so it is "
+                    f"unknown whether that is a new checkpoint: delete {self.path} to load it, or move the checkpoint "
+                    "away to continue without it"
+                )
+
+    def needs_clearing(self, step: int) -> bool:
+        """Return whether `clear` would change the record."""
+        return bool(self.checkpoints) or any(written > step for written in self.uncommitted.values())
 
     def forget_missing_after(self, step: int) -> bool:
         """Take the deleted checkpoints of later steps off the list, and return whether there were any.
@@ -190,9 +209,11 @@ class Record(NativeCheckpointFormat[Committed]):
     def abandon_after(self, step: int) -> None:
         """Take the later steps off the list. A script that looks for its highest step must not get one of them."""
         self.abandoned = {path: digests for path, digests in self.abandoned.items() if os.path.exists(path)}
-        for checkpoint in self.checkpoints:
-            if checkpoint.step > step and os.path.exists(checkpoint.path):
-                self.abandoned[checkpoint.path] = files.digests_of(checkpoint.path)
+        steps = self.uncommitted | {checkpoint.path: checkpoint.step for checkpoint in self.checkpoints}
+        for path, written in steps.items():
+            if written > step and os.path.exists(path):
+                self.abandoned[path] = files.digests_of(path)
+        self.uncommitted = {path: written for path, written in self.uncommitted.items() if written <= step}
         self.checkpoints = [checkpoint for checkpoint in self.checkpoints if checkpoint.step <= step]
 
     # ---- saving -----------------------------------------------------------------------------------------------
@@ -202,6 +223,12 @@ class Record(NativeCheckpointFormat[Committed]):
         if all(checkpoint.path != path for checkpoint in self.checkpoints):
             others = [other for other in self.unfinished if other != path and os.path.exists(other)]
             self.unfinished = [*others, path]
+
+    def begin_uncommitted(self, path: str, step: int) -> None:
+        """Note that the framework begins to write `path`, and that no commit may follow."""
+        self.abandoned.pop(path, None)
+        self.uncommitted = {other: written for other, written in self.uncommitted.items() if os.path.exists(other)}
+        self.uncommitted[path] = step
 
     def commit(self, checkpoint: Committed, *, kept: int | None = None) -> None:
         """List a checkpoint, and store the record.
@@ -214,6 +241,7 @@ class Record(NativeCheckpointFormat[Committed]):
         before = [entry for entry in self.checkpoints if entry.path != checkpoint.path]
         self.abandon_after(checkpoint.step)
         self.abandoned.pop(checkpoint.path, None)
+        self.uncommitted.pop(checkpoint.path, None)
         self.unfinished = [path for path in self.unfinished if path != checkpoint.path]
         listed = [entry for entry in self.checkpoints if entry.path != checkpoint.path and os.path.exists(entry.path)]
         listed.append(checkpoint)

@@ -8,6 +8,7 @@ Rules:
 3. A checkpoint of perdure wins over the record, unless the framework has committed a later step of the same branch.
 
 An adapter calls `choose` before the framework loads, and `begin` and `commit` around each of the framework's saves.
+Before a save that it may not commit, as at the exact level, it calls `begin_uncommitted`.
 """
 
 import math
@@ -130,7 +131,7 @@ class NativeCheckpoints:
 
         Raises:
             FileNotFoundError: On rank 0, if all committed checkpoints are gone.
-            ValueError: On rank 0, if only abandoned checkpoints could replace the request.
+            ValueError: On rank 0, if the request is abandoned, and either has changed or has no replacement.
         """
         load = Load(requested)
         listed: list[Committed] = []
@@ -191,7 +192,7 @@ class NativeCheckpoints:
             report_checkpoint(step)
             if record.forget_missing_after(step):
                 self._write(record)
-        if is_restored and record.checkpoints:  # they are older, or a rollback has abandoned them
+        if is_restored and record.needs_clearing(step):  # its checkpoints are older, or a rollback has abandoned them
             record.clear(step)
 
     def abandon_after(self, step: int) -> None:
@@ -235,6 +236,12 @@ class NativeCheckpoints:
         self._save_began = time.monotonic()
         if self._record is not None and self._round.rank == 0:
             self._record.begin(os.path.abspath(path))
+            self._write(self._record)
+
+    def begin_uncommitted(self, path: str, step: int) -> None:
+        """Note that the framework begins a save that may get no commit, so that a rollback can abandon it."""
+        if self._record is not None and self._round.rank == 0:
+            self._record.begin_uncommitted(os.path.abspath(path), step)
             self._write(self._record)
 
     def commit(self, path: str, step: int, *, is_whole: bool = True, has_ended: bool = False) -> None:

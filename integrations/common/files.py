@@ -72,7 +72,8 @@ def digests_of(checkpoint: str) -> dict[str, str]:
 def digest(path: str) -> str | None:
     """Return a hash of a file's size and its last bytes, or None if `path` is not a readable file.
 
-    The end differs between saves: `torch.save` puts the tensors' checksums there, and a trainer its latest metrics.
+    Another digest proves a change, but an equal one proves nothing. The end is read because `torch.save` puts the
+    tensors' checksums there, and a trainer its latest metrics.
     """
     if not os.path.isfile(path):
         return None

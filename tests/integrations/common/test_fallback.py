@@ -108,7 +108,7 @@ def roll_back(step):
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_an_abandoned_path_may_be_requested_once_it_holds_another_checkpoint(is_deleted):
+def test_a_request_for_an_abandoned_path_that_something_else_has_written_is_an_error(is_deleted):
     path = save(opened(), 12)
     roll_back(4)
     committed = save(opened(), 6)
@@ -116,16 +116,34 @@ def test_an_abandoned_path_may_be_requested_once_it_holds_another_checkpoint(is_
     if is_deleted:
         shutil.rmtree(path)
     write(path, "WEIGHTS of step 12")
+    with pytest.raises(ValueError, match=r"model.bin has changed since.*delete s/.perdure-framework-0.json to load it"):
+        opened().choose(path, 12)
+    opened().begin(path)
+    assert opened().choose(path, 12) == committed
+    Path("s/.perdure-framework-0.json").unlink()
     assert opened().choose(path, 12) == path
 
 
-def test_file_times_a_copy_and_a_further_file_do_not_end_a_refusal():
+def test_a_checkpoint_that_the_training_has_not_committed_is_abandoned_until_it_is_written_again():
+    for step in (2, 12):
+        opened().begin_uncommitted(f"out/{step}", step)
+        write(f"out/{step}", "saved at the exact level")
+    roll_back(4)
+    assert opened().choose("out/2", 2) == "out/2"
+    committed = save(opened(), 6)
+    assert opened().choose("out/12", 12) == committed
+    opened().begin_uncommitted("out/12", 12)  # even with the same bytes
+    assert opened().choose("out/12", 12) == "out/12"
+
+
+def test_file_times_a_copy_and_a_further_or_missing_file_do_not_end_a_refusal():
     path = save(opened(), 12)
     roll_back(4)
     os.rename(path, "moved")
     shutil.copytree("moved", path)
     os.utime(Path(path, "model.bin"), (1, 1))
     Path(path, "results.json").write_text("{}")
+    Path(path, "config.json").unlink()
     native = opened()
     assert native.choose(path, 12) is None
     text, level = native._round.log.call_args.args
@@ -140,7 +158,8 @@ def test_an_abandoned_checkpoint_may_be_a_single_file():
     roll_back(4)
     assert opened().choose(path) is None
     path.write_bytes(bytes(1 << 17) + b"new")
-    assert opened().choose(path) == path
+    with pytest.raises(ValueError, match="has changed since"):
+        opened().choose(path)
 
 
 def test_only_one_of_many_shards_is_read():
@@ -150,7 +169,7 @@ def test_only_one_of_many_shards_is_read():
     assert len(fallback.files.digests_of("out")) == 3
 
 
-def test_a_checkpoint_that_was_never_committed_is_not_abandoned():
+def test_a_checkpoint_that_the_training_has_not_written_is_not_abandoned():
     write("out/1000", "the user's own")
     trial = opened()
     trial.choose(None)
@@ -185,7 +204,7 @@ def test_the_start_of_a_training_replaces_a_refused_checkpoint_unless_it_is_aban
 
 
 def test_a_restore_without_committed_checkpoints_writes_no_record():
-    write("out/12", "saved at the exact level")
+    write("out/12", "saved without perdure")
     roll_back(4)
     assert not Path("s").exists()
 
@@ -287,7 +306,9 @@ def test_a_stored_record_still_recognizes_its_abandoned_checkpoint():
     sample = Path(__file__).parents[2] / "stored/framework-abandoned-1.json"
     Path("record").write_text(sample.read_text().replace("OUT", os.path.abspath("out")))
     record = Record(Path("record"), "")
+    write("out/4", "weights of step 4")
     write("out/12", "weights of step 12")
-    assert record.is_abandoned("out/12")
+    assert record.choose_load("out/12", 12).argument == os.path.abspath("out/4")
     write("out/12", "WEIGHTS of step 12")
-    assert not record.is_abandoned("out/12")
+    with pytest.raises(ValueError, match="has changed since"):
+        record.choose_load("out/12", 12)
