@@ -8,9 +8,6 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-SAMPLED = 8
-"""How many parameters are compared. The last ones are used, because fine-tuning may freeze the first."""
-
 
 class InitialWeights:
     """Remembers checksums of the parameters with which the rounds of one function have started from step 0."""
@@ -24,9 +21,8 @@ class InitialWeights:
         Raises:
             ValueError: If a parameter has changed since then.
         """
-        trained = [(name, each) for name, each in model.named_parameters() if each.requires_grad]
-        for name, parameter in trained[-SAMPLED:]:
-            if torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
+        for name, parameter in model.named_parameters():
+            if not parameter.requires_grad or torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
                 continue
             values: Any = getattr(parameter, "to_local", parameter.detach)()
             total = repr(values.sum().item())  # as text, so that NaN equals itself

@@ -2,7 +2,7 @@
 
 import io
 import pickle
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
 import numpy as np
@@ -11,15 +11,18 @@ from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rescue.snapshot import Live, Saved, Snapshots, read_bytes, small_tree
-from ..rescue.watching import TensorWatch, referenced
+from ..rescue.watching import TensorWatch, hash_whole, referenced, versions
 from .known import is_loader
-from .skipped_changes import Hashes, Kind
+from .skipped_changes import WHOLE, Hashes, Kind
 
 _GENERATORS = ".random.generators"
 
 
-def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
+def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[str] = ()) -> Hashes:
     """Hash each small value, and a sample of each top-level entry's large tensors.
+
+    A sample misses a write to a few rows, as to a replay buffer. So the tensors outside modules and optimizers have a
+    further name, which ends with `WHOLE`. It has their version counters, or all their bits if it is listed in `whole`.
 
     Loaders check their own position. Of what `exact_state` adds, only the generators count, because a step may set
     the rest, such as training modes, again.
@@ -29,6 +32,10 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots) -> Hashes:
         snapshot = snapshots.take({key: entry})
         if key != "perdure" and referenced(snapshot):
             found[str(key)] = "tensor", TensorWatch(snapshot).fingerprint
+            if f"{key}{WHOLE}" in whole:
+                found[f"{key}{WHOLE}"] = "tensor", hash_whole(snapshot.large)
+            else:
+                found[f"{key}{WHOLE}"] = "version", sum(versions(snapshot.large))
         for name, value in _leaves(small_tree(snapshot.data)[key], str(key)):
             kind: Kind = "tensor" if isinstance(value, Tensor) else "value"
             if _GENERATORS in name:

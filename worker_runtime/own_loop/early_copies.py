@@ -15,7 +15,7 @@ from ...checkpoint_io.restore.plan import StateMismatch
 from ...protocol.checkpoints import SaveId
 from ...protocol.messages.agent_rank import Enter
 from .own_checkpoints import SAVE_LAST
-from .skipped_changes import Change, ChangesFile, Hashes, Kind
+from .skipped_changes import WHOLE, Change, ChangesFile, Hashes, Kind
 
 CHANGES_OF_A_KIND = 8
 """How many entries of each kind are listed for one checkpoint."""
@@ -51,12 +51,14 @@ class EarlyCopies:
     def __init__(
         self,
         enter: Enter,
-        hashes: Callable[[], Hashes],
+        hashes: Callable[[Collection[str]], Hashes],
         warn: Callable[[str], None],
         directory_of: Callable[[int], str | None],
     ) -> None:
         self._enter = enter
-        self._hashes = hashes
+        self._read_hashes = hashes
+        self._whole: set[str] = set()
+        """The entries whose tensors are hashed in full, because their sample has missed a write."""
         self._warn = warn
         self._directory_of = directory_of
         self._copy: _Copy | None = None
@@ -74,6 +76,9 @@ class EarlyCopies:
                 if not is_lasting and enter.settings.inexact_data != "allow":
                     raise  # the storage may recover for the next round
                 self._refuse(f"{file.path} may list changes that it lacks, and is unusable: {error}", "Repair that")
+
+    def _hashes(self) -> Hashes:
+        return self._read_hashes(self._whole)
 
     def _file(self, rank: int, directory: str | None) -> ChangesFile:
         directory = directory or self._enter.settings.save or self._enter.settings.non_persistent_local_ckpt_dir
@@ -143,7 +148,10 @@ class EarlyCopies:
 
     def _changed(self, copy: _Copy) -> list[str]:
         copy.latest = self._hashes()
-        return [name for name, then in copy.hashes.items() if copy.latest.get(name) != then]
+        changed = [name for name, then in copy.hashes.items() if copy.latest.get(name) != then]
+        written = {name for name in changed if copy.hashes[name][0] == "version"}
+        self._whole.update(name for name in written if name.removesuffix(WHOLE) not in changed)
+        return [name for name in changed if name not in written]
 
     def _list(self, copy: _Copy) -> None:
         changes = _with_changes(copy, sorted(self._usual.get(copy.is_after_loop, ())) if copy.is_running else ())
@@ -176,6 +184,7 @@ class EarlyCopies:
             self._resumed = [each for each in self._resumed if is_same_job and each.kind == "tensor"]
         # Another launch may have other options. With a loader, it is known to run the code after its inner loop.
         is_comparable = resume.world_size == enter.world_size and (is_same_job or not has_loader)
+        self._whole.update(change.name for change in self._resumed)
         now: Hashes = self._hashes() if self._resumed else {}
         for change in self._resumed:
             if change.name in now and change.is_skipped(now[change.name][1], is_comparable=is_comparable):

@@ -8,7 +8,7 @@ Without `Round.update`, the state is the one that was restored, and an optimizer
 deferred then, because nothing could save the state if the rest of the step were interrupted.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from inspect import currentframe
@@ -94,12 +94,14 @@ class OwnLoop:
         if objects:  # mere state dicts may be copies that the trainer wants to free
             self._restored.append(state)
 
-    def _hashes(self) -> Hashes:
+    def _hashes(self, whole: Collection[str] = ()) -> Hashes:
         if self._state is not None:
-            return hashes_of(entries_of_state(self._state), self._snapshots)
+            return hashes_of(entries_of_state(self._state), self._snapshots, whole)
         with suppress(UnsavableState):  # it need not be the state that the trainer saves
             entries = {name: entry for state in self._restored for name, entry in state.items()}
-            return hashes_of(map_statefuls(entries, lambda _, stateful: readable_state(stateful)), self._snapshots)
+            return hashes_of(
+                map_statefuls(entries, lambda _, stateful: readable_state(stateful)), self._snapshots, whole
+            )
         return {}
 
     # ---- the update -----------------------------------------------------------------------------------------------

@@ -25,7 +25,10 @@ FORMAT = 1
 CHECKPOINTS_LISTED = 256
 """This many of the latest checkpoints stay listed even if the directory lacks them, as it does the local ones."""
 
-Kind = Literal["random", "schedule", "tensor", "value"]
+Kind = Literal["random", "schedule", "tensor", "value", "version"]
+"""A version counter means nothing in another process, and is never listed."""
+WHOLE = "[:]"
+"""Ends the name that stands for all elements of an entry's large tensors."""
 Hashes = Mapping[str, tuple[Kind, int]]
 """The kind and the hash of each entry of a state."""
 

@@ -93,14 +93,14 @@ def _large_buffers(snapshot: Snapshot) -> dict[tuple[int, str], Tensor]:
 
 def hash_large_buffers(snapshot: Snapshot) -> list[tuple[str, int]]:
     """Return the name and the hash of each buffer that a snapshot does not copy."""
-    return [(name, _hash([each])) for (_, name), each in _large_buffers(snapshot).items()]
+    return [(name, hash_whole([each])) for (_, name), each in _large_buffers(snapshot).items()]
 
 
 def hash_inputs(snapshot: Snapshot, large_buffers: list[tuple[str, int]]) -> int:
     """Hash the tensors that an update reads, and the large buffers. Ranks with the same hash are replicas."""
     tensors = referenced(snapshot)
     held = [each for wrapper in snapshot.wrappers.values() for each in tensors_held_by(wrapper)]
-    return xxh3_64_intdigest(f"{_hash([*tensors, *_gradients([*tensors, *held])])} {large_buffers}".encode()) >> 1
+    return xxh3_64_intdigest(f"{hash_whole([*tensors, *_gradients([*tensors, *held])])} {large_buffers}".encode()) >> 1
 
 
 def has_nan(snapshot: Snapshot) -> bool:
@@ -109,8 +109,11 @@ def has_nan(snapshot: Snapshot) -> bool:
 
 
 def are_zero(tensors: Sequence[Tensor]) -> bool:
-    """Whether the samples of all tensors are zero."""
-    return all(each.layout is torch.strided for each in tensors) and not sample(_readable(tensors)).strip(b"\0")
+    """Whether all elements are zero. A sample is no proof, because an embedding's gradient has few other elements."""
+    parts = _readable(tensors)
+    if any(tensor.layout is not torch.strided for tensor in tensors) or sample(parts).strip(b"\0"):
+        return False
+    return not any(read([part.any() for part in parts]))
 
 
 def sample_trained(snapshot: Snapshot) -> bytes:
@@ -129,7 +132,7 @@ def _gradients(tensors: Iterable[Tensor]) -> list[Tensor]:
     return [each.grad for each in distinct if isinstance(each, nn.Parameter) and each.grad is not None]
 
 
-def _hash(tensors: Sequence[Tensor]) -> int:
+def hash_whole(tensors: Sequence[Tensor]) -> int:
     """Return a 63-bit hash of the shapes and all bits of the tensors' local parts."""
     parts = _readable(tensors)
     values = read([signature(each) for each in parts])

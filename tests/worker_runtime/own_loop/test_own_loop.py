@@ -65,8 +65,10 @@ class Trainer:
         self.objects["average"] = self.average = Average()
         self.objects["loader"] = self.loader = CurriculumLoader()
         self.objects["opaque"] = self.opaque = Opaque()
+        self.replay = torch.zeros(100_000)
+        self.replay[1 : self.done] = 1  # as the checkpoint has it
         self.state = perdure.exact_state(
-            **self.objects, clock=0.0, train_time=float(self.done), epsilon=float(self.done)
+            **self.objects, replay=self.replay, clock=0.0, train_time=float(self.done), epsilon=float(self.done)
         )
         self.objects["random"] = self.state["perdure"]["random"]
         for name, each in (saved or {}).items():
@@ -167,6 +169,7 @@ SKIPPING = {
     "named_like_logging": (logs_to_an_object, "'loader.calls'"),
     "cut_before_a_count": (followed_by(lambda t, step: (t.fail(step), t.loader.log())), "'loader.calls'"),
     "counted_twice": (counts_before_and_after, "'loader.calls'"),
+    "one_row": (followed_by(lambda t, step: t.replay[step].add_(1)), r"'replay\[:\]'"),
     "opaque_state_dict": (followed_by(lambda t, step: t.opaque.log()), "'opaque.calls'"),
     "scheduler": (followed_by(lambda t, step: t.scheduler.step()), "'optimizer.0.lr' after saving it"),
     "evaluation": (followed_by(lambda t, step: step == 4 and torch.rand(1)), "random number generators"),
@@ -179,6 +182,7 @@ EXACT = {
     "nothing": followed_by(lambda t, step: t.model.eval()),
     "other_step": followed_by(lambda t, step: step == 2 and torch.rand(1)),
     "timer": followed_by(stamps),
+    "rewritten": followed_by(lambda t, step: t.replay.mul_(1)),
     "logging": followed_by(lambda t, step: print(step, t.average.total.item())),
     "cut_in_swap": followed_by(lambda t, step: (negate(t), t.fail(step), negate(t))),
     "same_epoch": epochs(lambda done: max(done - 1, 0) // 2),
