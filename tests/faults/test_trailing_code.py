@@ -140,6 +140,30 @@ def test_a_resume_that_skips_the_end_of_an_epoch_is_refused(launch, tmp_path):
     assert "changes 'rate' after the inner loop that saved it" in again.output()
 
 
+def test_a_resume_is_refused_if_a_loop_that_saves_only_at_a_stop_skips_a_change(launch, tmp_path):
+    source = """
+        import torch
+
+        @perdure.resilient
+        def train(round):
+            optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+            state = {"optimizer": optimizer, "time_scale": 1.0}
+            done = round.checkpointer.restore(state) or 0
+            for step in range(done + 1, 7):
+                optimizer.step()
+                if round.should_stop(step):
+                    round.checkpointer.save(step, state)
+                    return
+                state["time_scale"] *= 0.5
+
+        train()
+        """
+    assert launch(source, nproc=1, save=tmp_path / "save", exit_interval=5).wait_end() == 0
+    again = launch(source, nproc=1, save=tmp_path / "save")
+    assert again.wait_end() != 0
+    assert "changes 'time_scale' after saving it" in again.output()
+
+
 def test_all_ranks_stop_at_once_if_one_has_a_signal_handler(start):
     job = start("torch.rand(1)", nproc=2, hold=2, setup="round.rank or signal.signal(signal.SIGTERM, lambda *_: None)")
     job.wait_round(0, "holds")

@@ -19,6 +19,7 @@ from .skipped_changes import WHOLE, Change, ChangesFile, Hashes, Kind
 
 CHANGES_OF_A_KIND = 8
 """How many entries of each kind are listed for one checkpoint."""
+_STOP_LAST = "a resume needs inexact_data=allow; call should_stop last in the loop, or use round.steps"
 _NEVER_UNDONE = ("random", "schedule")
 """Other entries may change only for a while, as weights do that are swapped in for an evaluation."""
 
@@ -90,6 +91,16 @@ class EarlyCopies:
         if self._copy is None or not self._copy.is_stored or step != self._copy.step:
             self._copy = _Copy(step, self._hashes(), is_stored, is_running)
             self._list(self._copy)
+
+    def list_skipped(self, step: int, names: Collection[str]) -> None:
+        """Note that a checkpoint lacks the changes to `names`, because the trainer leaves before it makes them."""
+        if not names:
+            return
+        copy = _Copy(step, self._hashes(), is_stored=True, is_running=False)
+        copy.changes = _with_changes(copy, names)
+        self._list(copy)
+        if change := next(iter(copy.changes.values()), None):
+            self._warn(f"the trainer changes {change} after should_stop, which this stop skips: {_STOP_LAST}")
 
     def note_place(self, has_left_loop: bool) -> None:
         """The trainer has reached the head of the loop, or has left the loop."""

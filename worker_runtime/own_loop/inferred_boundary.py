@@ -244,6 +244,10 @@ class InferredBoundary:
 
     # ---- stopping -------------------------------------------------------------------------------------------------
 
+    def note_stop_call(self) -> None:
+        if self._loop is not None and _is_main_thread():
+            self._loop.note_stop_call()
+
     def delays_stop(self, step: int) -> bool:
         loop = self._loop
         stop = self._call.stop

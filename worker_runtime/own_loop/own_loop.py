@@ -31,6 +31,7 @@ from .early_copies import EarlyCopies
 from .inferred_steps import InferredSteps
 from .known import is_loader
 from .local_state import readable_state
+from .skipped_at_stop import SkippedAtStop
 from .skipped_changes import Hashes
 from .trailing_code import Trailing, judge_trailing_code
 
@@ -49,6 +50,7 @@ class OwnLoop:
         self._edge = edge
         self._lead_s = enter.settings.lead_s
         self.copies = EarlyCopies(enter, self._hashes, warn, context.orders.directory_of)
+        self._skipped_at_stop = SkippedAtStop(self._hashes)
         self._restored: list[Mapping[str, Any]] = []
         self._steps: InferredSteps | None = None
         self._state: State | None = None
@@ -63,6 +65,9 @@ class OwnLoop:
         self._is_leaving = False
         self._calls_first = False
         """The calls precede the optimizer's step, so a resume repeats the code after them."""
+        self._count_at_stop_call = 0
+        self._stops_first = False
+        """`should_stop` precedes the optimizer's step, so a resume repeats the code after it."""
         self._at_stop: dict[int, Hashes] = {}
         self._met_step = -1
         self._meeting = ""
@@ -124,6 +129,7 @@ class OwnLoop:
         self._count += 1
         self._is_leaving = False
         self._stop_search()
+        self._skipped_at_stop.forget_call()
         self.copies.note_update()
         self.copies.check_resume(has_loader=self._has_loader)
 
@@ -139,9 +145,23 @@ class OwnLoop:
         if min(self._count, self._due_calls) <= EARLY_STEPS:
             self.note_save(step, is_copied=False)
 
+    def note_stop_call(self) -> None:
+        """Note one of the round's first calls of `should_stop`. Only the first after an update counts."""
+        if not self._count:
+            self._stops_first = True
+        if self._steps is not None or self._stops_first or self._count == self._count_at_stop_call:
+            return
+        self._count_at_stop_call = self._count
+        search = self._search()
+        if search is not None and search.is_in_iteration:
+            self._follow(search)
+            self._skipped_at_stop.note_call()
+
     def note_save(self, step: int, *, is_copied: bool) -> None:
         if is_copied:
             self._meet(waits=False)
+        if is_copied and self._is_leaving:
+            self.copies.list_skipped(step, self._skipped_at_stop.skipped())
         search = self._search()
         if search is None:
             return
@@ -194,6 +214,7 @@ class OwnLoop:
         self._meet(waits=True)
         self._is_leaving = True
         self.copies.end()
+        self._skipped_at_stop.note_stop()
         self._stop_search()
 
     def expect_save(self, step: int) -> None:
@@ -277,6 +298,10 @@ class OwnLoop:
         self._meet(waits=True)
         has_ended = has_left_loop and len(loops) == 1
         self.copies.note_place(has_left_loop and not has_ended)
+        if has_left_loop:
+            self._skipped_at_stop.forget_call()
+        else:
+            self._skipped_at_stop.note_head()
         if has_ended:
             self._is_leaving = True
 

@@ -58,6 +58,9 @@ T = TypeVar("T")
 
 DEFAULT_SECTIONS = tuple(limits_of(Settings().rank_section_timeouts))
 
+_OBSERVED_STOP_CALLS = 3
+"""After this many calls of `should_stop`, perdure no longer watches the code that follows it."""
+
 WAIT_LIMIT_S = 86_400.0
 """An upper bound on the wait for all ranks to agree on the last step of an orderly stop."""
 
@@ -138,6 +141,7 @@ class Round:
         "_checkpoints",
         "_call",
         "_note",
+        "_observed_stop_calls",
         "_observer",
         "_orders",
         "_rescuing",
@@ -196,6 +200,7 @@ class Round:
         self._stop = stop
         self._scope = FunctionScope(is_leaving=lambda: stop.left or stop.signalled)
         self._thread = get_ident()
+        self._observed_stop_calls = 0
         self._stalls = StallMeter()
         self._observer: RoundObserver | None = None
 
@@ -672,6 +677,9 @@ class Round:
         if self._scope.is_in_step():
             return False
         if self._stop.passes(number):
+            if self._observed_stop_calls < _OBSERVED_STOP_CALLS and self._rescuing is not None:
+                self._observed_stop_calls += 1
+                self._rescuing.boundary.note_stop_call()
             return False
         if not self._is_last(number):
             return False

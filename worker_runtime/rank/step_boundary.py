@@ -40,6 +40,9 @@ class StepBoundary(TrainerCalls, Protocol):
     def copy_deferred(self) -> None:
         """Complete a save that waits for the boundary, if there is one."""
 
+    def note_stop_call(self) -> None:
+        """Note that one of the round's first calls of `should_stop` returns False."""
+
     def delays_stop(self, step: int) -> bool:
         """Return whether the stop at `step` waits for the rest of the step. All ranks answer alike."""
         ...

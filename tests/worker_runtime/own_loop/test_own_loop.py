@@ -147,6 +147,23 @@ def counts_before_and_after(t):
         t.loader.log()
 
 
+def saves_only_at_the_stop(code, *, catches_up=False):
+    def script(t):
+        for step in range(t.done + 1, 7):
+            t.step()
+            if step == 4:
+                t.loop.leave()
+                if catches_up:
+                    code(t)
+                t.saved = copy.deepcopy({name: value.state_dict() for name, value in t.objects.items()})
+                t.loop.note_save(step, is_copied=True)
+                return
+            t.loop.note_stop_call()
+            code(t)
+
+    return script
+
+
 def negate(t, step=0):
     t.model.weight.data.neg_()
 
@@ -169,6 +186,7 @@ SKIPPING = {
     "named_like_logging": (logs_to_an_object, "'loader.calls'"),
     "cut_before_a_count": (followed_by(lambda t, step: (t.fail(step), t.loader.log())), "'loader.calls'"),
     "counted_twice": (counts_before_and_after, "'loader.calls'"),
+    "after_should_stop": (saves_only_at_the_stop(lambda t: t.loader.log()), "'loader.calls'"),
     "one_row": (followed_by(lambda t, step: t.replay[step].add_(1)), r"'replay\[:\]'"),
     "opaque_state_dict": (followed_by(lambda t, step: t.opaque.log()), "'opaque.calls'"),
     "scheduler": (followed_by(lambda t, step: t.scheduler.step()), "'optimizer.0.lr' after saving it"),
@@ -182,6 +200,8 @@ EXACT = {
     "nothing": followed_by(lambda t, step: t.model.eval()),
     "other_step": followed_by(lambda t, step: step == 2 and torch.rand(1)),
     "timer": followed_by(stamps),
+    "logging_after_should_stop": saves_only_at_the_stop(print),
+    "repeated_for_the_stop": saves_only_at_the_stop(lambda t: t.scheduler.step(), catches_up=True),
     "rewritten": followed_by(lambda t, step: t.replay.mul_(1)),
     "logging": followed_by(lambda t, step: print(step, t.average.total.item())),
     "cut_in_swap": followed_by(lambda t, step: (negate(t), t.fail(step), negate(t))),
