@@ -16,7 +16,7 @@ from .common.training import FrameworkRound, resilient_main
 from .common.updates import LongWork, RecordedState, StateParts
 from .pytorch.random_state import RandomSnapshot, preserved_random
 from .pytorch.resizing import GlobalBatch, WorldSizeMismatch, read_entry
-from .pytorch.state import ADDED, exact_state
+from .pytorch.state import ADDED, state_with
 from .pytorch.stream_shards import StreamShards
 from .torchtitan_checkpoints import TitanCheckpoints
 
@@ -243,7 +243,7 @@ class _TitanAdapter:
     def _state(self, models: list[Any], others: dict[str, Any], loader: Any) -> dict[str, Any]:
         # Names are unique over the pipeline stages, so the checkpoint also fits another layout.
         model = {name: each for part in models for name, each in part.state_dict().items()}
-        return exact_state(model=model, optimizer=self._optim.optimizers, dataloader=loader, **others)
+        return state_with({"model": model, "optimizer": self._optim.optimizers, "dataloader": loader, **others}, None)
 
     def save_natively(self) -> None:
         self._own.save_now(self._step())

@@ -86,6 +86,7 @@ class Checkpointer:
             self._must_warn_of_interval = False
             self._log("warning", "no checkpoint is due except the last one before a stop: set save_interval")
         number = step_number(step)
+        self.restorer.note_step(number)
         self._calls.note_due(number)
         is_due = self.saver.due(number)
         self.restorer.warn_unrestored()
@@ -131,6 +132,7 @@ class Checkpointer:
         number = self.saver.checked_step(step)
         self._early = EarlyCheck()  # the save checks the state
         self.restorer.warn_unrestored()
+        self.restorer.note_step(number)
         self.restorer.check_rollback(number)
         self.saver.pipeline.current_context().orders.reach(number)  # at the call, even if the copy is made later
         calls = self._calls

@@ -3,7 +3,7 @@
 Each rank restores independently, from the checkpoint that the controller chose for all ranks (`round.resume`).
 """
 
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, cast
@@ -43,6 +43,7 @@ class Restorer:
         self.entries: tuple[str, ...] = ()
         self.differing_values: tuple[str, ...] = ()
         self._initial = InitialValues()
+        self._checks: list[Callable[[], None]] = []
         self._has_restored = False
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
@@ -59,6 +60,7 @@ class Restorer:
     def end_round(self) -> None:
         self._end_fetching()
         self.wrappers.clear()
+        self._checks = []
 
     @property
     def _context(self) -> RoundContext:
@@ -175,6 +177,17 @@ class Restorer:
                 self._log("warning", f"restore: {text}")
 
     # ---- once training continues ------------------------------------------------------------------------------
+
+    def after_first_step(self, check: Callable[[], None]) -> None:
+        """Call `check` once a step after the resumed one has ended, and before it is saved."""
+        self._checks.append(check)
+
+    def note_step(self, step: int) -> None:
+        """Run the checks of `after_first_step` if `step` is later than the resumed one. Raises StateMismatch."""
+        resume = self._context.resume
+        while self._checks and (resume is None or step != resume.step):
+            self._checks[0]()
+            del self._checks[0]  # only if it has passed, because the trainer may catch the error
 
     def warn_unrestored(self) -> None:
         """Log the saved entries that training continues without. Until now, another `restore` could have read them."""

@@ -32,6 +32,7 @@ from ..format.pieces import CONTAINERS, PIECES
 from ..format.sidecar import Item, Sidecar
 from ..format.structure import MappingNode, has_tensors
 from ..state.flatten import Flat
+from ..state.kinds import late_entries
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
@@ -45,7 +46,7 @@ from .unrequested_tensors import unasked_pieces
 __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocations", "fill", "restore"]
 
 _SHOWN = 5
-_REDISTRIBUTED = (".position", "random.generators")
+_REDISTRIBUTED = (".position", "random.generators", "changes.built", "changes.record")
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
 _T = TypeVar("_T")
 
@@ -131,6 +132,7 @@ def fill(
         saved = saved_state(own, resume, where, _top_level_names(state), same_world=shards.same_world)
         if not partial:
             refuse_lacking_shards(state, sharded.containers, saved.root.entries.get(CONTAINERS))
+        _prepare_late_entries(state, shards, own, trust=trust)
         keep_objects = bool(sharded.entries)  # Megatron compares the saved `args` with the present ones
         target = Target(sharded.rest, replace(saved, same_job=same_job), partial=partial, keep_objects=keep_objects)
         flat = target.flat
@@ -174,6 +176,16 @@ def fill(
         entries=tuple(name for name, node in root.entries.items() if name != PIECES and has_tensors(node)),
     )
     return restored, target.flat
+
+
+def _prepare_late_entries(state: Mapping[str, Any], shards: Shards, own: Sidecar, *, trust: bool) -> None:
+    """Read the records of changes first, because the state may not fit the checkpoint without them."""
+    saved = {*own.held, *(item.fqn for item in own.items)}
+    for name, late in late_entries(state):
+        record = f"{name}.{late.RECORD}"
+        if record in saved:
+            plan = Plan(shards.resume.save, {}, [record], kin=shards.kin, same_world=shards.same_world)
+            late.prepare(_Passes(shards, plan).run(own, lambda _: None, trust=trust)[record])
 
 
 class _Filled(NamedTuple):

@@ -35,6 +35,7 @@ from ..state.dtensors import local_of
 from ..state.flatten import Path, flatten, is_one_value, part_name
 from ..state.kinds import (
     SCALARS,
+    LateState,
     OptionalState,
     entries_of,
     has_default_loading,
@@ -136,6 +137,8 @@ class Target:
         self._references = References(state)
         self._subclasses: list[tuple[SubclassTarget, Any, Any]] = []
         """Each tensor subclass, with its container in `tree` and its key."""
+        self._late: list[tuple[LateState, Any, Any]] = []
+        """Likewise for the entries that are loaded after all others."""
         self._reshapes = 0
         """Counts the differences between fresh and saved state dicts."""
         holder: list[Any] = [None]
@@ -176,11 +179,17 @@ class Target:
         with self.loader.checking({use.place.name: use.tensor for use in direct if not use.place.flexible}):
             while self._steps:  # each step releases what only it needed
                 self._steps.popleft()()
+        for late, container, key in self._late:
+            late.load_state_dict(container[key])
 
     # ---- building the tree --------------------------------------------------------------------------------------
 
     def _entry(self, container: Any, key: Any, given: Any, node: Node | None, place: _Place) -> bool:
         """Set `container[key]` for the caller's `given`. Returns whether `given` itself is filled, not replaced."""
+        if isinstance(given, LateState) and node is not None:
+            self._replacement(container, key, _ABSENT, node, place._replace(owner=given, inner=()))
+            self._late.append((given, container, key))
+            return True
         if isinstance(given, OptionalState) and node is None:
             container[key] = {}
             return True

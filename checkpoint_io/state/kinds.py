@@ -27,6 +27,7 @@ SCALARS = frozenset({int, float, bool, complex, str, bytes, type(None)})
 _CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
 _SEARCH_DEPTH = 4
 """How many levels of attributes `objects_in` searches."""
+_LATE_DEPTH = 3
 _SEARCH_ENTRIES = 100_000
 """Larger containers are not searched, because a loader may hold a list with millions of samples."""
 
@@ -46,6 +47,36 @@ class OptionalState:
 
     loads_first = False
     """The entry prepares other objects for their state dicts."""
+
+
+class LateState(OptionalState):
+    """Base class of an entry that completes all others (`walk/`). It is saved after them, and restored around them."""
+
+    RECORD = "record"
+    """The key of the value in its state dict that `prepare` needs."""
+    at_boundary = False
+    """The state is saved only between two steps, so the entry also holds that a whole model is in evaluation mode."""
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        """Like `state_dict`, but without the tensors in `saved`. is_quick: this is a snapshot for a rescue."""
+        raise NotImplementedError
+
+    def prepare(self, record: Any) -> None:
+        """Give the objects the structure that their saved state dicts need."""
+        raise NotImplementedError
+
+    def objection(self) -> str:
+        """After a fault, return why the latest snapshot must not be saved, or an empty string."""
+        raise NotImplementedError
+
+
+def late_entries(state: Any, name: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the `LateState` entries of a state with their flattened names. They may be inside dicts."""
+    for key, entry in entries_of(state).items():
+        if issubclass(entry.__class__, LateState):
+            yield f"{name}{key}", entry
+        elif entry.__class__ is dict and name.count(".") < _LATE_DEPTH:
+            yield from late_entries(entry, f"{key}.")
 
 
 def is_stateful(value: Any) -> bool:
@@ -129,11 +160,12 @@ def nested_entries(value: Any) -> Mapping[Any, Any]:
 
 def is_attribute_object(value: object) -> bool:
     """Whether `value` keeps all its data in attributes, and is neither stateful nor a container."""
-    return _keeps_data_in_attributes(type(value)) and not is_stateful(value)
+    return has_plain_attributes(type(value)) and not is_stateful(value)
 
 
 @lru_cache(maxsize=256)
-def _keeps_data_in_attributes(kind: Any) -> bool:
+def has_plain_attributes(kind: Any) -> bool:
+    """Whether an instance of `kind` is no more than its attributes."""
     base: Any = SimpleNamespace if issubclass(kind, SimpleNamespace) else object
     # A class that is implemented in C, a singleton or an enum has its own way to be created or pickled.
     is_usual = all(getattr(kind, name) is getattr(base, name) for name in ("__new__", "__reduce__", "__reduce_ex__"))
@@ -156,7 +188,7 @@ def objects_in(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _objects_in(value: Any, name: str, depth: int, seen: dict[int, object]) -> Iterator[tuple[str, Any]]:
-    if id(value) in seen or depth < 0:
+    if id(value) in seen or depth < 0 or isinstance(value, LateState):
         return
     seen[id(value)] = value
     inside: Mapping[Any, Any] = {}

@@ -1,16 +1,21 @@
-"""Keeps a restore in place from overriding the options of a new launch.
+"""Keeps a restore from silently overriding the options of a new launch.
 
-A namespace or dataclass in a state may hold progress, such as the best loss, beside options, such as the number of
-steps. A checkpoint therefore records a digest of each attribute's value from before training. An attribute that still
-had that value when it was saved is an *option*: if a later job starts with another value, that value stays.
+A namespace, dataclass or dict may hold progress, such as the best loss, beside options, such as the number of steps. A
+checkpoint therefore records a digest of each value from before training. A value that was still the same when it was
+saved is an *option*: if a later job starts with another one, that stays. Names play no part. The exceptions are:
 
-Within one job, a different initial value was drawn at random or read from a clock, and the saved one is restored. The
-exceptions are command-line options, the process's own place, and numbers that may derive from a new world size. A seed
-or a list beside changed attributes belongs to that progress, as a shuffled order does to its cursor, and is restored.
-An object that has outlived a round shows that round's progress instead of initial values, so it has no new options.
+- An integer that the set-up has read from the clock is a seed, and is restored.
+- A list beside attributes that training has changed is restored, as a shuffled order belongs to its cursor.
+- Within one job, the script and its options are the same, so another value was drawn at random, and the saved one is
+  restored. Command-line options stay, and so do numbers that may derive from a new world size.
+- A value that describes this process, such as its device or its rank, always stays.
+- An object that has outlived a round shows that round's progress instead of initial values, so it has no new options.
 """
 
 import copy
+import os
+import re
+import socket
 import weakref
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping
@@ -21,52 +26,83 @@ from typing import Any, NamedTuple
 import torch
 import xxhash
 
-from ..format.names import named
 from .attribute_objects import needs_adapter
-from .kinds import SCALARS, OptionalState, attributes_of, entries_of, is_attribute_object, is_stateful, nested_entries
+from .kinds import SCALARS, OptionalState, entries_of
+from .walk.decoding import put, slots_of
+from .walk.graph import MISSING, Form, Graph, Node
+from .walk.tracker import is_clock_reading
 
 INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""
-_OF_PROCESS = frozenset(
+RULES = 2
+"""The version of the rules above, which a checkpoint stores. Version 1 decided by the names of the attributes."""
+APPLY = "to apply a new value, assign it after the restore, which with round.steps is at the top of the loop's body"
+
+_PROCESS_WORDS_OF_VERSION_1 = frozenset(
     {"addr", "device", "devices", "gpu", "gpus", "host", "node", "pid", "port", "rank", "tmp", "url"}
 )
-"""Words in the names of attributes that describe the process and not the training."""
-_DEPTH, _WIDTH = 6, 1000
-"""Deeper objects and longer containers are data."""
+_DEVICE = re.compile(r"cpu|cuda(:\d+)?")
+_DEPTH = 6
+_WIDTH = 1000
+"""Deeper and longer containers are data."""
+_SHOWN = 8
 
 
 class Attribute(NamedTuple):
-    """An attribute of an attribute object, with a copy of its value from before the restore."""
+    """An attribute of an object or an entry of a dict, with a copy of its value from before the restore."""
 
-    owner: object
-    key: str
+    owner: Any
+    key: Any
     value: Any
     is_new: bool = True
 
+    def present(self) -> Any:
+        return slots_of(self.owner).get(self.key, MISSING)
 
-def possible_options(value: Any, name: str = "", depth: int = _DEPTH) -> Iterator[tuple[str, Attribute]]:
+
+def _shallow_nodes(state: Any) -> Iterator[Node]:
+    return iter(Graph(is_shallow=True).add(entries_of(state)))
+
+
+def possible_options(state: Any) -> Iterator[tuple[str, Attribute]]:
     """Yield the attributes of a state's attribute objects that could be options, by name."""
-    if not depth or is_stateful(value):
-        return
-    is_object = is_attribute_object(value)
-    entries = attributes_of(value) if is_object else nested_entries(value)
-    for key, each in entries.items() if is_object or len(entries) <= _WIDTH else ():
-        inner = f"{name}.{key}" if isinstance(key, str | int) else name
-        if is_object and _is_simple(each, depth):
-            yield inner.removeprefix("."), Attribute(value, str(key), copy.deepcopy(each))
-        elif type(each) not in SCALARS and not isinstance(each, torch.Tensor):
-            yield from possible_options(each, inner, depth - 1)
+    for node in _shallow_nodes(state):
+        if node.form is not Form.ATTRIBUTES:
+            continue
+        name = ".".join(str(key) for key in node.keys if isinstance(key, str | int))
+        for key, value in slots_of(node.value).items():
+            if _is_simple(value, _DEPTH):
+                yield f"{name}.{key}", Attribute(node.value, key, copy.deepcopy(value))
+
+
+def dict_options(entries: Mapping[str, Any]) -> Iterator[tuple[str, Attribute]]:
+    """Yield the entries that could be options of the dicts among `entries`, and of the dicts inside those."""
+    paths = {""}
+    found: list[tuple[str, Attribute]] = []
+    for node in _shallow_nodes(entries):
+        if node.parent in paths and isinstance(node.value, dict) and len(slots_of(node.value)) <= _WIDTH:
+            paths.add(node.path)
+            simple = [(key, value) for key, value in slots_of(node.value).items() if _is_simple(value, _DEPTH)]
+            found[:0] = [(f"{node.path}[{key!r}]", Attribute(node.value, key, copy.deepcopy(v))) for key, v in simple]
+    return iter(found)  # the inner ones first, so that a dict that is put back as a whole has its new values
 
 
 def _is_simple(value: Any, depth: int) -> bool:
     """Whether the value's `repr` identifies it in every process."""
     if value.__class__ in (list, tuple, dict) and depth and len(value) <= _WIDTH:
-        return all(_is_simple(each, depth - 1) for pair in entries_of(value).items() for each in pair)
-    return type(value) in SCALARS or isinstance(value, Enum | PurePath | torch.dtype | torch.device)
+        return all(_is_simple(item, depth - 1) for pair in entries_of(value).items() for item in pair)
+    return type(value) in SCALARS or isinstance(value, float | Enum | PurePath | torch.dtype | torch.device)
 
 
-def _digest(value: object) -> int:
-    return xxhash.xxh3_64_intdigest(repr(value).encode()) if _is_simple(value, _DEPTH) else 0
+def _digest(attribute: Attribute, value: Any) -> int | None:
+    """All dicts inside a dict have the same digest, because their entries are compared one by one."""
+    if value is MISSING:
+        return None
+    if isinstance(value, dict) and isinstance(attribute.owner, dict):
+        return 1
+    if not _is_simple(value, _DEPTH):
+        return 0
+    return xxhash.xxh3_64_intdigest(repr(value).encode())
 
 
 class KnownObjects:
@@ -77,10 +113,12 @@ class KnownObjects:
 
     def options_of(self, state: object) -> dict[str, Attribute]:
         found = dict(possible_options(state))
-        references = {key: _reference(each) for key, each in {id(e.owner): e.owner for e in found.values()}.items()}
-        for name, each in found.items():
-            found[name] = each._replace(is_new=name not in self._owners or self._owners[name]() is not each.owner)
-            self._owners[name] = references[id(each.owner)]
+        owners = {id(attribute.owner): attribute.owner for attribute in found.values()}
+        references = {key: _reference(owner) for key, owner in owners.items()}
+        for name, attribute in found.items():
+            is_known = name in self._owners and self._owners[name]() is attribute.owner
+            found[name] = attribute._replace(is_new=not is_known)
+            self._owners[name] = references[id(attribute.owner)]
         return found
 
 
@@ -88,61 +126,118 @@ def _reference(owner: object) -> Callable[[], object]:
     try:
         return weakref.ref(owner)
     except TypeError:
-        kept = None if needs_adapter(owner) else owner
-        return lambda: kept
+        if needs_adapter(owner):
+            return lambda: None
+        return lambda: owner
 
 
 class InitialValues(OptionalState):
     """The digests of one training, as an entry of a state."""
 
     def __init__(self) -> None:
-        self.digests: dict[str, int] = {}
+        self.digests: dict[str, Any] = {}
         self.is_loaded = False
+        self._rules = RULES
 
     def state_dict(self) -> dict[str, Any]:
-        return {"digests": (self.digests,)}
+        return {"digests": (self.digests, RULES)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.digests = state["digests"][0] | self.digests
+        digests, *rules = state["digests"]
+        self.digests = digests | self.digests
         self.is_loaded = True
+        self._rules = min(rules, default=1)
 
     def entry_for(self, state: object, *, is_new_training: bool) -> dict[str, Any]:
         """Return what to save beside `state`. Without that entry, a restore replaces pickled objects.
 
         A trainer may call `restore` only if it resumes. Its objects then have no initial values, and count as progress.
         """
-        options = possible_options(state) if is_new_training and not self.digests else ()
-        is_progress = {isinstance(each.owner, Namespace) for _, each in options} == {False}
-        return {INITIAL: self.state_dict()} if self.digests or is_progress else {}
+        is_needed = bool(self.digests)
+        if is_new_training and not is_needed:
+            is_needed = {isinstance(option.owner, Namespace) for _, option in possible_options(state)} == {False}
+        if is_needed:
+            return {INITIAL: self.state_dict()}
+        return {}
 
     def keep_options(self, attributes: Mapping[str, Attribute], *, same_job: bool, resized: bool = False) -> list[str]:
         """Give the options their values from before the restore, record new attributes, and return log lines."""
-        kept = list[str]()
-        overridden = list[str]()
-        saved = {name: _digest(getattr(each.owner, each.key, None)) for name, each in attributes.items()}
-        changed = {id(attributes[name].owner) for name, each in saved.items() if self.digests.get(name, each) != each}
-        for name, (owner, key, value, is_new) in attributes.items():
-            own = _digest(value)
-            restored = saved[name]
+        kept: list[str] = []
+        overridden: list[str] = []
+        saved = {name: _digest(attribute, attribute.present()) for name, attribute in attributes.items()}
+        changed = {id(attributes[name].owner) for name, now in saved.items() if self.digests.get(name, now) != now}
+        for name, attribute in attributes.items():
+            own = _digest(attribute, attribute.value)
             initial = self.digests.get(name)
             self.digests.setdefault(name, own)
-            if own in (restored, initial):
+            if own in (saved[name], initial):
                 continue
-            if same_job:
-                is_option = "seed" not in key and (
-                    isinstance(owner, Namespace) or (resized and type(value) in (int, float))
-                )
-            else:
-                is_order = "seed" in key or (type(value) is list and not isinstance(owner, Namespace))
-                is_option = not (is_order and id(owner) in changed)
-            if stays := restored == initial and (
-                not _OF_PROCESS.isdisjoint(key.lower().split("_")) or (is_new and is_option)
-            ):
-                object.__setattr__(owner, key, value)
+            restored = attribute.present()
+            has_progress = id(attribute.owner) in changed
+            stays = self._stays(attribute, restored, same_job=same_job, resized=resized, has_progress=has_progress)
+            if saved[name] == initial and stays:
+                put(attribute.owner, attribute.key, attribute.value)
                 self.digests[name] = own
-            (kept if stays else overridden).append(name)
-        texts = (
-            (kept, "not restored, because this job starts with other values, and training had not changed them"),
-            (overridden, "restored, although this job starts with other values; change them after the restore"),
-        )
-        return [f"{named(names)}: {text}" for names, text in texts if names and (resized or not same_job)]
+                kept.append(f"{name} keeps this job's value {attribute.value!r:.80} instead of {shown(restored)}")
+            else:
+                overridden.append(override(name, attribute.value, restored))
+        if same_job and not resized:
+            return []
+        return [*listed(kept, "training had not changed what is kept"), *listed(overridden, APPLY)]
+
+    def _stays(self, option: Attribute, restored: Any, *, same_job: bool, resized: bool, has_progress: bool) -> bool:
+        """Return whether this job's value replaces a saved one that training had not changed."""
+        owner, key, value, is_new = option
+        if restored is MISSING:
+            return True
+        if self._rules == 1 and not isinstance(owner, dict):
+            if not _PROCESS_WORDS_OF_VERSION_1.isdisjoint(key.lower().split("_")):
+                return True
+            if "seed" in key and (same_job or has_progress):
+                return False
+        if self._rules > 1 and _describes_process(value, restored):
+            return True
+        if not is_new or (self._rules > 1 and is_clock_reading(value)):
+            return False
+        if isinstance(owner, Namespace):
+            return True
+        if same_job:
+            return resized and type(value) in (int, float) and not isinstance(owner, dict)
+        return isinstance(owner, dict) or not (type(value) is list and has_progress)
+
+
+def _describes_process(value: Any, restored: Any) -> bool:
+    """Return whether `value` is a fact about this process, or a path that exists here while the saved one does not."""
+    if value.__class__ in (list, tuple):
+        return bool(value) and all(_describes_process(item, None) for item in value)
+    port = os.environ.get("MASTER_PORT", "")
+    if type(value) is int:
+        numbers = (os.environ.get(name) for name in ("RANK", "LOCAL_RANK", "GROUP_RANK"))
+        is_device = torch.cuda.is_initialized() and value == torch.cuda.current_device()
+        return is_device or str(value) in (str(os.getpid()), port, *numbers)
+    if not isinstance(value, str | PurePath):
+        return isinstance(value, torch.device)
+    text = str(value)
+    words = set(re.split(r"[/:@_]", text))
+    if _DEVICE.fullmatch(text) or words & {socket.gethostname(), os.environ.get("MASTER_ADDR"), port} - {""}:
+        return True
+    return isinstance(restored, str | PurePath) and os.path.exists(text) and not os.path.exists(restored)
+
+
+def shown(value: Any) -> str:
+    if value is MISSING:
+        return "nothing"
+    return f"{value!r:.80}"
+
+
+def override(name: str, own: Any, restored: Any) -> str:
+    return f"{name} is restored to {shown(restored)}, although this job starts with {shown(own)}"
+
+
+def listed(phrases: list[str], ending: str) -> list[str]:
+    """Return one log line with the first few phrases, or none if there is no phrase."""
+    if not phrases:
+        return []
+    if len(phrases) > _SHOWN:
+        phrases = [*phrases[:_SHOWN], f"likewise for {len(phrases) - _SHOWN} more"]
+    return ["; ".join([*phrases, ending])]

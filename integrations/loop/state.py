@@ -9,11 +9,13 @@ from typing import Any
 
 from ... import Round
 from ..common.updates import LongWork, StateParts
+from ..pytorch.changes import Changes, InitialValues, dict_options
 from ..pytorch.random_state import RandomSnapshot
 from ..pytorch.resizing import GlobalBatch
-from ..pytorch.state import ADDED, exact_state
+from ..pytorch.state import state_with
 from .carryover import Carryover
-from .values import DictOptions, stateful_dicts
+from .values import stateful_dicts
+from .variables import PassedVariables
 
 ENTRY = "perdure_loop"
 FORMAT = 1
@@ -40,7 +42,7 @@ class _Record:
     progress: LoopProgress
     batch: GlobalBatch
     carryover: Carryover
-    options: DictOptions
+    options: InitialValues
     loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
 
     def state_dict(self) -> dict[str, Any]:
@@ -49,7 +51,7 @@ class _Record:
         return {
             "progress": (FORMAT, dict(vars(self.progress))),
             "batch": self.batch.state_dict(),
-            "options": (self.options.digests,),
+            "options": self.options.state_dict()["digests"],
             **self.carryover.record(),
         }
 
@@ -62,12 +64,8 @@ class _Record:
             raise ValueError(f"the loop's progress has format {version}, not {FORMAT}: upgrade perdure")
         vars(self.progress).update(progress)
         self.batch.load_state_dict(state["batch"])
-
-    def saved_digests(self) -> dict[str, int]:
-        """Return the digests of the options in the restored checkpoint, which may have none."""
-        if not self.loaded or "options" not in self.loaded:
-            return {}
-        return self.loaded["options"][0]
+        if "options" in state:
+            self.options.load_state_dict({"digests": state["options"]})
 
 
 class LoopState:
@@ -82,9 +80,12 @@ class LoopState:
         forecast: Callable[[int], LongWork],
     ) -> None:
         self._forecast = forecast
-        self._record = _Record(progress, batch, carryover, DictOptions(entries))
-        self._state: dict[str, Any] = {**exact_state(**entries), **stateful_dicts(entries), ENTRY: self._record}
-        self._state[ADDED]["modules"].at_boundary = True
+        self._record = _Record(progress, batch, carryover, InitialValues())
+        self._changes = Changes(entries, at_boundary=True)
+        self._options = dict(dict_options(entries))
+        self._variables = PassedVariables(entries)
+        state = state_with(entries, self._changes)
+        self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
 
     def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
@@ -99,21 +100,27 @@ class LoopState:
                 )
         if record.loaded:
             record.carryover.restore(record.loaded)
-        if round.resume is not None:
-            is_same_job = round.resume.save.epoch >= round.attempt_id
-            lines = record.options.keep(record.saved_digests(), same_job=is_same_job)
-            if lines and round.rank == 0:
-                round.log(f"restore: {'; '.join(lines)}", "warning")
+        is_same_job = round.resume is None or round.resume.save.epoch >= round.attempt_id
+        for line in record.options.keep_options(self._options, same_job=is_same_job):
+            if round.rank == 0:
+                round.log(f"restore: {line}", "warning")
+        self._options = {}
         record.loaded = None
         return step
 
+    def _note_rebound(self) -> None:
+        for name, variable in self._variables.rebound():
+            self._changes.note_rebound(name, variable)
+
     def state(self) -> Mapping[str, Any]:
+        self._note_rebound()
         return self._state
 
     def save_natively(self) -> None:
         """Do nothing, because `round.steps` has no checkpoints of its own."""
 
     def parts(self, *, is_updated: bool = True) -> StateParts:
+        self._note_rebound()
         return StateParts(self._state, {}, {}, is_complete=True)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:

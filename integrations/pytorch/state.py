@@ -1,17 +1,18 @@
 """`exact_state`: completes a trainer's state with what PyTorch keeps out of sight."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from .added_groups import AddedGroups
+from .changes import Changes, changes_of
 from .ddp_models import DdpModels, bucket_layouts
-from .module_state import ModuleState
 from .random_state import RandomState
 from .readers import READERS, Readers
+from .released_entries import ReleasedGroups, ReleasedModules
 from .stateful_loaders import follow_world_size
 
-__all__ = ["ADDED", "bucket_layouts", "exact_state"]
+__all__ = ["ADDED", "bucket_layouts", "exact_state", "state_with"]
 
 ADDED = "perdure"
 
@@ -20,9 +21,9 @@ def exact_state(**entries: Any) -> dict[str, Any]:
     """Return a state for `round.checkpointer` from which training continues bit for bit as in an undisturbed run.
 
     The state has the given entries, and an entry `perdure` with what their state dicts lack: this rank's global random
-    number generators, the bucket layout and hook state of DistributedDataParallel, and the training modes,
-    `requires_grad` flags and non-persistent buffers that change after this call. Build it once per round, and restore
-    it last, because random numbers that are drawn after the restore are missing from the next step.
+    number generators, the bucket layout and hook state of DistributedDataParallel, and whatever else changes in the
+    entries after this call, such as a layer's attributes or `requires_grad`. Build it once per round, and restore it
+    last, because random numbers that are drawn after the restore are missing from the next step.
 
     Args:
         **entries: Models, optimizers, schedulers, scalers, a `ResumableLoader`, and anything else that can be saved.
@@ -41,6 +42,11 @@ def exact_state(**entries: Any) -> dict[str, Any]:
         done = round.checkpointer.restore(state) or 0
         ```
     """
+    return state_with(entries, changes_of(entries))
+
+
+def state_with(entries: Mapping[str, Any], changes: Changes | None) -> dict[str, Any]:
+    """Like `exact_state`, for a loop or an adapter that keeps its own `Changes`."""
     if ADDED in entries:
         raise TypeError(f"exact_state adds the entry {ADDED!r} itself: give yours another name")
     for name, entry in entries.items():
@@ -50,13 +56,13 @@ def exact_state(**entries: Any) -> dict[str, Any]:
                 f"{name!r} is a DataLoader, which does not know its position: wrap it in perdure.ResumableLoader, and "
                 "iterate over the wrapper"
             )
-    return {
-        **entries,
-        ADDED: {
-            "random": RandomState(),
-            "buckets": DdpModels(entries),
-            "modules": ModuleState(entries),
-            "groups": AddedGroups(entries),
-            READERS: Readers(entries, ADDED),
-        },
+    added: dict[str, Any] = {
+        "random": RandomState(),
+        "buckets": DdpModels(entries),
+        "modules": ReleasedModules(entries),
+        "groups": ReleasedGroups(entries),
+        READERS: Readers(entries, ADDED),
     }
+    if changes is not None:
+        added["changes"] = changes
+    return {**entries, ADDED: added}

@@ -8,14 +8,14 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from perdure import checkpoint_io
 from perdure.checkpoint_io.state.options import INITIAL, InitialValues, possible_options
-from perdure.integrations.pytorch.module_state import ModuleState
+from perdure.integrations.pytorch.released_entries import ReleasedModules
 
 
 def state_of(step):
     model = torch.nn.Linear(1, 1)
     model.register_buffer("count", torch.zeros(1), persistent=False)
     helper = types.SimpleNamespace(model=model, pair=None, steps=10)
-    state = {"model": model, "helper": helper, "modules": ModuleState({"model": model}), INITIAL: InitialValues()}
+    state = {"model": model, "helper": helper, "modules": ReleasedModules({"model": model}), INITIAL: InitialValues()}
     if step:
         state[INITIAL].keep_options(dict(possible_options(state)), same_job=True)
         model.count += step

@@ -24,8 +24,8 @@ from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.saving.copying import is_raw_memory
 from ...checkpoint_io.state.attribute_objects import AttributeAdapter
 from ...checkpoint_io.state.comparing import bytes_of
-from ...checkpoint_io.state.kinds import UnsavableState, is_ordinary
-from ...checkpoint_io.state.statefuls import map_statefuls, without_side_effects
+from ...checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
+from ...checkpoint_io.state.statefuls import map_statefuls, with_late_entry, without_side_effects
 from ...checkpoint_io.state.subclasses import address_of
 
 
@@ -73,6 +73,7 @@ class Snapshot:
     copied: the addresses of the tensors in `data`.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
+    late: the entries that record what the others leave out.
     """
 
     data: bytes = b""
@@ -83,6 +84,7 @@ class Snapshot:
     copied: list[int] = field(default_factory=list[int])
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
+    late: list[LateState] = field(default_factory=list[LateState])
 
     def changed_schedule(self) -> str:
         """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
@@ -127,6 +129,8 @@ class Snapshots:
         """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
         tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
+        for late in snapshot.late:
+            tree = with_late_entry(tree, late, Saved(late.state_dict_beside(tree, is_quick=True)))
         file = io.BytesIO()
         pickler = _SnapshotWriter(file, snapshot.large)
         try:
@@ -137,7 +141,10 @@ class Snapshots:
         snapshot.copied = [each.data_ptr() for each in pickler.small]
         return snapshot
 
-    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
+    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live | LateState:
+        if isinstance(value, LateState):
+            snapshot.late.append(value)
+            return value
         number = len(snapshot.objects)
         if isinstance(value, nn.Module):
             snapshot.modules.append(self._parts_of(value))

@@ -122,13 +122,13 @@ class Modes:
 
 def modules_of(snapshot: Snapshot) -> Snapshot:
     """Return the part that `Modes` needs: the modules, and the entry of `exact_state` that saves their modes."""
-    savers = {name: each for name, each in snapshot.wrappers.items() if hasattr(each, "at_boundary")}
-    return Snapshot(modules=snapshot.modules, wrappers=savers)
+    return Snapshot(modules=snapshot.modules, late=snapshot.late)
 
 
 def _modes(snapshot: Snapshot) -> list[bool]:
-    if saver := next(iter(snapshot.wrappers.values()), None):
-        # Before a boundary, `ModuleState` does not save that a whole model is in evaluation mode.
-        return [] if saver.at_boundary else [parts.module.training for parts in snapshot.modules]
+    if any(late.at_boundary for late in snapshot.late):
+        return []
+    if snapshot.late:  # before a boundary, it does not save that a whole model is in evaluation mode
+        return [parts.module.training for parts in snapshot.modules]
     modes = [each.training for parts in snapshot.modules for each in parts.submodules]
     return modes + [each.requires_grad for parts in snapshot.modules for each in parts.parameters]

@@ -437,7 +437,7 @@ class Updates:
         if changed:
             name, _ = min(changed)
             return f"changes the buffer {name!r}, which is over 64 KiB and so is not copied in every step"
-        return _changed_tensor(step)
+        return _changed_tensor(step) or max((late.objection() for late in snapshot.late), default="")
 
     def can_save(self, step: int) -> bool:
         return self.step is not None and self.step.number == step and not self.step.obstacle

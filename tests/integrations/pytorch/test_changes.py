@@ -6,6 +6,8 @@ from torch import nn
 
 import perdure
 from perdure import checkpoint_io
+from perdure.integrations.pytorch.changes import Changes
+from perdure.integrations.pytorch.state import state_with
 
 from ...checkpoint_io.restore.test_target import equal, saved  # noqa: F401
 
@@ -32,7 +34,7 @@ def test_changes_are_restored(saved):
     old.mask.zero_()
     old.cache, old.length, old.mean = torch.ones(5), 5, old.mean + torch.rand(1)
     state = perdure.exact_state(model=old)
-    assert "mask" not in state["perdure"]["modules"].state_dict()["changes"][1]["model"]["buffers"]
+    assert list(state["perdure"]["changes"].state_dict()["tensors"]) == ["model.queue#1"]
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     equal(dict(new.named_buffers()), dict(old.named_buffers()))
     assert (new[0].weight.requires_grad, new[0].training, new[1].training, new.length) == (False, True, False, 5)
@@ -42,7 +44,7 @@ def test_changes_are_restored(saved):
 def test_a_later_job_keeps_its_own_choices(saved, is_old_checkpoint):
     state, new = perdure.exact_state(model=build()), build().requires_grad_(False)
     if is_old_checkpoint:
-        del state["perdure"]["modules"], state["perdure"]["groups"]
+        del state["perdure"]["modules"], state["perdure"]["groups"], state["perdure"]["changes"]
     new.mask += 1
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     assert (new[0].weight.requires_grad, new.mask[0]) == (False, 1)
@@ -50,8 +52,8 @@ def test_a_later_job_keeps_its_own_choices(saved, is_old_checkpoint):
 
 @pytest.mark.parametrize("at_boundary", [False, True])
 def test_a_checkpoint_in_the_middle_of_an_evaluation_does_not_end_the_training_mode(saved, at_boundary):
-    state, new = perdure.exact_state(model=build()), build()
-    state["perdure"]["modules"].at_boundary = at_boundary
+    entries, new = {"model": build()}, build()
+    state = state_with(entries, Changes(entries, at_boundary=at_boundary))
     state["model"].eval()
     checkpoint_io.load(saved(state), perdure.exact_state(model=new))
     assert new[1].training is not at_boundary

@@ -1,0 +1,238 @@
+"""Notices that the contents of a tensor, an array, a random generator or a bulk container have changed.
+
+A *quick* look is for every step. It waits for no device, and takes a time that does not depend on the size of the data.
+A *thorough* look is for a checkpoint. It reads everything up to a limit, and a sample of anything larger.
+"""
+
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from operator import is_
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from xxhash import xxh3_64_intdigest
+
+from ...format.sidecar import SMALL_BYTES
+from ...random_state import digest_of, get_state
+from ..comparing import blocks_of, bytes_of, sample_of
+from ..dtensors import local_of
+from ..subclasses import address_of, plain_parts
+from .graph import Form, Node, is_a, is_same, items_of
+
+ITEMS = 200_000
+"""Of a longer container, only the length and a sample are compared, and a change cannot be saved."""
+_SAMPLE = 64
+_HASHED_BYTES = 64 << 20
+_QUICK_BYTES = 4096
+
+
+class Contents:
+    """The contents of a node's object as they were built.
+
+    Attributes:
+        has_changed: Stays true once a look has found a change.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.has_changed = False
+
+    def look(self, *, is_thorough: bool) -> None:
+        """Update `has_changed`."""
+        if not self.has_changed:
+            self.has_changed = self._differs(is_thorough=is_thorough)
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        raise NotImplementedError
+
+
+class TensorContents(Contents):
+    """A write is not yet a change, because DDP broadcasts every buffer in every step."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._signs = _signs(node.value)
+        self._is_rewritten = False
+        """Whether a write has left the contents as they were. Only a thorough look reads the tensor after that."""
+        self.sample = b""
+        """All bytes of a small tensor, or a sample of a large one. `read_samples` sets it."""
+        self.present_sample = b""
+        self._sum = _sum_of(node.value)
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        tensor = self.node.value
+        signs = _signs(tensor)
+        was_written = signs != self._signs
+        if not is_thorough:
+            if not was_written or self._is_rewritten:
+                return False
+            (self.present_sample,) = read_samples([tensor])
+        self._signs = signs
+        self._is_rewritten = self._is_rewritten or was_written
+        if self.present_sample != self.sample:
+            return True
+        if not was_written or local_of(tensor).nbytes <= SMALL_BYTES:
+            return False
+        return self._sum is None or _sum_of(tensor) != self._sum
+
+
+def _signs(tensor: Any) -> tuple[int, int]:
+    """A write through `.data` leaves no sign."""
+    if tensor.is_inference():
+        return address_of(tensor), 0
+    return address_of(tensor), tensor._version
+
+
+def _sum_of(tensor: Tensor) -> int | None:
+    """Return a checksum of a large constant. Parameters have none, because any write to one is taken for a change."""
+    if is_a(tensor, torch.nn.Parameter) or not has_data(tensor) or local_of(tensor).nbytes <= SMALL_BYTES:
+        return None
+    if tensor.is_cpu and local_of(tensor).nbytes > _HASHED_BYTES:
+        return None
+    total = 0
+    for block in (bytes_of(block) for part in plain_parts(local_of(tensor)) for block in blocks_of(part)):
+        if block.is_cpu:
+            total = xxh3_64_intdigest(block.numpy().data, total)
+        elif len(block) % 8 or block.storage_offset() % 8:
+            total += int(block.sum())
+        else:
+            total += int(block.view(torch.int64).sum())
+    return total
+
+
+def has_data(tensor: Tensor) -> bool:
+    """Return whether a tensor is dense and has its memory, which FSDP frees."""
+    if not address_of(tensor) or tensor.is_meta or tensor.is_quantized:
+        return False
+    return all(part.untyped_storage().nbytes() for part in plain_parts(local_of(tensor)))
+
+
+def read_samples(tensors: Sequence[Tensor]) -> list[bytes]:
+    """Return the bytes of each small tensor, with one copy from each device, and a sample of each large one."""
+    found = [b""] * len(tensors)
+    small: dict[torch.device, dict[int, Tensor]] = {}
+    for number, tensor in enumerate(tensors):
+        if not has_data(tensor):
+            continue
+        if type(tensor) in (Tensor, torch.nn.Parameter) and tensor.nbytes <= SMALL_BYTES:
+            small.setdefault(tensor.device, {})[number] = bytes_of(tensor)
+        else:
+            found[number] = sample_of(tensor)
+    for parts in small.values():
+        data = torch.cat(list(parts.values())).cpu().numpy().tobytes()
+        begin = 0
+        for number, part in parts.items():
+            found[number] = xxh3_64_intdigest(data[begin : begin + len(part)]).to_bytes(8)
+            begin += len(part)
+    return found
+
+
+class ArrayContents(Contents):
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._digest = array_digest(node.value)
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        array = self.node.value
+        return (is_thorough or array.nbytes <= _QUICK_BYTES) and array_digest(array) != self._digest
+
+
+def array_digest(array: Any) -> int:
+    """A mapped file is not read, because it keeps its own contents."""
+    if is_a(array, np.memmap) or not array.flags.writeable:
+        return 0
+    if array.nbytes > _HASHED_BYTES:
+        array = array.flat[:: array.size // _SAMPLE | 1]
+    return xxh3_64_intdigest(array.tobytes())
+
+
+class GeneratorContents(Contents):
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._digest = digest_of(get_state(node.value))
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        return digest_of(get_state(self.node.value)) != self._digest
+
+
+class BulkContents(Contents):
+    """Compares the items by identity. A change inside an item goes unnoticed.
+
+    Attributes:
+        was_empty: Whether its items were None, as those of a cache are.
+    """
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._sample = sample_items(node.value)
+        self._items = _all_items(node.value)
+        self.was_empty = all(item is None for item in self._sample[1:])
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        differs = not are_same(self._sample, sample_items(self.node.value))
+        if is_thorough and not differs:
+            differs = not are_same(self._items, _all_items(self.node.value))
+        if differs:
+            self._sample = []
+            self._items = []
+        return differs
+
+
+def sample_items(container: Any) -> list[Any]:
+    """Return the length of a container and a few of its items."""
+    items: Iterable[Any]
+    if is_a(container, list | tuple):
+        items = container[:: len(container) // _SAMPLE + 1]
+    elif is_a(container, dict):
+        items = islice(dict.values(container), _SAMPLE)  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType, reportUnknownArgumentType]
+    else:
+        items = islice(container, _SAMPLE)
+    return [len(container), *items]
+
+
+def _all_items(container: Any) -> list[Any]:
+    if len(container) > ITEMS:
+        return []
+    if is_a(container, dict):
+        entries = items_of(container)
+        return [*entries, *entries.values()]
+    return list(container)
+
+
+def are_same(old: Sequence[Any], new: Sequence[Any]) -> bool:
+    return len(old) == len(new) and (all(map(is_, old, new)) or all(map(is_same, old, new)))
+
+
+def contents_of(node: Node) -> Contents | None:
+    """Begin to watch a node's contents. Return None if it has only attributes or entries."""
+    kinds = {
+        Form.TENSOR: TensorContents,
+        Form.ARRAY: ArrayContents,
+        Form.GENERATOR: GeneratorContents,
+        Form.BULK: BulkContents,
+    }
+    if node.form not in kinds:
+        return None
+    return kinds[node.form](node)
+
+
+def watch_all(nodes: Iterable[Node]) -> list[Contents]:
+    """Begin to watch the contents of those nodes that have any."""
+    watched = [contents for contents in map(contents_of, nodes) if contents is not None]
+    tensors = [contents for contents in watched if isinstance(contents, TensorContents)]
+    for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
+        contents.sample = sample
+    return watched
+
+
+def look_at_all(watched: Iterable[Contents], *, is_thorough: bool) -> None:
+    """Update `has_changed` of each."""
+    unchanged = [contents for contents in watched if not contents.has_changed]
+    if is_thorough:
+        tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
+        for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
+            contents.present_sample = sample
+    for contents in unchanged:
+        contents.look(is_thorough=is_thorough)

@@ -1,0 +1,111 @@
+"""Decides which objects and attributes belong to the process and not to the training.
+
+Loggers, locks, profilers, compiled code and the lazy state of DDP or FSDP are rebuilt by every process. A copy from
+another process would be useless or harmful, so they are neither saved nor reported. They are recognized by the package
+that defines their class. An adapter adds the classes and attributes of its framework.
+"""
+
+import sys
+from collections.abc import Collection, Mapping
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from torch import nn
+
+OPTIONAL_INTERNALS = (
+    *("_composable", "_dynamo", "_functorch", "_inductor", "_io", "_is_protocol", "_thread", "_C"),
+    "_torchdynamo_orig_callable",
+)
+
+LocalFields = Mapping[type, Collection[str] | None]
+"""For each class, the attributes of its instances that belong to the process. None stands for the whole instance."""
+
+_MANAGERS = ("torch.distributed.fsdp.fully_sharded_data_parallel", "deepspeed", "fairscale", "megatron")
+"""These replace the parameters of the layers inside their modules as they see fit."""
+_PACKAGES = (
+    *(f"perdure.{name}" for name in ("checkpoint_io", "integrations", "protocol", "worker_runtime")),
+    *("_io", "_thread", "asyncio", "concurrent", "cProfile", "logging", "mmap", "multiprocessing", "queue", "socket"),
+    *("sqlite3", "subprocess", "tarfile", "tempfile", "threading", "weakref", "zipfile"),
+    *("torch._C", "torch._dynamo", "torch._functorch", "torch._inductor", "torch.amp", "torch.autograd.profiler"),
+    *("torch.cuda", "torch.distributed", "torch.futures", "torch.fx", "torch.jit", "torch.nn.parallel"),
+    *("torch.profiler", "torch.utils.data.dataloader", "torch.utils.flop_counter", "torch.utils.hooks"),
+    *("torch.utils.module_tracker", "torch.utils.tensorboard", "torchdata", "transformer_engine", "triton"),
+    *("aim", "clearml", "comet_ml", "loguru", "mlflow", "neptune", "rich", "tensorboardX", "tqdm", "wandb"),
+    *("boto3", "botocore", "fsspec", "h5py", "lmdb", "requests"),
+    *("accelerate", "sentencepiece", "tiktoken", "tokenizers", "transformers.tokenization_utils_base"),
+    *_MANAGERS,
+)
+
+
+class Traits(NamedTuple):
+    """What a class says about its instances.
+
+    is_local: they belong to the process. They may still wrap a model, an optimizer or a dataset of the training.
+    is_manager: they are modules that manage the parameters of the layers inside them.
+    local_fields: these of their attributes belong to the process.
+    """
+
+    is_local: bool
+    is_manager: bool
+    local_fields: frozenset[str]
+
+
+class Locality:
+    """Classifies values, with the help of what an adapter has listed."""
+
+    def __init__(self, listed: LocalFields | None = None) -> None:
+        self._listed = dict(listed or {})
+        self._traits: dict[type, Traits] = {}
+
+    def traits(self, kind: type) -> Traits:
+        if kind not in self._traits:
+            self._traits[kind] = self._find_traits(kind)
+        return self._traits[kind]
+
+    def _find_traits(self, kind: type) -> Traits:
+        listed = [self._listed[base] for base in kind.__mro__ if base in self._listed]
+        homes = [str(base.__module__) for base in kind.__mro__ if _decides(base, kind)]
+        is_local = None in listed or any(_is_inside(home, _PACKAGES) for home in homes)
+        is_manager = any(_is_inside(home, _MANAGERS) for home in homes)
+        return Traits(is_local, is_manager, frozenset(name for names in listed for name in names or ()))
+
+    def is_local(self, value: Any) -> bool:
+        """Return whether `value` belongs to the process. That includes the functions and methods of such objects."""
+        kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
+        if kind is partial:
+            return self.is_local(value.func)
+        if kind is MethodType:
+            return self.is_local(value.__self__) or self.is_local(value.__func__)
+        if kind is FunctionType:
+            is_compiled = hasattr(value, "_torchdynamo_orig_callable")
+            homes = (value.__module__, value.__globals__.get("__name__"))  # `wraps` overwrites the first
+            return is_compiled or any(_is_inside(str(home), _PACKAGES) for home in homes)
+        if kind is BuiltinFunctionType:
+            return not isinstance(value.__self__, ModuleType | None)
+        is_cache = kind.__module__ == "functools"
+        return is_cache or issubclass(kind, ModuleType) or self.traits(kind).is_local
+
+
+def _decides(base: type, kind: type) -> bool:
+    """Return whether the package of `base` is evidence about its subclass `kind`.
+
+    Trainers inherit from protocols such as `Stateful`. FSDP2 gives their layers a mixin and a generated class.
+    """
+    if vars(base).get("_is_protocol"):
+        return False
+    if not issubclass(kind, nn.Module):
+        return True
+    return issubclass(base, nn.Module) and is_importable(base)
+
+
+def _is_inside(module: str, packages: Collection[str]) -> bool:
+    return any(module == package or module.startswith(f"{package}.") for package in packages)
+
+
+def is_importable(definition: Any) -> bool:
+    """Return whether pickle finds this class or function by its name."""
+    found: Any = sys.modules.get(str(definition.__module__))
+    for name in definition.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is definition

@@ -1,0 +1,156 @@
+"""The stored form of the changes: format 1. It consists of data, tensors, and the classes of new objects.
+
+A leaf (`graph.is_leaf`) stands for itself. Any other value is a list that starts with a `Tag`. The objects that
+training has created are listed once in `Record.objects`, so aliases and cycles survive.
+"""
+
+import enum
+from typing import Any, NamedTuple
+
+FORMAT = 1
+
+
+class Tag:
+    """The first item of an encoded value, and what follows it."""
+
+    BUILT = "built"
+    """The path of an object that the set-up builds."""
+    ADDRESS = "address"
+    """The same, where the value is that object's `id`."""
+    NEW = "new"
+    """An index into `Record.objects`."""
+    DEFINITION = "definition"
+    """A class or function that can be imported."""
+    LOCAL_CLASS = "local class"
+    """The name of a class that the set-up has instances of."""
+    DEVICE = "device"
+    """The type of a device. Its index is that of the restoring process."""
+    NOTHING = "nothing"
+
+
+class Shape:
+    """The first item of an entry of `Record.objects`. The second is the encoded class, and the third is as follows."""
+
+    OBJECT = "object"
+    """Pairs of a name and a value."""
+    DICT = "dict"
+    """Pairs of a key and a value. The default factory follows."""
+    SEQUENCE = "sequence"
+    """The items of a list, deque or set. The maximum length follows."""
+    TUPLE = "tuple"
+    """The items."""
+    PICKLE = "pickle"
+    """A long container of built-in data, as pickled bytes or a tensor of them."""
+    TENSOR = "tensor"
+    """The tensor, its name among the entry's tensors, or None if a state dict holds it. Its `TensorForm` follows."""
+    ARRAY = "array"
+    """The array, or the name of the tensor with its bytes. Its dtype and shape follow."""
+    GENERATOR = "generator"
+    """The state."""
+    METHOD = "method"
+    """The object and the method's name."""
+    PARTIAL = "partial"
+    """The function, the arguments and the keywords."""
+
+
+class TensorForm(NamedTuple):
+    shape: tuple[int, ...]
+    dtype: Any
+    device: str
+    is_parameter: bool
+    requires_grad: bool
+
+
+class Action:
+    """What a `Change` does to the object at its path."""
+
+    SET = "set"
+    """Set an attribute or entry, or with `Tag.NOTHING` remove it."""
+    ORDER = "order"
+    """Put a dict's keys into this order."""
+    FILL = "fill"
+    """Give it the contents of a new object."""
+    RESHAPE = "reshape"
+    """Give a tensor this shape and dtype."""
+    REQUIRES_GRAD = "requires_grad"
+    HOOKS = "hooks"
+    """Keep these hooks, and add those that are new."""
+
+
+class Change(NamedTuple):
+    """One change to the object at `path`.
+
+    is_structure: it is applied before the state dicts are loaded, because they would not fit otherwise.
+    was, now: the `description` of the value as it was built, and as it was saved.
+    """
+
+    path: str
+    action: str
+    key: Any
+    value: Any
+    is_structure: bool = False
+    was: str = ""
+    now: str = ""
+
+
+class Severity(enum.IntEnum):
+    """What follows if a resume lacks a change."""
+
+    WARNING = 0
+    """The resume is not exact, but the computation is not known to differ."""
+    COMPUTATION = 1
+    """The resume is refused, unless its first step repeats the change. Lazy set-up does that."""
+    STRUCTURE = 2
+    """The resume is refused at once."""
+
+
+class Aspect:
+    """What a `Loss` is about."""
+
+    SLOT = "slot"
+    CONTENTS = "contents"
+    CLASS = "class"
+    HOOKS = "hooks"
+    VARIABLE = "variable"
+    """A variable of the script, which the graph does not have."""
+
+
+class Loss(NamedTuple):
+    """A change that cannot come back.
+
+    name, why, fix: for the message, in which `why` continues a sentence that starts with `name`.
+    was, now: see `Change`.
+    is_quiet: a save does not report it, because a state dict or lazy set-up will probably bring it back.
+    """
+
+    path: str
+    aspect: str
+    key: Any
+    name: str
+    why: str
+    fix: str
+    severity: int
+    was: str = ""
+    now: str = ""
+    is_quiet: bool = False
+
+
+class Record(NamedTuple):
+    """All that differs from the set-up. dropped: the paths of built objects to which nothing refers any more."""
+
+    changes: list[Change]
+    objects: list[Any]
+    losses: list[Loss]
+    dropped: list[str]
+
+    def stored(self) -> tuple[Any, ...]:
+        """Return one value for a checkpoint, so that a further change does not alter the checkpoint's layout."""
+        return FORMAT, list(map(tuple, self.changes)), self.objects, list(map(tuple, self.losses)), self.dropped
+
+
+def read_record(stored: Any) -> Record:
+    """Invert `Record.stored`. Raises ValueError for a later format."""
+    if stored[0] != FORMAT:
+        raise ValueError(f"the record of changes has format {stored[0]}, not {FORMAT}: upgrade perdure")
+    _, changes, objects, losses, dropped = stored
+    return Record([Change(*change) for change in changes], objects, [Loss(*loss) for loss in losses], dropped)

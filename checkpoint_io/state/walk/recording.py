@@ -1,0 +1,478 @@
+"""Decides for each difference from the set-up whether it is saved, left to something else, or lost.
+
+- The contents of an entry that a checkpoint holds whole are left to it, and so are the tensors in a state dict.
+- The position of a sampler or stream is left to its loader, which reads it again and checks the result.
+- What belongs to the process is left to the next process. So are the flags that were set together with it, as in
+  `if not self.is_open:`, because the next process would otherwise skip that set-up.
+- A hook is never added, because scripts add theirs again. torch's own for pruning and weight normalization are the
+  exception, because they belong to the parameters that they compute.
+- Everything else is saved if it can be encoded, and is otherwise a `Loss`.
+"""
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from ..dtensors import is_dtensor
+from ..subclasses import address_of
+from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
+from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
+from .graph import (
+    MISSING,
+    NOT_PERSISTENT,
+    Form,
+    Keeper,
+    Node,
+    Part,
+    class_of,
+    description,
+    is_a,
+    is_leaf,
+    is_same,
+    is_structure_slot,
+)
+from .record import Action, Aspect, Change, Loss, Record, Severity, Tag
+from .tracker import Difference, Tracker, describe_hooks, hooks_of
+
+OPTIONAL_INTERNALS = ("_tensor_name",)
+
+REPEAT = (
+    "repeat the change before the restore if round.resume.step is past it, or make it in the set-up and switch it on"
+    " with an attribute"
+)
+SAVE_IT = "give its owner state_dict and load_state_dict, and pass that owner as an entry of the state"
+
+Slot = tuple[Node, Any]
+
+
+class Recorded(NamedTuple):
+    """A record, and the tensors that are saved beside it."""
+
+    record: Record
+    tensors: dict[str, Tensor]
+
+
+def is_reparametrization(hook: object) -> bool:
+    return str(type(hook).__module__).startswith("torch.nn.utils.")
+
+
+class Recorder:
+    """Makes the records of one tracker.
+
+    Attributes:
+        at_boundary: The state is saved only between two steps. Otherwise a whole model in evaluation mode is probably
+            followed by a `train()` that a resume skips, so that mode is not recorded.
+    """
+
+    def __init__(self, tracker: Tracker) -> None:
+        self.tracker = tracker
+        self.at_boundary = False
+        self.known_slots = set[Slot]()
+        """The slots that had changed in the previous record."""
+        self.lazy: dict[Slot, Any] = {}
+        """The flags that were set together with something that cannot be saved, and their values at that time."""
+        self.positions: set[Slot] | None = None
+        """The slots of samplers and streams that the first step has changed. Their iteration owns them."""
+        self.pickles: dict[Node, tuple[list[Any], Any]] = {}
+        """For a changed bulk container, a sample of its items and its pickle, which quick records use again."""
+        self.covered = set[Node]()
+        """The watched nodes that the latest record has left to a state dict."""
+        self._addresses: dict[int, bool] | None = None
+
+    def record(self, saved: object, *, is_quick: bool, is_thorough: bool) -> Recorded:
+        """Return what has changed. saved: the rest of the checkpoint. See `Encoder` and `contents.py` for the flags."""
+        if is_thorough:
+            self._addresses = None
+        return _Recording(self, saved, is_quick=is_quick, is_thorough=is_thorough).run()
+
+    def note_first_step(self, differences: dict[Node, Difference] | None = None) -> None:
+        """Set `positions` if anything has been read yet."""
+        if self.positions is not None:
+            return
+        if differences is None:
+            differences = self.tracker.scan()
+        iterated = (node for node in differences if node.place.keeper is Keeper.ITERATION)
+        slots = {(node, key) for node in iterated for key in differences[node].keys}
+        found = slots - self.tracker.restored
+        if found:
+            self.positions = found
+
+    def _built_addresses(self) -> dict[int, bool]:
+        """Return whether each built tensor is a parameter, by its address."""
+        if self._addresses is None:
+            tensors = [node.value for node in self.tracker.tensors]
+            self._addresses = {address_of(tensor): False for tensor in tensors}
+            self._addresses.update((address_of(tensor), True) for tensor in tensors if is_a(tensor, nn.Parameter))
+            self._addresses.pop(0, None)
+        return self._addresses
+
+    def is_original(self, address: int) -> bool:
+        return address in self._built_addresses()
+
+    def is_weight(self, address: int) -> bool:
+        """The addresses may be outdated, so a match is confirmed."""
+        if not self._built_addresses().get(address):
+            return False
+        self._addresses = None
+        return self._built_addresses().get(address, False)
+
+    def missed_change(self) -> str:
+        """Return the path of contents that have changed without a sign that a quick record sees, or an empty string."""
+        contents = self.tracker.contents.values()
+        unnoticed = [watched for watched in contents if not watched.has_changed and watched.node not in self.covered]
+        look_at_all(unnoticed, is_thorough=False)  # what this finds has happened since the latest record
+        unnoticed = [watched for watched in unnoticed if not watched.has_changed]
+        look_at_all(unnoticed, is_thorough=True)
+        missed = [watched.node for watched in unnoticed if watched.has_changed]
+        for node, (sample, data) in self.pickles.items():
+            is_stale = node.value is not MISSING and are_same(sample, sample_items(node.value))
+            if is_stale and _as_bytes(data) != pickled_data(node.value, is_quick=False):
+                missed.append(node)
+        return min((node.path for node in missed), default="")
+
+
+def _as_bytes(data: Any) -> bytes | None:
+    if isinstance(data, Tensor):
+        return data.numpy().tobytes()
+    return data
+
+
+class _Recording:
+    """One call of `Recorder.record`."""
+
+    def __init__(self, recorder: Recorder, saved: object, *, is_quick: bool, is_thorough: bool) -> None:
+        self._recorder = recorder
+        self._tracker = recorder.tracker
+        self._graph = recorder.tracker.graph
+        self._is_quick = is_quick
+        self._is_thorough = is_thorough
+        self._coverage = Coverage(saved, recorder.is_original)
+        self._encoder = Encoder(self._graph, self._coverage, recorder.is_weight, is_quick=is_quick)
+        self._changes: list[Change] = []
+        self._losses: list[Loss] = []
+        self._flags: dict[Slot, Any] = {}
+        """The changed attributes that may be flags of a lazy set-up."""
+        self._lazy_owners = set[Node]()
+        self._slots = set[Slot]()
+        self._evaluating: dict[Node, bool] = {}
+
+    def run(self) -> Recorded:
+        tracker = self._tracker
+        differences = tracker.scan()
+        self._recorder.note_first_step(differences)
+        for node, difference in differences.items():
+            self._record_difference(node, difference)
+        self._record_flags()
+        self._recorder.known_slots = self._slots
+        for node in tracker.changed_tensors():
+            self._record_facts(node)
+        for node in tracker.hooked_tensors():
+            self._record_tensor_hooks(node)
+        for node in tracker.changed_classes():
+            self._record_class(node)
+        self._record_contents()
+        for node in tracker.optimizer_states:
+            self._record_optimizer_state(node)
+        record = Record(self._changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
+        return Recorded(record, self._encoder.tensors)
+
+    # ---- attributes and entries -----------------------------------------------------------------------------------
+
+    def _record_difference(self, node: Node, difference: Difference) -> None:
+        keeper = node.place.keeper
+        entries = difference.entries
+        if node.form is Form.HOOKS:
+            self._record_hooks(node)
+        elif keeper is Keeper.ITERATION and node.form is not Form.ATTRIBUTES:
+            return
+        elif entries is None or node.form in (Form.SEQUENCE, Form.SET):
+            if keeper is not Keeper.CHECKPOINT or (entries is not None and self._has_new_weights(node, entries)):
+                self._record_filling(node)
+        else:
+            recorded = len(self._changes)
+            for key in difference.keys:
+                value = entries.get(key, MISSING)
+                if self._is_ours(node, key, value):
+                    self._record_slot(node, key, value)
+            is_ours = keeper is not Keeper.CHECKPOINT and (len(self._changes) > recorded or not difference.keys)
+            if difference.is_reordered and is_ours:
+                self._changes.append(Change(node.path, Action.ORDER, None, list(entries), node.is_structure))
+
+    def _has_new_weights(self, node: Node, entries: dict[Any, Any]) -> bool:
+        return any(_is_new_weight(node.built.get(key, MISSING), value) for key, value in entries.items())
+
+    def _is_ours(self, node: Node, key: Any, value: Any) -> bool:
+        """Return whether a changed slot is for the record, and not for a loader, a wrapper or the checkpoint itself."""
+        built = node.built.get(key, MISSING)
+        place = node.place
+        if key == "training" and is_a(node.value, nn.Module):
+            return self._recorder.at_boundary or not self._is_evaluating(node)
+        if node.only is not None:
+            return key == "collate_fn"
+        if place.keeper is Keeper.CHECKPOINT:
+            is_reference = not is_leaf(value) and self._graph.node_of(value) is not None
+            return is_reference or _is_new_weight(built, value) or _is_closure(value)
+        if place.keeper is Keeper.ITERATION:
+            is_switch = type(value) in (bool, float, str) or callable(value)
+            return is_switch and (node, key) not in (self._recorder.positions or ())
+        if node.is_registry and node.keys[-1] == "_parameters":  # FSDP2 swaps its shards with gathered parameters
+            return not place.is_managed and not _is_sharded(value) and not _is_sharded(getattr(built, "value", None))
+        if place.is_managed and not node.is_structure:
+            return is_leaf(value)
+        return not (is_a(value, Tensor) and self._is_computed(node, key))
+
+    def _is_evaluating(self, node: Node) -> bool:
+        *_, model = (outer for outer in self._graph.ancestors(node) if is_a(outer.value, nn.Module))
+        if model not in self._evaluating:
+            self._evaluating[model] = not any(layer.training for layer in model.value.modules())
+        return self._evaluating[model]
+
+    def _is_computed(self, node: Node, key: Any) -> bool:
+        """Return whether one of torch's hooks computes this weight before each forward pass."""
+        if not is_a(node.value, nn.Module):
+            return False
+        hooks = filter(is_reparametrization, node.value._forward_pre_hooks.values())
+        is_computed = any(key in (getattr(hook, "name", None), getattr(hook, "_tensor_name", None)) for hook in hooks)
+        return is_computed and key in node.built
+
+    def _record_slot(self, node: Node, key: Any, value: Any) -> None:
+        built = node.built.get(key, MISSING)
+        self._slots.add((node, key))
+        is_empty = built is None or built is MISSING or built is False
+        if is_empty and node.form is Form.ATTRIBUTES and is_leaf(value) and (node, key) not in self._tracker.restored:
+            self._flags[node, key] = value
+        else:
+            self._set(node, key, value)
+
+    def _record_flags(self) -> None:
+        lazy = self._recorder.lazy
+        for slot, value in self._flags.items():
+            node, key = slot
+            if node in self._lazy_owners and slot not in self._recorder.known_slots:
+                lazy[slot] = value
+            if slot not in lazy or not is_same(lazy[slot], value):
+                lazy.pop(slot, None)
+                self._set(node, key, value)
+            elif type(value) is bool:  # other values, such as a process ID, are expected to differ
+                why = f"was set to {value} together with something that cannot be saved"
+                loss = Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, REPEAT, Severity.WARNING.value)
+                self._losses.append(loss._replace(now=description(value), is_quiet=True))
+
+    def _set(self, node: Node, key: Any, value: Any) -> None:
+        built = node.built.get(key, MISSING)
+        is_weight = node.place.keeper is Keeper.CHECKPOINT and _is_new_weight(built, value)
+        is_structure = is_weight or node.is_structure or is_structure_slot(node, key)
+        has_saved_weights = is_weight or (node.is_registry and node.place.has_saved_weights)
+        if node.is_registry and key in vars(self._graph.nodes[node.parent].value)[NOT_PERSISTENT]:
+            is_structure = False
+            has_saved_weights = False
+        is_filling = built is None or built is MISSING
+        purpose = Purpose(node.name_of(key), node.place.part, is_filling, is_structure, has_saved_weights)
+        if is_filling and node.form is Form.DICT and node.place.part is Part.DATA:
+            purpose = purpose._replace(name=node.path)  # the entries of a cache share one limit
+        stored_key: Any = None
+        try:
+            stored_key = self._encoder.encoded(key, purpose)
+            encoded = self._encoder.encoded(value, purpose)
+        except Unencodable as error:
+            self._lose_slot(node, key, stored_key, value, purpose, error)
+            return
+        # A reference is set early too, so that a load fills the right object.
+        is_reference = type(encoded) is list and encoded[0] == Tag.BUILT
+        change = Change(node.path, Action.SET, stored_key, encoded, is_structure or is_reference)
+        if not is_leaf(value):
+            change = change._replace(was=description(built), now=description(value))
+        self._changes.append(change)
+
+    def _lose_slot(self, node: Node, key: Any, stored: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
+        is_new = (node, key) not in self._recorder.known_slots
+        if is_new and error.obstacle is not Obstacle.SAVED and (purpose.is_filling or callable(value)):
+            self._lazy_owners.add(node)
+        if error.obstacle is Obstacle.LOCAL and self._graph.locality.is_local(value) and not purpose.is_structure:
+            return
+        if node.form is Form.DICT and purpose.is_filling and not purpose.is_structure:
+            self._lose_contents(node, error)  # a resume does not add the same key in its first step
+            return
+        part = node.place.part
+        severity = Severity.WARNING
+        if purpose.is_structure and error.obstacle is not Obstacle.LOCAL:
+            severity = Severity.STRUCTURE
+        elif error.obstacle is Obstacle.LOCAL and purpose.is_filling:
+            severity = Severity.WARNING
+        elif (
+            part in (Part.DATA, Part.OPTIMIZER)
+            or error.obstacle is Obstacle.SAVED
+            or (part is Part.MODEL and (callable(value) or not purpose.is_filling))
+        ):
+            severity = Severity.COMPUTATION
+        if type(stored) is list and stored[0] == Tag.NEW:
+            stored = None
+        why, fix = _explanation(f"is now {description(value)}", value, error)
+        was = description(node.built.get(key, MISSING))
+        is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
+        name = node.name_of(key)
+        loss = Loss(node.path, Aspect.SLOT, stored, name, why, fix, severity.value, was, description(value), is_quiet)
+        self._losses.append(loss)
+
+    # ---- contents -------------------------------------------------------------------------------------------------
+
+    def _record_contents(self) -> None:
+        covered = self._recorder.covered
+        watched: list[Contents] = list(self._tracker.contents.values())
+        if self._is_thorough:
+            covered.clear()
+            covered.update(contents.node for contents in watched if self._is_covered(contents.node))
+        look_at_all((contents for contents in watched if contents.node not in covered), is_thorough=self._is_thorough)
+        for contents in watched:
+            node = contents.node
+            if contents.has_changed and node not in covered and not self._is_covered(node):
+                self._record_filling(node)
+
+    def _is_covered(self, node: Node) -> bool:
+        """A generator is never left to a state dict, because it is small."""
+        return node.form is not Form.GENERATOR and self._coverage.holds(node.value)
+
+    def _record_optimizer_state(self, node: Node) -> None:
+        tensors = (value for state in list(node.value.values()) for value in _tensors_in(state))
+        first = next((tensor for tensor in tensors if tensor.ndim), None)
+        if first is None:
+            is_covered = any(map(self._coverage.holds, list(node.value.values())))
+        else:
+            is_covered = self._coverage.holds(first)
+        if node.value and not is_covered:
+            self._record_filling(node)
+
+    def _record_filling(self, node: Node) -> None:
+        is_weight = node.place.keeper is Keeper.CHECKPOINT
+        is_structure = node.is_structure or is_weight
+        purpose = Purpose(node.path, node.place.part, not node.built and node.form is not Form.TENSOR, is_structure)
+        if node.form in (Form.ARRAY, Form.BULK):
+            purpose = purpose._replace(is_filling=False)
+        try:
+            encoded = self._pickled_again(node) or self._encoder.contents(node.value, purpose)
+        except Unencodable as error:
+            self._lose_contents(node, error)
+            return
+        now = description(node.value)
+        self._changes.append(Change(node.path, Action.FILL, None, encoded, is_structure, node.description, now))
+
+    def _pickled_again(self, node: Node) -> Any:
+        """Return the encoded items of a bulk container. Quick records pickle it only if its sample has changed."""
+        pickles = self._recorder.pickles
+        if node.form is not Form.BULK or not self._is_quick:
+            return None
+        sample = sample_items(node.value)
+        if self._is_thorough or node not in pickles or not are_same(pickles[node][0], sample):
+            pickles[node] = sample, pickled_data(node.value, is_quick=True)
+        _, data = pickles[node]
+        return data is not None and self._encoder.pickled(data)
+
+    def _lose_contents(self, node: Node, error: Unencodable) -> None:
+        if self._losses and self._losses[-1][:2] == (node.path, Aspect.CONTENTS):
+            return
+        contents = self._tracker.contents.get(node)
+        is_cache = isinstance(contents, BulkContents) and contents.was_empty
+        is_weight = node.form is Form.TENSOR or error.obstacle is Obstacle.SAVED
+        severity = Severity.WARNING
+        if node.is_structure:
+            severity = Severity.STRUCTURE
+        elif error.obstacle is Obstacle.LOCAL or is_cache:
+            severity = Severity.WARNING
+        elif is_weight or node.place.part in (Part.DATA, Part.OPTIMIZER):
+            severity = Severity.COMPUTATION
+        why, fix = _explanation("has other contents", node.value, error)
+        is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
+        now = description(node.value)
+        loss = Loss(node.path, Aspect.CONTENTS, None, node.path, why, fix, severity.value, node.description, now)
+        self._losses.append(loss._replace(is_quiet=is_quiet))
+
+    # ---- tensors, hooks and classes -------------------------------------------------------------------------------
+
+    def _record_facts(self, node: Node) -> None:
+        tensor = node.value
+        built = self._tracker.tensors[node]
+        is_managed = node.place.is_managed or hasattr(tensor, "ds_tensor") or type(tensor) not in (Tensor, nn.Parameter)
+        if (tensor.shape, tensor.dtype) != (built.shape, built.dtype) and not is_managed:
+            form = tuple(tensor.shape), tensor.dtype
+            self._changes.append(Change(node.path, Action.RESHAPE, None, form, is_structure=True))
+        if tensor.requires_grad != built.requires_grad and tensor.is_leaf:
+            self._changes.append(Change(node.path, Action.REQUIRES_GRAD, None, tensor.requires_grad))
+
+    def _record_hooks(self, node: Node) -> None:
+        hooks = hooks_of(self._graph, node)
+        added = [hook for hook in hooks if not any(is_same(built, hook) for built in node.built.values())]
+        was = describe_hooks(node.built.values())
+        if all(map(is_reparametrization, added)):
+            try:
+                encoded = [self._encoder.encoded(hook, Purpose(node.path, node.place.part)) for hook in hooks]
+            except Unencodable:
+                pass
+            else:
+                now = describe_hooks(hooks)
+                self._changes.append(
+                    Change(node.path, Action.HOOKS, None, encoded, is_structure=True, was=was, now=now)
+                )
+                return
+        self._lose_hooks(node, node.parent, hooks, was)
+
+    def _record_tensor_hooks(self, node: Node) -> None:
+        hooks = hooks_of(self._graph, node)
+        was = self._tracker.tensor_hooks.get(node, "none")
+        if describe_hooks(hooks) != was:
+            self._lose_hooks(node, node.path, hooks, was)
+
+    def _lose_hooks(self, node: Node, owner: str, hooks: list[Any], was: str) -> None:
+        now = describe_hooks(hooks)
+        why = f"has other hooks ({now}) than the set-up gives it"
+        self._losses.append(
+            Loss(node.path, Aspect.HOOKS, None, owner, why, REPEAT, Severity.COMPUTATION.value, was, now)
+        )
+        self._slots.add((node, MISSING))
+        if (node, MISSING) not in self._recorder.known_slots:
+            self._lazy_owners.update(self._graph.ancestors(node))
+
+    def _record_class(self, node: Node) -> None:
+        kind = class_of(node.value)
+        if str(kind.__module__).startswith("torch.distributed."):
+            return
+        now = description(node.value)
+        why = f"has become {now}"
+        severity = Severity.STRUCTURE.value
+        self._losses.append(
+            Loss(node.path, Aspect.CLASS, None, node.path, why, REPEAT, severity, node.description, now)
+        )
+
+
+def _explanation(subject: str, value: Any, error: Unencodable) -> tuple[str, str]:
+    """Return the `why` and the `fix` of a loss."""
+    if error.obstacle is Obstacle.SAVED:
+        return f"{subject}, and no load_state_dict restores it", SAVE_IT
+    if error.obstacle is Obstacle.TOO_LARGE:
+        return f"{subject}, and is too large to be saved without a state dict", SAVE_IT
+    if str(error) == description(value):
+        return f"{subject}, which cannot be saved", REPEAT
+    return f"{subject}, with {error} inside, which cannot be saved", REPEAT
+
+
+def _is_new_weight(built: Any, value: Any) -> bool:
+    """Return whether a container among the entries has a tensor that the saved one would not fit into, or replace."""
+    if type(value) not in (Tensor, nn.Parameter) or is_same(built, value):
+        return False
+    if type(value) is nn.Parameter:
+        return True
+    return type(built) is Node and built.form is Form.TENSOR and built.description != description(value)
+
+
+def _is_closure(value: Any) -> bool:
+    return callable(value) and "<" in getattr(value, "__qualname__", "") and not is_a(value, type)
+
+
+def _is_sharded(value: object) -> bool:
+    return isinstance(value, Tensor) and is_dtensor(value)
+
+
+def _tensors_in(state: Any) -> Iterable[Tensor]:
+    if not is_a(state, dict):
+        return ()
+    return (value for value in state.values() if isinstance(value, Tensor))

@@ -1,0 +1,357 @@
+"""Applies a record to the objects that a new set-up has built, around the loading of their state dicts.
+
+1. `prepare` applies what the state dicts need to fit: layers, parameters, shapes and parameter groups.
+2. The state dicts are loaded.
+3. `finish` puts back the containers and objects that the loading has replaced by copies, with the loaded contents. The
+   trainer may hold references to them, as to an optimizer's `param_groups`.
+4. It applies the other changes. A value that a `load_state_dict` has set stays, because that method may have adapted it
+   on purpose, such as to another world size.
+"""
+
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from types import GeneratorType, MethodType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from ..comparing import overlaps_itself, same_value
+from ..kinds import has_plain_attributes
+from .contents import look_at_all
+from .decoding import Decoder, Undecodable, copy_into, put, refill, replace_data, slots_of
+from .graph import MISSING, Form, Keeper, Node, class_of, description, has_state_dict, is_a, is_leaf, is_same
+from .record import Action, Aspect, Change, Loss, Record, Severity, Tag
+from .recording import REPEAT
+from .tracker import Tracker, describe_hooks, hooks_of
+
+_EMPTY = tuple(map(description, (None, MISSING, False)))
+_REPAIRED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE)
+
+
+class Restoration:
+    """One restore of a record.
+
+    Attributes:
+        losses: The record's losses, and the changes that could not be applied.
+        unknown: The paths of changed objects that this set-up has not built.
+        flags: The paths of the tensors whose `requires_grad` was set.
+    """
+
+    def __init__(self, tracker: Tracker, record: Record) -> None:
+        self.losses = list(record.losses)
+        self.unknown: list[str] = []
+        self.flags: list[str] = []
+        self._tracker = tracker
+        self._graph = tracker.graph
+        self._record = record
+        self._decoder = Decoder(self._graph, record.objects, _Free(tracker, record).includes)
+        self._before: dict[Node, dict[Any, Any]] = {}
+        """The attributes and entries before the state dicts are loaded."""
+        self._merged: dict[Node, Any] = {}
+        """The copy whose contents each node has received."""
+
+    def prepare(self) -> None:
+        for change in self._record.changes:
+            if change.is_structure:
+                self._apply(change)
+        nodes = (node for node in self._graph.nodes.values() if node.form in (*_REPAIRED, Form.SET))
+        self._before = {node: self._graph.entries(node) for node in nodes}
+
+    def finish(self, tensors: Mapping[str, Tensor], *, is_same_world: bool) -> None:
+        """tensors: those that were saved beside the record."""
+        self._decoder.receive(tensors)
+        self._repair_copies()
+        look_at_all(self._tracker.contents.values(), is_thorough=True)
+        self.losses = [loss for loss in self.losses if not self._has_loaded(loss)]
+        changes = [change for change in self._record.changes if not change.is_structure]
+        loaded = [self._was_loaded(change, is_same_world=is_same_world) for change in changes]
+        for change in (change for change, was_loaded in zip(changes, loaded, strict=True) if was_loaded):
+            self._adopt(change)
+        for change in (change for change, was_loaded in zip(changes, loaded, strict=True) if not was_loaded):
+            self._apply(change)
+        self._before = {}
+        self._merged = {}
+        self._tracker.arrange()
+
+    # ---- applying changes -----------------------------------------------------------------------------------------
+
+    def _apply(self, change: Change) -> None:
+        node = self._graph.nodes.get(change.path)
+        if node is None or not _suits(node, change):
+            self.unknown.append(change.path)
+            return
+        try:
+            self._change(node, change)
+        except Undecodable as error:
+            why = f"has changed, and needs {error}, which this set-up has not built"
+            aspect = Aspect.CONTENTS
+            name = node.path
+            if change.action == Action.SET:
+                aspect = Aspect.SLOT
+                name = node.name_of(change.key)
+            severity = Severity.COMPUTATION.value
+            self.losses.append(Loss(node.path, aspect, change.key, name, why, REPEAT, severity, change.was, change.now))
+
+    def _change(self, node: Node, change: Change) -> None:
+        value = node.value
+        if change.action == Action.SET:
+            self._set(node, change)
+        elif change.action == Action.FILL:
+            self._decoder.fill(value, change.value, is_repeated=_is_repeated(change, description(value)))
+            if node in self._tracker.contents:
+                self._tracker.contents[node].has_changed = True
+        elif change.action == Action.ORDER:
+            entries = slots_of(value)
+            refill(value, {key: entries[key] for key in change.value if key in entries} | dict(entries))
+        elif change.action == Action.RESHAPE:
+            shape, dtype = change.value
+            if value.shape != shape:
+                replace_data(value, torch.zeros(shape, dtype=dtype, device=value.device))
+            elif value.dtype != dtype:
+                replace_data(value, value.detach().to(dtype))
+        elif change.action == Action.REQUIRES_GRAD:
+            value.requires_grad_(change.value)
+            self.flags.append(node.path)
+        elif describe_hooks(hooks_of(self._graph, node)) != change.now:
+            self._set_hooks(node, [self._decoder.decoded(hook) for hook in change.value])
+
+    def _set(self, node: Node, change: Change) -> None:
+        key = self._decoder.decoded(change.key)
+        present = slots_of(node.value).get(key, MISSING)
+        is_repeated = _is_repeated(change, description(present))
+        value = self._decoder.decoded(change.value, present, is_repeated=is_repeated)
+        put(node.value, key, value)
+        self._tracker.restored.add((node, key))
+        if is_leaf(value) and is_same(node.built.get(key, MISSING), value):
+            self._tracker.pin(node, key)  # a later job may build it otherwise again
+
+    def _set_hooks(self, node: Node, wanted: list[Any]) -> None:
+        hooks = node.value
+        for key, hook in list(hooks.items()):
+            if not self._graph.locality.is_local(hook) and not any(is_same(hook, kept) for kept in wanted):
+                del hooks[key]
+        for hook in wanted:
+            if not any(is_same(hook, present) for present in hooks.values()):
+                hooks[RemovableHandle(hooks).id] = hook
+
+    # ---- what the state dicts have restored -----------------------------------------------------------------------
+
+    def _is_touched(self, node: Node, key: Any = MISSING) -> bool:
+        """Return whether the loading has changed a slot of the node, or without a key, anything about the node."""
+        if node.place.keeper is Keeper.NOBODY:
+            return False
+        parent = self._graph.nodes.get(node.parent)
+        was_inside = parent is not None and self._before.get(parent, {}).get(node.keys[-1]) is node.value
+        if parent is not None and was_inside and self._graph.entries(parent).get(node.keys[-1]) is not node.value:
+            return True
+        if node in self._merged and node not in self._before:
+            return True
+        if node not in self._before:
+            return node in self._tracker.contents and self._tracker.contents[node].has_changed
+        before = self._before[node]
+        now = self._graph.entries(node)
+        if key is not MISSING:
+            return not is_same(before.get(key, MISSING), now.get(key, MISSING))
+        return len(before) != len(now) or not all(is_same(before.get(key, MISSING), now[key]) for key in now)
+
+    def _was_loaded(self, change: Change, *, is_same_world: bool) -> bool:
+        node = self._graph.nodes.get(change.path)
+        if node is None or change.action not in (Action.SET, Action.FILL):
+            return False
+        if change.action == Action.SET:
+            return type(change.key) is not list and self._is_touched(node, change.key)
+        if node.form in (Form.TENSOR, Form.ARRAY, Form.GENERATOR) and is_same_world:
+            return False
+        return self._is_touched(node)
+
+    def _adopt(self, change: Change) -> None:
+        node = self._graph.nodes[change.path]
+        if change.action == Action.SET and change.key in (own := slots_of(node.value)):
+            self._decoder.adopt(change.value, own[change.key], self._merge)
+        elif change.action == Action.FILL and node.form is Form.SEQUENCE:
+            entry = self._record.objects[change.value[1]]
+            if type(entry[2]) is list and len(entry[2]) == len(node.value):
+                pairs = zip(entry[2], list(node.value), strict=True)
+                refill(node.value, [self._decoder.adopt(encoded, item, self._merge) for encoded, item in pairs])
+
+    def _has_loaded(self, loss: Loss) -> bool:
+        node = self._graph.nodes.get(loss.path)
+        if node is None or loss.aspect not in (Aspect.SLOT, Aspect.CONTENTS):
+            return False
+        if loss.aspect == Aspect.CONTENTS or loss.key is None or type(loss.key) is list:
+            return self._is_touched(node)
+        built = node.built.get(loss.key)
+        return self._is_touched(node, loss.key) or (type(built) is Node and self._is_touched(built))
+
+    # ---- putting originals back -----------------------------------------------------------------------------------
+
+    @cached_property
+    def _rebound(self) -> set[tuple[str, Any]]:
+        """The slots into which training has put another object, and with MISSING the sequences that it has changed."""
+        later = [change for change in self._record.changes if not change.is_structure]
+        slots = [(change.path, change.key) for change in later if change.action == Action.SET]
+        slots += [(loss.path, loss.key) for loss in self._record.losses if loss.aspect == Aspect.SLOT]
+        slots += [(change.path, MISSING) for change in later if change.action == Action.FILL]
+        return {(path, key) for path, key in slots if type(key) is not list}
+
+    @cached_property
+    def _changed(self) -> set[Node]:
+        """The nodes in or below which training has changed anything."""
+        paths = {item.path for item in (*self._record.changes, *self._record.losses)}
+        nodes = (self._graph.nodes[path] for path in paths if path in self._graph.nodes)
+        return {outer for node in nodes for outer in self._graph.ancestors(node)}
+
+    def _repair_copies(self) -> None:
+        for node, before in self._before.items():
+            is_repairable = node.place.keeper is Keeper.STATE_DICT and node.form in _REPAIRED and not node.is_registry
+            if not is_repairable or node.only is not None:
+                continue
+            for key, loaded in self._graph.entries(node).items():
+                if loaded is not before.get(key, loaded):
+                    put(node.value, key, self._merge_slot(node, key, loaded))
+
+    def _merge_slot(self, node: Node, key: Any, loaded: Any) -> Any:
+        if (node.path, MISSING) in self._rebound or (is_leaf(key) and (node.path, key) in self._rebound):
+            return loaded
+        return self._merge(self._before.get(node, {}).get(key, MISSING), loaded)
+
+    def _merge(self, original: Any, loaded: Any) -> Any:
+        """Return `original` with the contents of its copy `loaded`, or `loaded` if that is to stay."""
+        node = self._graph.node_of(original)
+        if node is None or type(loaded) is not type(original) or self._graph.node_of(loaded) is not None:
+            return loaded
+        if is_a(original, nn.Module | Optimizer | nn.Parameter):
+            if node.place.has_saved_weights or len(node.keys) == 1:  # it has been loaded from its own state dict
+                return original
+            return loaded
+        if node in self._merged:
+            return original
+        if not self._may_receive(node, loaded):
+            return loaded
+        self._merged[node] = loaded
+        self._receive(node, loaded)
+        return original
+
+    def _may_receive(self, node: Node, loaded: Any) -> bool:
+        original = node.value
+        if node.form is Form.TENSOR:
+            is_alike = (original.shape, original.dtype, original.device) == (loaded.shape, loaded.dtype, loaded.device)
+            return is_alike and type(original) is Tensor and original.is_leaf and not overlaps_itself(original)
+        if node.form is Form.ARRAY:
+            return (original.shape, original.dtype) == (loaded.shape, loaded.dtype) and original.flags.writeable
+        if node.form is Form.ATTRIBUTES:
+            if node.only is not None or not has_plain_attributes(class_of(original)):
+                return False
+            if any(type(inner) in (GeneratorType, MethodType) for inner in slots_of(loaded).values()):
+                return False  # a generator or a method would go on using the copy
+        elif node.form not in (Form.DICT, Form.SEQUENCE, Form.SET, Form.BULK, Form.OPTIMIZER_STATE):
+            return False
+        if is_a(original, tuple) or getattr(original, "maxlen", None) != getattr(loaded, "maxlen", None):
+            return False
+        # What training has not changed may be the script's options, which a state dict must not overwrite.
+        is_of_optimizer = node.form is Form.OPTIMIZER_STATE or "param_groups" in node.keys
+        return node in self._changed or is_of_optimizer or has_state_dict(original) or same_value(original, loaded)
+
+    def _receive(self, node: Node, loaded: Any) -> None:
+        original = node.value
+        if node.form is Form.TENSOR:
+            copy_into(original, loaded)
+        elif node.form is Form.ARRAY:
+            original[...] = loaded
+        elif node.form in (Form.SET, Form.BULK, Form.OPTIMIZER_STATE):
+            refill(original, loaded)
+        elif node.form is Form.SEQUENCE:
+            refill(original, [self._merge_slot(node, index, item) for index, item in enumerate(loaded)])
+        else:
+            merged = {key: self._merge_slot(node, key, inner) for key, inner in slots_of(loaded).items()}
+            if node.form is Form.ATTRIBUTES:  # a pickle may leave attributes out
+                merged = {**slots_of(original), **merged}
+            refill(original, merged)
+
+
+def _suits(node: Node, change: Change) -> bool:
+    """Return whether the object at the change's path is of the kind that it was in the saving process."""
+    if change.action == Action.SET:
+        return node.form is Form.DICT or (node.form is Form.ATTRIBUTES and type(change.key) is str)
+    if change.action == Action.FILL:
+        return description(node.value).split()[:2] == change.now.split()[:2]
+    forms = {Action.ORDER: Form.DICT, Action.HOOKS: Form.HOOKS}
+    return node.form is forms.get(change.action, Form.TENSOR)
+
+
+def _is_repeated(change: Change, present: str) -> bool:
+    """Return whether the script has made the change itself before the restore."""
+    return change.was != present == change.now
+
+
+class _Free:
+    """The built objects that have no place once the record is applied, and so may become new objects."""
+
+    def __init__(self, tracker: Tracker, record: Record) -> None:
+        self._graph = tracker.graph
+        self._record = record
+        self._dropped = set(record.dropped)
+
+    def includes(self, value: Any) -> bool:
+        node = self._graph.node_of(value)
+        if node is None:
+            return False
+        # A script that replaces a parameter also assigns the new one to its variable, which a resume skips.
+        return node.path in self._dropped or (is_a(value, nn.Parameter) and node.path not in self._kept)
+
+    @cached_property
+    def _kept(self) -> set[str]:
+        changes = self._record.changes
+        filled = {change.path for change in changes if change.action == Action.FILL}
+        slots = {(change.path, repr(change.key)) for change in changes if change.action == Action.SET}
+        kept = set(_built_paths([[change.value for change in changes], self._record.objects]))
+        for node in self._graph.nodes.values():
+            if node.path in filled or node.path in self._dropped:
+                continue
+            for key, built in node.built.items():
+                if type(built) is Node and not (is_leaf(key) and (node.path, repr(key)) in slots):
+                    kept.add(built.path)
+        return kept | {root.path for root in self._graph.roots.values() if type(root) is Node}
+
+
+def _built_paths(encoded: Any) -> Iterator[str]:
+    if type(encoded) is not list:
+        return
+    if len(encoded) == 2 and type(encoded[0]) is str and encoded[0] == Tag.BUILT and type(encoded[1]) is str:
+        yield encoded[1]
+        return
+    for inner in encoded:
+        yield from _built_paths(inner)
+
+
+# ---- checking -----------------------------------------------------------------------------------------------------
+
+
+def is_present(tracker: Tracker, loss: Loss) -> bool:
+    """Return whether the objects have a change that the checkpoint could not hold, because the script has made it."""
+    graph = tracker.graph
+    node = graph.nodes.get(loss.path)
+    if loss.aspect == Aspect.VARIABLE:
+        return False
+    if node is None:
+        return True  # this set-up has no such object, or has replaced it
+    if loss.aspect == Aspect.HOOKS:
+        return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == loss.now
+    if loss.aspect == Aspect.CLASS:
+        return description(node.value) == loss.now
+    if loss.aspect == Aspect.SLOT and loss.key is not None and type(loss.key) is not list:
+        value = graph.entries(node).get(loss.key, MISSING)
+        if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:
+            return description(value) not in _EMPTY
+        has_changed = not is_same(node.built.get(loss.key, MISSING), value)
+        return description(value) == loss.now and (has_changed or loss.was != loss.now)
+    is_cache = is_a(node.value, dict | set) or loss.aspect == Aspect.SLOT
+    if loss.was != loss.now and (not is_cache or description(node.value) == loss.now):
+        return description(node.value) == loss.now
+    if node in tracker.contents:
+        tracker.contents[node].look(is_thorough=node.form is not Form.TENSOR)
+        return tracker.contents[node].has_changed
+    return node.form is not Form.OPTIMIZER_STATE and tracker.difference(node) is not None

@@ -1,0 +1,107 @@
+"""Undoes training's changes to the objects that outlive a round, such as a dataset that is built outside of it.
+
+The next round may resume from a step before a change, and must take the object's first state for the built one. Only
+weak references to the objects are kept between the rounds, so that everything else is freed.
+
+A model keeps the layers and parameters that it has gained, because the new set-up builds its optimizer from them. Data
+keeps the entries that its dicts have gained, because that is how a cache is meant to survive.
+"""
+
+import weakref
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from .decoding import put, refill, slots_of
+from .graph import MISSING, Form, Graph, Keeper, Node, Part, is_leaf, is_same
+from .tracker import Difference, Tracker
+
+_WHOLE: Any = object()
+_FLAG: Any = object()
+
+
+class Undo(NamedTuple):
+    """How to undo one change.
+
+    anchor, keys: lead to the changed object.
+    key: the changed slot, or a mark for all items or for `requires_grad`.
+    built: the first value.
+    left: the leaf that training has left in the slot, or the `id` of the object. A set-up may assign another.
+    """
+
+    anchor: "weakref.ref[Any]"
+    keys: tuple[Any, ...]
+    key: Any
+    built: Any
+    left: Any = None
+
+
+def undos_of(tracker: Tracker) -> list[Undo]:
+    """Return what undoes the present changes. This reads no tensor, so it works on a broken device."""
+    found: list[Undo] = []
+    for node, difference in tracker.scan().items():
+        start = _start(tracker.graph, node)
+        if start is not None and node.place.keeper is Keeper.STATE_DICT and not node.is_structure:
+            found += (Undo(*start, *change) for change in _changes(node, difference))
+    for node in tracker.changed_tensors():
+        start = _start(tracker.graph, node)
+        if start is not None and node.value.is_leaf:
+            found.append(Undo(*start, _FLAG, tracker.tensors[node].requires_grad))
+    return found
+
+
+def _start(graph: Graph, node: Node) -> "tuple[weakref.ref[Any], tuple[Any, ...]] | None":
+    for outer in graph.ancestors(node):
+        if outer.form is Form.ATTRIBUTES and type(outer.value).__weakrefoffset__:
+            keys = node.keys[len(outer.keys) :]
+            if all(map(is_leaf, keys)):
+                return weakref.ref(outer.value), keys
+    return None
+
+
+def _changes(node: Node, difference: Difference) -> Iterator[tuple[Any, Any, Any]]:
+    if node.form in (Form.SEQUENCE, Form.SET):
+        items = list(node.built)
+        if node.form is Form.SEQUENCE:
+            items = [_kept(node, built) for built in node.built.values()]
+        if not any(item is _WHOLE for item in items):
+            yield _WHOLE, items, None
+        return
+    if node.form is Form.HOOKS or difference.entries is None or node.only is not None:
+        return
+    for key in filter(is_leaf, difference.keys):
+        built = _kept(node, node.built.get(key, MISSING))
+        is_cache = node.form is Form.DICT and node.place.part is Part.DATA and built is MISSING
+        if built is not _WHOLE and not is_cache:
+            yield key, built, _mark(difference.entries.get(key, MISSING))
+
+
+def _kept(node: Node, built: Any) -> Any:
+    """Return a built value if it may be kept alive, which only a part of the data may. Otherwise return `_WHOLE`."""
+    if type(built) is not Node:
+        return built
+    if node.place.part is Part.DATA and built.value is not MISSING:
+        return built.value
+    return _WHOLE
+
+
+def _mark(value: Any) -> Any:
+    if is_leaf(value):
+        return value
+    return id(value)
+
+
+def undo(undos: list[Undo]) -> None:
+    for anchor, keys, key, built, left in undos:
+        owner = anchor()
+        if owner is None:
+            continue
+        for inner in keys:
+            owner = slots_of(owner).get(inner, MISSING)
+        if owner is MISSING:
+            continue
+        if key is _FLAG:
+            owner.requires_grad_(built)
+        elif key is _WHOLE:
+            refill(owner, built)
+        elif is_same(_mark(slots_of(owner).get(key, MISSING)), left):
+            put(owner, key, built)

@@ -1,0 +1,295 @@
+"""Finds the attributes and entries that differ from a graph as it was built. Fast enough for every step.
+
+Most containers never change. Their keys and values are kept in one flat table, which is compared by identity without a
+Python loop. Only the containers that have differed before are compared entry by entry.
+"""
+
+import sys
+import time
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, compress
+from operator import attrgetter, is_, ne
+from typing import Any, NamedTuple
+
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from .contents import Contents, watch_all
+from .graph import MISSING, Form, Graph, Keeper, Node, class_of, description, has_slots, is_a, is_bulk, is_leaf, is_same
+from .process import Locality
+
+OPTIONAL_INTERNALS = ("_backward_hooks",)
+
+_SCANNED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE, Form.SET, Form.HOOKS)
+_SETTLED = 64
+"""The table is built again once this many containers are back to what they were, as after an evaluation."""
+_CLOCK_S = 6 * 3600
+_VALUE = attrgetter("value")
+_TENSOR_FACTS = attrgetter("value.requires_grad", "value.shape", "value.dtype")
+_TENSOR_HOOKS = attrgetter("value._backward_hooks")
+_DICT_VALUES: Any = vars(dict)["values"]
+_DICT_KEYS: Any = vars(dict)["keys"]
+
+
+class Difference(NamedTuple):
+    """How a container or an object differs from its node.
+
+    entries: its present attributes or entries. None if it has grown too long to be compared.
+    keys: those that were set, added or removed.
+    is_reordered: it is a dict whose keys are not in their first order.
+    """
+
+    entries: dict[Any, Any] | None
+    keys: list[Any]
+    is_reordered: bool = False
+
+
+class TensorFacts(NamedTuple):
+    """What may change about a tensor apart from its contents."""
+
+    requires_grad: bool
+    shape: Any
+    dtype: Any
+
+
+def is_clock_reading(value: object) -> bool:
+    """Return whether `value` is the present time as an integer, which scripts use as a seed."""
+    if type(value) is not int:
+        return False
+    return any(abs(value - time.time() * unit) < _CLOCK_S * unit for unit in (1, 10**3, 10**6, 10**9))
+
+
+def describe_hooks(hooks: Iterable[Any]) -> str:
+    return ", ".join(map(description, hooks)) or "none"
+
+
+def hooks_of(graph: Graph, node: Node) -> list[Any]:
+    """Return the trainer's hooks in a node of that form, or on a tensor."""
+    if node.form is Form.HOOKS:
+        return list(graph.entries(node).values())
+    return [hook for hook in dict(node.value._backward_hooks or {}).values() if not graph.locality.is_local(hook)]
+
+
+class _Table:
+    """The keys and values of unchanged containers, side by side."""
+
+    def __init__(self, nodes: list[Node]) -> None:
+        self._objects = [node for node in nodes if node.form is Form.ATTRIBUTES]
+        self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS)]
+        self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET)]
+        self._lengths, self._items = self._read()
+
+    def _read(self) -> tuple[list[int], list[Any]]:
+        dicts = [*map(vars, map(_VALUE, self._objects)), *map(_VALUE, self._dicts)]
+        others = list(map(_VALUE, self._others))
+        filled = list(filter(None, dicts))
+        items = chain(map(_DICT_VALUES, filled), map(_DICT_KEYS, filled), others)
+        return [*map(len, dicts), *map(len, others)], list(chain.from_iterable(items))
+
+    def is_intact(self) -> bool:
+        lengths, items = self._read()
+        return lengths == self._lengths and all(map(is_, items, self._items))
+
+    def upset(self) -> Iterator[Node]:
+        """Yield the nodes that have other values than the table."""
+        nodes = [*self._objects, *self._dicts]
+        begin = 0
+        for node, length in zip(nodes, self._lengths, strict=False):
+            raw = node.value
+            if node.form is Form.ATTRIBUTES:
+                raw = vars(raw)
+            if len(raw) != length or not all(map(is_, _DICT_VALUES(raw), self._items[begin : begin + length])):
+                yield node
+            begin += length
+        begin *= 2
+        for node, length in zip(self._others, self._lengths[len(nodes) :], strict=True):
+            if len(node.value) != length or not all(map(is_, node.value, self._items[begin : begin + length])):
+                yield node
+            begin += length
+
+
+class Tracker:
+    """Compares the objects of a state with their graph.
+
+    Attributes:
+        contents: The watched contents of tensors, arrays, generators and bulk containers.
+        pinned: The keys of each node that count as changed whatever their value, such as a seed from the clock.
+        restored: The slots that a record has set.
+        dropped: The paths of the objects to which the trainer has no reference any more.
+    """
+
+    def __init__(self, locality: Locality) -> None:
+        self.graph = Graph(locality)
+        self.contents: dict[Node, Contents] = {}
+        self.pinned: dict[Node, set[Any]] = {}
+        self.restored = set[tuple[Node, Any]]()
+        self.dropped = set[str]()
+        self.tensors: dict[Node, TensorFacts] = {}
+        self.tensor_hooks: dict[Node, str] = {}
+        """The description of the hooks of each tensor that was built with any."""
+        self.optimizer_states: dict[Node, None] = {}
+        """The `state` of each optimizer that is not known to be saved."""
+        self.classes: dict[Node, type] = {}
+        """The class of each module."""
+        self._table = _Table([])
+        self._apart: dict[Node, None] = {}
+        """The nodes that are compared entry by entry."""
+        self._restless = set[Node]()
+        """The nodes that never go into the table, such as those that get equal values again and again."""
+        self._detached = set[Node]()
+        """The nodes that have lost a place in the graph."""
+
+    def watch(self, entries: Mapping[str, Any]) -> None:
+        """Take those entries as built that are new, or are other objects than before."""
+        graph = self.graph
+        new = {name: value for name, value in entries.items() if not is_same(graph.roots.get(name, MISSING), value)}
+        if not new:
+            return
+        for node in [node for node in graph.nodes.values() if node.keys[0] in new]:
+            self.forget(node)
+        nodes = graph.add(new)
+        for node in nodes:
+            self._note_built(node)
+        watched = watch_all(filter(_has_unsaved_contents, nodes))
+        self.contents.update((contents.node, contents) for contents in watched)
+        self.arrange()
+
+    def _note_built(self, node: Node) -> None:
+        value = node.value
+        if node.form is Form.TENSOR and not is_lazy(value):
+            self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
+            if _TENSOR_HOOKS(node):
+                self.tensor_hooks[node] = describe_hooks(hooks_of(self.graph, node))
+        elif node.form is Form.OPTIMIZER_STATE and not node.place.has_saved_weights:
+            self.optimizer_states[node] = None
+        elif node.form in _SCANNED:
+            if is_a(value, nn.Module) and node.only is None:
+                self.classes[node] = class_of(value)
+            if not _fits_table(node):
+                self._restless.add(node)
+            clocks = {key for key, built in node.built.items() if is_clock_reading(built)}
+            if clocks and node.place.keeper is not Keeper.CHECKPOINT:
+                self.pinned[node] = clocks
+
+    def pin(self, node: Node, key: Any) -> None:
+        self.pinned.setdefault(node, set()).add(key)
+
+    def forget(self, node: Node) -> None:
+        """Stop watching a node. If its object is still in use, it counts as one that training has created."""
+        for known in (self.contents, self.pinned, self.tensors, self.tensor_hooks, self.classes, self._apart):
+            known.pop(node, None)
+        self.optimizer_states.pop(node, None)
+        self._restless.discard(node)
+        self._detached.discard(node)
+        self.graph.forget(node)
+
+    def arrange(self) -> None:
+        """Build the table from the nodes that do not differ. Call this after `forget` or `pin`."""
+        scanned = [node for node in self.graph.nodes.values() if node.form in _SCANNED]
+        self._apart = {node: None for node in scanned if self._must_stay_apart(node)}
+        self._table = _Table([node for node in scanned if node not in self._apart])
+
+    def _must_stay_apart(self, node: Node) -> bool:
+        if node in self._restless or node in self.pinned:
+            return True
+        is_empty = not node.built and node.form is not Form.ATTRIBUTES and not len(node.value)
+        return not is_empty and self.difference(node) is not None
+
+    # ---- comparing ------------------------------------------------------------------------------------------------
+
+    def scan(self) -> dict[Node, Difference]:
+        """Return the containers and objects that differ from their nodes."""
+        if not self._table.is_intact():
+            self._note_restless()
+            self.arrange()
+        found = self._differences()
+        if self._release_detached(found):
+            self.arrange()
+            found = self._differences()
+        elif len(self._apart) - len(found) - len(self._restless) > _SETTLED:
+            self.arrange()
+        return found
+
+    def _note_restless(self) -> None:
+        """Find the nodes that have upset the table without a difference, so that they do not do so in every step."""
+        self._restless.update(node for node in self._table.upset() if self.difference(node) is None)
+
+    def _differences(self) -> dict[Node, Difference]:
+        compared = ((node, self.difference(node)) for node in self._apart)
+        return {node: difference for node, difference in compared if difference is not None}
+
+    def difference(self, node: Node) -> Difference | None:
+        is_container = node.form in (Form.DICT, Form.SEQUENCE, Form.SET)
+        if is_container and not node.is_structure and is_bulk(node.value, node.place.part):
+            return Difference(None, [])
+        entries = self.graph.entries(node)
+        built = node.built
+        keys = [key for key, value in entries.items() if not is_same(built.get(key, MISSING), value)]
+        if keys or len(entries) != len(built):
+            keys += [key for key in built if key not in entries]
+        if node in self.pinned:
+            listed = set(keys)
+            keys += [key for key in self.pinned[node] if key not in listed]
+        is_reordered = node.form is Form.DICT and all(map(is_leaf, entries)) and list(entries) != list(built)
+        if not keys and not is_reordered:
+            return None
+        return Difference(entries, keys, is_reordered)
+
+    def changed_tensors(self) -> Iterator[Node]:
+        """Yield the tensors whose facts have changed."""
+        return compress(self.tensors, map(ne, map(_TENSOR_FACTS, self.tensors), self.tensors.values()))
+
+    def hooked_tensors(self) -> Iterator[Node]:
+        """Yield the tensors that have hooks, or were built with any."""
+        hooked = compress(self.tensors, map(_TENSOR_HOOKS, self.tensors))
+        return iter(dict.fromkeys(chain(hooked, self.tensor_hooks)))
+
+    def changed_classes(self) -> Iterator[Node]:
+        return compress(self.classes, map(ne, map(type, map(_VALUE, self.classes)), self.classes.values()))
+
+    # ---- letting go -----------------------------------------------------------------------------------------------
+
+    def _release_detached(self, differences: Mapping[Node, Difference]) -> bool:
+        """Forget the objects that only the graph keeps alive, such as a replaced parameter. Return whether any were."""
+        for node, difference in differences.items():
+            self._detached.update(_nodes_among(node.built.get(key) for key in difference.keys))
+        pending = list(self._detached)
+        has_released = False
+        while pending:
+            node = pending.pop()
+            if node.value is MISSING:
+                self._detached.discard(node)
+            elif sys.getrefcount(node.value) <= 2:  # the node, and the argument of the call
+                self._table = _Table([])  # it refers to the children
+                children = list(_nodes_among(node.built.values()))
+                self.dropped.add(node.path)
+                self.forget(node)
+                self._detached.update(children)
+                pending += children
+                has_released = True
+        return has_released
+
+
+def _nodes_among(built: Iterable[Any]) -> Iterator[Node]:
+    return (item for item in built if type(item) is Node and item.value is not MISSING)
+
+
+def _fits_table(node: Node) -> bool:
+    """The table must not keep a wrapper's resources alive, and cannot see slots or the order of an `OrderedDict`."""
+    if node.form is Form.ATTRIBUTES:
+        is_filtered = node.only is not None or (bool(node.ignored) and not is_a(node.value, nn.Module))
+        return not is_filtered and not has_slots(class_of(node.value))
+    if node.form is Form.HOOKS:
+        return True
+    if is_a(node.value, OrderedDict):
+        return node.is_structure
+    return class_of(node.value).__module__ in ("builtins", "collections")
+
+
+def _has_unsaved_contents(node: Node) -> bool:
+    if node.place.keeper in (Keeper.CHECKPOINT, Keeper.ITERATION):
+        return False
+    if node.form is Form.TENSOR:
+        return not node.place.has_saved_weights and not is_lazy(node.value)
+    return not is_a(node.value, tuple)

@@ -1,0 +1,324 @@
+"""`Changes`: the entry of a state that holds what training has changed in the other entries beyond their state dicts.
+
+`checkpoint_io/state/walk/` finds, records and applies the changes. This module connects that to the round: it logs what
+cannot come back when a save first sees it, and after a resume it decides whether training may go on without that.
+
+That decision waits for the end of the first step, because much is set up lazily: a script adds its hooks in its first
+step, and a dataset opens its files. Nothing is saved before the decision without a note of what is still missing.
+"""
+
+import json
+import warnings
+import weakref
+import zlib
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from xxhash import xxh32_intdigest
+
+from ... import Round, current_round
+from ...checkpoint_io.format.names import named
+from ...checkpoint_io.restore.plan import StateMismatch
+from ...checkpoint_io.state.kinds import LateState
+from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
+from ...checkpoint_io.state.walk.decoding import slots_of
+from ...checkpoint_io.state.walk.graph import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
+from ...checkpoint_io.state.walk.process import LocalFields, Locality
+from ...checkpoint_io.state.walk.record import Aspect, Loss, Severity, read_record
+from ...checkpoint_io.state.walk.recording import SAVE_IT, Recorder
+from ...checkpoint_io.state.walk.restoring import Restoration, is_present
+from ...checkpoint_io.state.walk.survivors import undo, undos_of
+from ...checkpoint_io.state.walk.tracker import Tracker
+from ...worker_runtime.rank.round import scope_of
+
+__all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
+
+THOROUGH_SNAPSHOTS = 3
+"""In this many snapshots of a round, all contents are read, to learn which ones change without a sign."""
+_ACCEPT = "or accept the difference with inexact_data=allow"
+_UNDOS = "undos of changes"
+_KNOWN = "changes"
+_SHOWN = 5
+
+
+class ChangesLost(StateMismatch):
+    """Training had made a change that affects the computation, and that the resume lacks."""
+
+    def __init__(self, reason: str) -> None:
+        round = current_round()
+        self.step = -1
+        if round is not None and round.resume is not None:
+            self.step = round.resume.step
+        self.reasons = [reason]
+        self.args = (reason,)
+
+
+class Changes(LateState):
+    """What training changes in `entries` from now on, as a further entry of their state.
+
+    Create it once per round, when the objects are built and before anything is restored into them. A checkpointer
+    saves and restores it around the other entries. An adapter whose framework loads the state dicts uses `restoring`.
+    """
+
+    def __init__(
+        self, entries: Mapping[str, Any], *, local: LocalFields | None = None, at_boundary: bool = False
+    ) -> None:
+        """local: the classes and attributes of a framework that belong to the process.
+        at_boundary: see `Recorder`.
+        """
+        self._tracker = Tracker(Locality(local))
+        self._recorder = Recorder(self._tracker)
+        self._recorder.at_boundary = at_boundary
+        self.at_boundary = at_boundary
+        self._restoration: Restoration | None = None
+        self._snapshots = 0
+        self._noted: list[Loss] = []
+        self._pending: list[Loss] = []
+        """The losses of the restored checkpoint that the first step may still repeat."""
+        self._inherited: list[Loss] = []
+        """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
+        self._reported = set[str]()
+        self._saved_losses = set[str]()
+        self._recorded_losses: list[Loss] = []
+        self._follow_round()
+        self._tracker.watch(entries)
+        self._built = {name: _digest(value) for name, _, _, value in self._built_values()}
+        self._stored_built = _packed(self._built)
+
+    def _follow_round(self) -> None:
+        """Undo the previous round's changes to the objects that have outlived it, and prepare that for the next."""
+        round = current_round()
+        if round is None:
+            return
+        scope = scope_of(round)
+        undo(scope.kept.pop(_UNDOS, []))
+        kept = scope.kept
+        tracker = self._tracker
+        scope.callback(lambda: kept.setdefault(_UNDOS, []).extend(undos_of(tracker)))
+
+    def watch(self, entries: Mapping[str, Any]) -> None:
+        """Take further entries as built, or other objects in place of earlier ones."""
+        self._tracker.watch(entries)
+
+    def is_for(self, entries: Mapping[str, Any]) -> bool:
+        """Return whether `entries` has the same models and optimizers, or without any, one of the same objects."""
+        roots = {name: root for name, root in self._tracker.graph.roots.items() if type(root) is Node}
+        shared = {name for name, root in roots.items() if root.value is entries.get(name)}
+        trained = {name for name, root in roots.items() if is_a(root.value, nn.Module | Optimizer)}
+        return bool(shared) and trained <= shared
+
+    def note_rebound(self, name: str, variable: str) -> None:
+        """Record that the script has assigned another object to the variable that it has passed as the entry `name`."""
+        why = f"was passed by name, and training has since assigned another object to {variable}, which is not saved"
+        fix = f"keep it in a dict, as in carried = {{{name!r}: {variable}}}, and pass and use that dict"
+        loss = Loss(name, Aspect.VARIABLE, None, name, why, fix, Severity.STRUCTURE.value)
+        if loss not in self._noted:
+            self._noted.append(loss)
+
+    # ---- saving ---------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.state_dict_beside(None)
+
+    def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
+        self._snapshots += is_quick
+        is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
+        record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
+        record.losses.extend(self._noted)
+        self._report(record.losses)
+        self._recorded_losses = list(record.losses)
+        if is_thorough:
+            self._saved_losses = {loss.name for loss in record.losses}
+        known = {(loss.path, loss.name) for loss in record.losses}
+        carried = [*self._pending, *(loss for loss in self._inherited if is_present(self._tracker, loss))]
+        record.losses.extend(loss for loss in carried if (loss.path, loss.name) not in known)
+        return {self.RECORD: record.stored(), "built": self._stored_built, "tensors": tensors}
+
+    def _report(self, losses: list[Loss]) -> None:
+        new = [loss for loss in losses if not loss.is_quiet and loss.name not in self._reported]
+        self._reported.update(loss.name for loss in new)
+        for severity, consequence in (
+            (Severity.STRUCTURE, "A resume from now on will be refused"),
+            (Severity.COMPUTATION, "A resume from now on will be refused, unless its first step repeats the change"),
+            (Severity.WARNING, "A resume from now on will not be exact, unless its first step repeats the change"),
+        ):
+            alike = [loss for loss in new if loss.severity == severity]
+            if alike:
+                _warn(f"{_listed(alike)}. {consequence}. To avoid that, {alike[0].fix}")
+
+    def objection(self) -> str:
+        new = (loss for loss in self._recorded_losses if loss.name not in self._saved_losses and not loss.is_quiet)
+        critical = next((loss for loss in new if loss.severity > Severity.WARNING), None)
+        if critical is not None:  # the latest checkpoint is from before the change, and so resumes exactly
+            return f"has made a change that no checkpoint can hold: {critical.name} {critical.why}"
+        path = self._recorder.missed_change()
+        if path:
+            return f"has changed the contents of {path} for the first time since the last checkpoint"
+        return ""
+
+    # ---- restoring ------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def restoring(self, saved: Mapping[str, Any]) -> Generator[None]:
+        """Restore a saved state dict of this entry around a block that loads the other state dicts.
+
+        saved: is empty for a checkpoint without this entry.
+        Raises StateMismatch.
+        """
+        if saved:
+            self.prepare(saved[self.RECORD])
+        yield
+        self.load_state_dict(saved)
+
+    def prepare(self, record: Any) -> None:
+        if self._restoration is not None:
+            return
+        read = read_record(record)
+        fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
+        self._decide([loss for loss in fatal if not is_present(self._tracker, loss)])
+        self._restoration = Restoration(self._tracker, read)
+        self._restoration.prepare()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        round = current_round()
+        if state:
+            self.prepare(state[self.RECORD])
+        restoration = self._restoration
+        self._restoration = None
+        if restoration is None:
+            return
+        is_same_world = round is None or round.resume is None or round.resume.world_size == round.world_size
+        restoration.finish(state["tensors"], is_same_world=is_same_world)
+        self._log_differences(restoration, json.loads(zlib.decompress(state["built"])))
+        self._await_first_step(round, restoration.losses)
+
+    def _await_first_step(self, round: Round | None, losses: list[Loss]) -> None:
+        present = [loss for loss in losses if is_present(self._tracker, loss)]
+        self._inherited = [loss._replace(is_quiet=True) for loss in present if loss.was != loss.now]
+        self._pending = [loss for loss in losses if loss not in present and loss.severity != Severity.STRUCTURE]
+        self._saved_losses = {loss.name for loss in losses}
+        if round is None or not round.supervised:
+            if self._pending:
+                _warn(f"{_listed(self._pending)}. The restore is not exact, unless the script repeats the change")
+            return
+        checkpointer: Any = round.checkpointer
+        checkpointer.restorer.after_first_step(self.confirm)
+
+    def confirm(self) -> None:
+        """Decide about the losses after the first step of a resume. Raises StateMismatch."""
+        self._recorder.note_first_step()
+        missing = [loss for loss in self._pending if not is_present(self._tracker, loss)]
+        self._decide([loss for loss in missing if loss.severity > Severity.WARNING])
+        unsaved = (loss for loss in self._pending if loss.fix == SAVE_IT and loss not in missing)
+        inexact = [*(loss for loss in missing if loss.severity == Severity.WARNING), *unsaved]
+        self._pending = []
+        if inexact:
+            _warn(f"the resume is not exact: {_listed(inexact)}. To make it exact, {inexact[0].fix}")
+
+    def _decide(self, missing: list[Loss]) -> None:
+        """Refuse a resume that lacks these changes, unless the setting accepts that."""
+        if not missing:
+            return
+        round = current_round()
+        text = f"the resume lacks a change that training had made: {_listed(missing)}"
+        if round is None or round.settings.inexact_data != "allow":
+            raise ChangesLost(f"{text}. Training would differ: {missing[0].fix}, {_ACCEPT}")
+        round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
+
+    # ---- the values of a new launch -------------------------------------------------------------------------------
+
+    def _built_values(self) -> Iterator[tuple[str, Node, Any, Any]]:
+        """Yield the numbers and texts that a launch may set, and that a state dict or the record may override."""
+        for node in self._tracker.graph.nodes.values():
+            is_of_torch = str(class_of(node.value).__module__).startswith("torch.nn.")
+            if node.place.keeper is Keeper.STATE_DICT and node.form is not Form.SET and not is_of_torch:
+                leaves = ((key, built) for key, built in node.built.items() if is_leaf(key) and is_leaf(built))
+                yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
+
+    def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
+        overridden: list[str] = []
+        for name, node, key, own in self._built_values():
+            if first.get(name, self._built.get(name)) == self._built.get(name):
+                continue
+            restored = self._present_value(node, key)
+            if not is_same(own, restored):
+                self._built[name] = first[name]
+                overridden.append(override(name, own, restored))
+        self._stored_built = _packed(self._built)
+        lines: list[str] = []
+        if restoration.unknown:
+            unknown = named(list(dict.fromkeys(restoration.unknown)))
+            lines.append(f"{unknown}: changed by training, but not restored, because this set-up does not build them")
+        round = current_round()
+        if round is not None and round.resume is not None and round.resume.save.epoch < round.attempt_id:
+            lines += listed(overridden, APPLY)
+            if restoration.flags:
+                fix = "to train other parameters, set it after the restore"
+                lines.append(f"{named(restoration.flags)}: requires_grad is as the earlier job had changed it; {fix}")
+        for line in lines:
+            _warn(f"restore: {line}")
+
+    def _present_value(self, node: Node, key: Any) -> Any:
+        """Follow the path anew, because a `load_state_dict` may have replaced a container on it."""
+        *_, root = self._tracker.graph.ancestors(node)
+        value = root.value
+        for inner in (*node.keys[len(root.keys) :], key):
+            value = slots_of(value).get(inner, MISSING)
+        if value is MISSING:
+            return self._tracker.graph.entries(node).get(key, MISSING)
+        return value
+
+
+def _digest(value: object) -> int:
+    return xxh32_intdigest(repr(value).encode(errors="replace"))
+
+
+def _packed(digests: Mapping[str, int]) -> bytes:
+    return zlib.compress(json.dumps(digests).encode())
+
+
+def _listed(losses: list[Loss]) -> str:
+    phrases = [f"{loss.name} {loss.why}" for loss in losses[:_SHOWN]]
+    if len(losses) > _SHOWN:
+        phrases.append(f"likewise for {len(losses) - _SHOWN} more")
+    return "; ".join(phrases)
+
+
+def _warn(text: str) -> None:
+    round = current_round()
+    if round is None:
+        warnings.warn(f"perdure: {text}", RuntimeWarning, stacklevel=2)
+    elif round.rank == 0:
+        round.log(text, "warning")
+
+
+_alive: "weakref.WeakSet[Changes]" = weakref.WeakSet()
+_latest: list[Changes] = []
+"""Outside of a round, nothing else may refer to the latest entry between two calls of `changes_of`."""
+
+
+def _of_round(round: Round) -> set[Changes]:
+    scope = scope_of(round)
+    if _KNOWN not in scope.kept:
+        scope.kept[_KNOWN] = set[Changes]()
+        scope.callback(scope.kept.pop, _KNOWN)
+    return scope.kept[_KNOWN]
+
+
+def changes_of(entries: Mapping[str, Any]) -> Changes:
+    """Return the entry for these objects. A trainer may build its state again for every checkpoint."""
+    round = current_round()
+    known: Any = _alive
+    if round is not None:
+        known = _of_round(round)
+    changes = next((changes for changes in known if changes.is_for(entries)), None)
+    if changes is None:
+        changes = Changes(entries)
+        known.add(changes)
+    changes.watch(entries)
+    if round is None:
+        _latest[:] = [changes]
+    return changes
