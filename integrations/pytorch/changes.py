@@ -64,9 +64,15 @@ class Changes(LateState):
     """
 
     def __init__(
-        self, entries: Mapping[str, Any], *, local: LocalFields | None = None, at_boundary: bool = False
+        self,
+        entries: Mapping[str, Any],
+        *,
+        others: Mapping[str, Any] | None = None,
+        local: LocalFields | None = None,
+        at_boundary: bool = False,
     ) -> None:
-        """local: the classes and attributes of a framework that belong to the process.
+        """others: further objects, such as a framework's callbacks, of which the checkpoint holds at most a share.
+        local: the classes and attributes of a framework that belong to the process.
         at_boundary: see `Recorder`.
         """
         self._tracker = Tracker(Locality(local))
@@ -85,6 +91,7 @@ class Changes(LateState):
         self._recorded_losses: list[Loss] = []
         self._follow_round()
         self._tracker.watch(entries)
+        self._tracker.watch(others or {}, Keeper.STATE_DICT)
         self._built = {name: _digest(value) for name, _, _, value in self._built_values()}
         self._stored_built = _packed(self._built)
 

@@ -278,11 +278,11 @@ class Graph:
             yield found
             found = self.nodes.get(found.parent)
 
-    def add(self, entries: Mapping[str, Any]) -> list[Node]:
+    def add(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> list[Node]:
         """Walk these entries, and return the new nodes."""
         known = len(self.nodes)
         for name in sorted(entries, key=lambda name: not is_a(entries[name], nn.Module)):
-            self.roots[name] = self._reach(entries[name], str(name), None, name, Place())
+            self.roots[name] = self._reach(entries[name], str(name), None, name, Place(keeper=keeper))
         while self._whole or self._others:
             self._enter((self._whole or self._others).popleft())
         return list(islice(self.nodes.values(), known, None))

@@ -11,7 +11,7 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from torch import nn
+from torch import Generator, Tensor, nn
 
 OPTIONAL_INTERNALS = (
     *("_composable", "_dynamo", "_functorch", "_inductor", "_io", "_is_protocol", "_thread", "_C"),
@@ -92,7 +92,7 @@ def _decides(base: type, kind: type) -> bool:
 
     Trainers inherit from protocols such as `Stateful`. FSDP2 gives their layers a mixin and a generated class.
     """
-    if vars(base).get("_is_protocol"):
+    if issubclass(kind, Tensor | Generator) or vars(base).get("_is_protocol"):
         return False
     if not issubclass(kind, nn.Module):
         return True

@@ -109,6 +109,8 @@ class Aspect:
 
     SLOT = "slot"
     CONTENTS = "contents"
+    LEFT_TO_LOAD = "left to load"
+    """Contents of which a state dict seemed to hold a copy. Only loading that can bring them back."""
     CLASS = "class"
     HOOKS = "hooks"
     VARIABLE = "variable"

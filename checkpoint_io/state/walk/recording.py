@@ -99,9 +99,11 @@ class Recorder:
             self.positions = found
 
     def _built_addresses(self) -> dict[int, bool]:
-        """Return whether each built tensor is a parameter, by its address."""
+        """Return whether each built tensor, or tensor of an optimizer, is a parameter, by its address."""
         if self._addresses is None:
             tensors = [node.value for node in self.tracker.tensors]
+            states = (node.value for node in self.tracker.graph.nodes.values() if node.form is Form.OPTIMIZER_STATE)
+            tensors += (tensor for state in states for entry in list(state.values()) for tensor in _tensors_in(entry))
             self._addresses = {address_of(tensor): False for tensor in tensors}
             self._addresses.update((address_of(tensor), True) for tensor in tensors if is_a(tensor, nn.Parameter))
             self._addresses.pop(0, None)
@@ -294,18 +296,7 @@ class _Recording:
         if node.form is Form.DICT and purpose.is_filling and not purpose.is_structure:
             self._lose_contents(node, error)  # a resume does not add the same key in its first step
             return
-        part = node.place.part
-        severity = Severity.WARNING
-        if purpose.is_structure and error.obstacle is not Obstacle.LOCAL:
-            severity = Severity.STRUCTURE
-        elif error.obstacle is Obstacle.LOCAL and purpose.is_filling:
-            severity = Severity.WARNING
-        elif (
-            part in (Part.DATA, Part.OPTIMIZER)
-            or error.obstacle is Obstacle.SAVED
-            or (part is Part.MODEL and (callable(value) or not purpose.is_filling))
-        ):
-            severity = Severity.COMPUTATION
+        severity = _severity(value, purpose, error.obstacle)
         if type(stored) is list and stored[0] == Tag.NEW:
             stored = None
         why, fix = _explanation(f"is now {description(value)}", value, error)
@@ -369,7 +360,7 @@ class _Recording:
         return data is not None and self._encoder.pickled(data)
 
     def _lose_contents(self, node: Node, error: Unencodable) -> None:
-        if self._losses and self._losses[-1][:2] == (node.path, Aspect.CONTENTS):
+        if self._losses and self._losses[-1].name == node.path:
             return
         contents = self._tracker.contents.get(node)
         is_cache = isinstance(contents, BulkContents) and contents.was_empty
@@ -384,7 +375,10 @@ class _Recording:
         why, fix = _explanation("has other contents", node.value, error)
         is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
         now = description(node.value)
-        loss = Loss(node.path, Aspect.CONTENTS, None, node.path, why, fix, severity.value, node.description, now)
+        aspect = Aspect.CONTENTS
+        if error.obstacle is Obstacle.SAVED:
+            aspect = Aspect.LEFT_TO_LOAD
+        loss = Loss(node.path, aspect, None, node.path, why, fix, severity.value, node.description, now)
         self._losses.append(loss._replace(is_quiet=is_quiet))
 
     # ---- tensors, hooks and classes -------------------------------------------------------------------------------
@@ -442,6 +436,19 @@ class _Recording:
         self._losses.append(
             Loss(node.path, Aspect.CLASS, None, node.path, why, REPEAT, severity, node.description, now)
         )
+
+
+def _severity(value: Any, purpose: Purpose, obstacle: Obstacle) -> Severity:
+    """Judge a slot that cannot be saved. What a model puts into an empty place is taken for a cache or a statistic."""
+    if obstacle is Obstacle.LOCAL and purpose.is_filling:
+        return Severity.WARNING
+    if purpose.is_structure and obstacle is not Obstacle.LOCAL:
+        return Severity.STRUCTURE
+    if purpose.part in (Part.DATA, Part.OPTIMIZER) or obstacle is Obstacle.SAVED:
+        return Severity.COMPUTATION
+    if purpose.part is Part.MODEL and (callable(value) or not purpose.is_filling):
+        return Severity.COMPUTATION
+    return Severity.WARNING
 
 
 def _explanation(subject: str, value: Any, error: Unencodable) -> tuple[str, str]:

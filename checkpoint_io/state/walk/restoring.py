@@ -179,9 +179,11 @@ class Restoration:
 
     def _has_loaded(self, loss: Loss) -> bool:
         node = self._graph.nodes.get(loss.path)
-        if node is None or loss.aspect not in (Aspect.SLOT, Aspect.CONTENTS):
+        if node is None or loss.aspect not in (Aspect.SLOT, Aspect.CONTENTS, Aspect.LEFT_TO_LOAD):
             return False
-        if loss.aspect == Aspect.CONTENTS or loss.key is None or type(loss.key) is list:
+        if node.form is Form.OPTIMIZER_STATE and node.value:
+            return True
+        if loss.aspect != Aspect.SLOT or loss.key is None or type(loss.key) is list:
             return self._is_touched(node)
         built = node.built.get(loss.key)
         return self._is_touched(node, loss.key) or (type(built) is Node and self._is_touched(built))
@@ -340,6 +342,8 @@ def is_present(tracker: Tracker, loss: Loss) -> bool:
         return True  # this set-up has no such object, or has replaced it
     if loss.aspect == Aspect.HOOKS:
         return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == loss.now
+    if loss.aspect == Aspect.LEFT_TO_LOAD or node.form in (Form.TENSOR, Form.ARRAY, Form.OPTIMIZER_STATE):
+        return False
     if loss.aspect == Aspect.CLASS:
         return description(node.value) == loss.now
     if loss.aspect == Aspect.SLOT and loss.key is not None and type(loss.key) is not list:
@@ -352,6 +356,6 @@ def is_present(tracker: Tracker, loss: Loss) -> bool:
     if loss.was != loss.now and (not is_cache or description(node.value) == loss.now):
         return description(node.value) == loss.now
     if node in tracker.contents:
-        tracker.contents[node].look(is_thorough=node.form is not Form.TENSOR)
+        tracker.contents[node].look(is_thorough=True)
         return tracker.contents[node].has_changed
-    return node.form is not Form.OPTIMIZER_STATE and tracker.difference(node) is not None
+    return tracker.difference(node) is not None

@@ -140,7 +140,7 @@ class Tracker:
         self._detached = set[Node]()
         """The nodes that have lost a place in the graph."""
 
-    def watch(self, entries: Mapping[str, Any]) -> None:
+    def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> None:
         """Take those entries as built that are new, or are other objects than before."""
         graph = self.graph
         new = {name: value for name, value in entries.items() if not is_same(graph.roots.get(name, MISSING), value)}
@@ -148,7 +148,7 @@ class Tracker:
             return
         for node in [node for node in graph.nodes.values() if node.keys[0] in new]:
             self.forget(node)
-        nodes = graph.add(new)
+        nodes = graph.add(new, keeper)
         for node in nodes:
             self._note_built(node)
         watched = watch_all(filter(_has_unsaved_contents, nodes))
