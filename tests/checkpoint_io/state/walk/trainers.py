@@ -224,6 +224,7 @@ class App:
     """Saves a model and an optimizer, and forgets a teacher."""
 
     def __init__(self):
+        torch.manual_seed(0)
         self.model, self.optimizer = base(nn.Linear(4, 5000), nn.Linear(5000, 4))
         self.teacher = copy.deepcopy(self.model).requires_grad_(False)
 
