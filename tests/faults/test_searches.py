@@ -45,6 +45,14 @@ def test_lightnings_own_checkpoints_hold_the_results_of_the_searches(searching):
     assert run.digests()[0].split()[2:6] == run.run_alone()[0].split()[2:6]
 
 
+@pytest.mark.release
+def test_lightnings_tuner_searches_again_before_the_resume(searching):
+    run = searching(tuner=True)
+    run.run_job({"step 11": "raise 0"}, framework="lightning")
+    assert run.first_steps() == [1, 11]
+    assert run.digests() == run.run_alone()
+
+
 def test_auto_find_batch_size_may_begin_again_after_some_steps(script):  # noqa: F811
     """The trainer runs out of memory after the checkpoint of step 4."""
     run = script(ranks=1, args={"auto_find_batch_size": True, "max_steps": 8})

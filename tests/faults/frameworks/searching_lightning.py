@@ -57,7 +57,12 @@ sizes = pl.callbacks.BatchSizeFinder(max_trials=3)  # finds 8, so an epoch has 6
 rates = SearchesAgain(min_lr=1e-4, max_lr=0.3, num_training_steps=15, early_stop_threshold=None)
 kind = OwnTrainer if OPTIONS.get("fallback") else pl.Trainer
 options = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
-trainer = kind(accelerator="cpu", max_epochs=4, callbacks=[sizes, rates, Faults()], **options)
+finders = [] if OPTIONS.get("tuner") else [sizes, rates]
+trainer = kind(accelerator="cpu", max_epochs=4, callbacks=[*finders, Faults()], **options)
 model = Network()
+if OPTIONS.get("tuner"):
+    tuner = pl.tuner.Tuner(trainer)
+    tuner.scale_batch_size(model, max_trials=3)
+    rates.optimal_lr = tuner.lr_find(model, min_lr=1e-4, max_lr=0.3, num_training=15, early_stop_threshold=None)
 trainer.fit(model)
 finish(model, trainer.global_step, model.lr, model.batch_size, sizes.optimal_batch_size, rates.optimal_lr.suggestion())

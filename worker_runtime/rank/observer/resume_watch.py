@@ -92,10 +92,10 @@ class ResumeWatch:
         self._on_resumed()
 
     def _wrap_loader(self, patches: Patches, owner_name: str, name: str, module: ModuleType) -> None:
-        owner = vars(module).get(owner_name, module)
-        loader = vars(owner).get(name)
+        owner: Any = vars(module).get(owner_name, module)
+        loader = owner.__dict__.get(name)
         if isinstance(loader, classmethod):
-            patches.replace(owner, name, classmethod(self._observed(vars(owner)[name].__func__)))
+            patches.replace(owner, name, classmethod(self._observed(owner.__dict__[name].__func__)))
         elif loader is not None:
             patches.decorate(owner, name, self._observed)
 
