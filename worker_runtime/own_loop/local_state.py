@@ -14,7 +14,7 @@ import numpy as np
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from ...checkpoint_io.state.kinds import SCALARS, attributes_of, entries_of, is_ordinary, is_stateful
+from ...checkpoint_io.state.kinds import SCALARS, OptionalState, attributes_of, entries_of, is_ordinary, is_stateful
 from .known import is_loader
 
 _READERS = frozenset({"__dict__", "vars", "dict", "OrderedDict", "list", "items", "copy", "detach", "clone", "cpu"})
@@ -33,6 +33,8 @@ def readable_state(value: object, depth: int = 2 * _DEPTH) -> object:
     if is_stateful(value):
         if has_local_state_dict(value):
             return value
+        if isinstance(value, OptionalState):  # perdure's own bookkeeping
+            return None
         contents = attributes_of(value)
     elif isinstance(value, dict | list | tuple | deque):
         if len(cast("Any", value)) > _MOST_ENTRIES:

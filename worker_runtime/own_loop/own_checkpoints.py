@@ -56,7 +56,7 @@ class OwnCheckpoints:
         """False until an earlier step has shown that no step counter advances after the call; see `compare`."""
         if self._has_compared:
             return True
-        others = {*snapshot.schedules, *_loaders(snapshot), "perdure"}
+        others = _without_own_counter(snapshot)
         return not any(_holds(each, step) for name, each in small_tree(snapshot.data).items() if name not in others)
 
     def compare(self, step: int, snapshot: Snapshot, watch: TensorWatch) -> str:
@@ -65,7 +65,7 @@ class OwnCheckpoints:
             return ""
         self._has_compared, found = True, differences(self._at_call, snapshot.data)
         for name, then, now in found:
-            is_own = not any(name.startswith(f"{each}.") for each in (*snapshot.schedules, *_loaders(snapshot)))
+            is_own = not any(name.startswith(f"{entry}.") for entry in _without_own_counter(snapshot))
             if is_own and type(then) is type(now) is int and (then, now) == (step, step + 1):
                 # A resumed trainer probably adds one to the saved counter, which is wrong for a state of the boundary.
                 self._refuse(f"advances {name!r} after its call of due or save: {SAVE_LAST}")
@@ -77,6 +77,11 @@ class OwnCheckpoints:
 
     def resumes_in_inner_loop(self, snapshot: Snapshot) -> bool:
         return self.in_inner_loop or (not self.after_inner_loop and bool(_loaders(snapshot)))
+
+
+def _without_own_counter(snapshot: Snapshot) -> set[str]:
+    """Return the entries whose counters are not the trainer's. What `exact_state` adds may repeat a scheduler's."""
+    return {*snapshot.schedules, *_loaders(snapshot), "perdure"}
 
 
 def _loaders(snapshot: Snapshot) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+import perdure
 from perdure.protocol.checkpoints import SaveId
 from perdure.worker_runtime.own_loop.boundary import enclosing_loops
 from perdure.worker_runtime.own_loop.inferred_steps import InferredSteps
@@ -109,6 +110,13 @@ def test_a_state_that_may_not_be_that_of_the_boundary_is_refused(place, action, 
 def test_a_step_counter_that_advances_after_the_checkpoint_is_refused():
     offer = Trainer().offer(start1=lambda t: t.state.update(step=1), end1=lambda t: t.state.update(step=2))
     assert "advances 'step' after" in offer.refusal
+
+
+def test_a_scheduler_that_steps_after_the_checkpoint_is_no_step_counter():
+    trainer = Trainer()
+    trainer.state = perdure.exact_state(**trainer.state)
+    offer = trainer.offer(after1=lambda t: t.scheduler.step(), end1=lambda t: t.scheduler.step())
+    assert offer.refusal == ""
 
 
 @pytest.mark.parametrize(
