@@ -23,6 +23,12 @@ def fix_for_failure(reason: str) -> str:
     )
 
 
+def _how_to_save(entry: StateEntry, given: Collection[str]) -> str:
+    if entry.variable in given:
+        return "Include it in its object's state_dict()"
+    return f"Pass it {ADD}, inside a dict if the loop assigns to that variable"
+
+
 def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Collection[str]) -> str:
     """Return advice for `mismatch`. `changing` has the entries that training changes, `given` the state's objects."""
 
@@ -35,8 +41,7 @@ def likely_fix(mismatch: Mismatch, changing: Collection[StateEntry], given: Coll
     objects = [each for each in mismatch.suspects if each.group == "outside"]
     values = [each for each in mismatch.suspects if each.group == "values"]
     if carried := [each for each in objects if each in changing]:
-        how = "Include it in its object's state_dict()" if carried[0].variable in given else f"Pass it {ADD}"
-        return f"The training changes {names(carried)}, which is not restored. {how}."
+        return f"The training changes {names(carried)}, which is not restored. {_how_to_save(carried[0], given)}."
     if objects:
         return f"A restart builds {names(objects)} differently. Seed the code that creates it, or pass it {ADD}."
     if modes := [each for each in values if each.name.endswith(".training")]:

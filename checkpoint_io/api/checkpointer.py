@@ -174,6 +174,10 @@ class Checkpointer:
         """See `Saver.before_update`."""
         self.saver.before_update()
 
+    def note_step(self, step: int) -> None:
+        """See `Restorer.note_step`. A loop calls this at each boundary, because it may not ask what is `due`."""
+        self.restorer.note_step(step)
+
     def needs_precaution(self, step: int) -> bool:
         """See `Saver.needs_precaution`. Call this after `due`, and instead of a `save` that is only due."""
         return self.saver.needs_precaution(step)

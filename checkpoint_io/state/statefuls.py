@@ -20,7 +20,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from .attribute_objects import AttributeAdapter, References, needs_adapter
 from .flatten import is_one_value
 from .in_place import with_entries
-from .kinds import SCALARS, LateState, UnsavableState, all_scalars, is_stateful, late_entries, nested_entries
+from .kinds import SCALARS, LateState, UnsavableState, all_scalars, entries_of, is_stateful, nested_entries
 from .zero import ZeroPartition, is_partitioned
 
 _COUNTER_ELEMENTS = 4096
@@ -43,26 +43,25 @@ def map_statefuls(state: Mapping[str, Any], replace: Callable[[str, Any], Any]) 
 def unwrapped(state: Mapping[str, Any]) -> Any:
     """Return `state` with the state dicts of its stateful objects. Raises UnsavableState."""
     saved = map_statefuls(state, _state_dict_of)
-    for _, late in list(late_entries(saved)):
-        saved = with_late_entry(saved, late, late.state_dict_beside(saved))
-    return saved
+    return with_late_entries(state, saved, lambda late: late.state_dict_beside(saved))
 
 
 def _state_dict_of(name: str, stateful: Any) -> Any:
     if isinstance(stateful, LateState):
-        return stateful
+        return {}
     return stateful.state_dict()
 
 
-def with_late_entry(state: Mapping[str, Any], late: LateState, replacement: Any) -> dict[str, Any]:
-    """Return a copy of `state` with `replacement` in place of an entry that `late_entries` has found."""
-    made = dict(state)
-    for key, entry in state.items():
-        if entry is late:
-            made[key] = replacement
-        elif entry.__class__ is dict and any(inner is late for _, inner in late_entries(entry)):
-            made[key] = with_late_entry(entry, late, replacement)
-    return made
+def with_late_entries(state: Any, saved: Any, replace: Callable[[LateState], Any]) -> Any:
+    """Put `replace(entry)` into `saved`, a result of `map_statefuls`, wherever `state` has a `LateState`."""
+    if state is saved or not isinstance(saved, dict | list) or is_stateful(state):
+        return saved
+    for key, entry in entries_of(state).items():
+        if issubclass(entry.__class__, LateState):
+            saved[key] = replace(entry)
+        else:
+            with_late_entries(entry, saved[key], replace)
+    return cast("Any", saved)
 
 
 @contextmanager

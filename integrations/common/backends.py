@@ -104,6 +104,8 @@ class ExactBackend(CheckpointBackend):
 
     def save_if_due(self, step: int, source: StepSource, *, is_needed: bool, framework_saved: bool) -> None:
         round = self._round
+        if round.supervised and round.resume is not None:
+            cast("Any", round.checkpointer).note_step(step)
         is_asked_for = is_needed or framework_saved
         is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
         if not is_asked_for and self._updates.needs_precaution(step):

@@ -13,9 +13,9 @@ from ..pytorch.changes import Changes, InitialValues, dict_options
 from ..pytorch.random_state import RandomSnapshot
 from ..pytorch.resizing import GlobalBatch
 from ..pytorch.state import state_with
+from ..pytorch.variables import PassedVariables
 from .carryover import Carryover
 from .values import stateful_dicts
-from .variables import PassedVariables
 
 ENTRY = "perdure_loop"
 FORMAT = 1
@@ -81,10 +81,10 @@ class LoopState:
     ) -> None:
         self._forecast = forecast
         self._record = _Record(progress, batch, carryover, InitialValues())
-        self._changes = Changes(entries, at_boundary=True)
         self._options = dict(dict_options(entries))
-        self._variables = PassedVariables(entries)
-        state = state_with(entries, self._changes)
+        changes = Changes(entries, at_boundary=True)
+        changes.variables = PassedVariables(entries)
+        state = state_with(entries, changes)
         self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
 
     def restore(self, round: Round) -> int:
@@ -108,19 +108,13 @@ class LoopState:
         record.loaded = None
         return step
 
-    def _note_rebound(self) -> None:
-        for name, variable in self._variables.rebound():
-            self._changes.note_rebound(name, variable)
-
     def state(self) -> Mapping[str, Any]:
-        self._note_rebound()
         return self._state
 
     def save_natively(self) -> None:
         """Do nothing, because `round.steps` has no checkpoints of its own."""
 
     def parts(self, *, is_updated: bool = True) -> StateParts:
-        self._note_rebound()
         return StateParts(self._state, {}, {}, is_complete=True)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:

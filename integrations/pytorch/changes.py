@@ -22,17 +22,20 @@ from xxhash import xxh32_intdigest
 from ... import Round, current_round
 from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
-from ...checkpoint_io.state.kinds import LateState
+from ...checkpoint_io.state.kinds import LateState, entries_of
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.walk.decoding import slots_of
 from ...checkpoint_io.state.walk.graph import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
+from ...checkpoint_io.state.walk.losses import Presence, presence_of
 from ...checkpoint_io.state.walk.process import LocalFields, Locality
 from ...checkpoint_io.state.walk.record import Aspect, Loss, Severity, read_record
-from ...checkpoint_io.state.walk.recording import SAVE_IT, Recorder
-from ...checkpoint_io.state.walk.restoring import Restoration, is_present
+from ...checkpoint_io.state.walk.recording import Recorder
+from ...checkpoint_io.state.walk.restoring import Restoration
 from ...checkpoint_io.state.walk.survivors import undo, undos_of
 from ...checkpoint_io.state.walk.tracker import Tracker
+from ...protocol.checkpoints import SaveId
 from ...worker_runtime.rank.round import scope_of
+from .variables import PassedVariables
 
 __all__ = ["Changes", "InitialValues", "LocalFields", "changes_of", "dict_options"]
 
@@ -42,18 +45,6 @@ _ACCEPT = "or accept the difference with inexact_data=allow"
 _UNDOS = "undos of changes"
 _KNOWN = "changes"
 _SHOWN = 5
-
-
-class ChangesLost(StateMismatch):
-    """Training had made a change that affects the computation, and that the resume lacks."""
-
-    def __init__(self, reason: str) -> None:
-        round = current_round()
-        self.step = -1
-        if round is not None and round.resume is not None:
-            self.step = round.resume.step
-        self.reasons = [reason]
-        self.args = (reason,)
 
 
 class Changes(LateState):
@@ -81,7 +72,8 @@ class Changes(LateState):
         self.at_boundary = at_boundary
         self._restoration: Restoration | None = None
         self._snapshots = 0
-        self._noted: list[Loss] = []
+        self.variables: PassedVariables | None = None
+        """The script's variables that hold the entries, if a script has passed them."""
         self._pending: list[Loss] = []
         """The losses of the restored checkpoint that the first step may still repeat."""
         self._inherited: list[Loss] = []
@@ -89,6 +81,8 @@ class Changes(LateState):
         self._reported = set[str]()
         self._saved_losses = set[str]()
         self._recorded_losses: list[Loss] = []
+        self._is_accepted = False
+        """Whether the setting accepts a resume that lacks a change."""
         self._follow_round()
         self._tracker.watch(entries)
         self._tracker.watch(others or {}, Keeper.STATE_DICT)
@@ -100,6 +94,7 @@ class Changes(LateState):
         round = current_round()
         if round is None:
             return
+        self._is_accepted = round.settings.inexact_data == "allow"
         scope = scope_of(round)
         undo(scope.kept.pop(_UNDOS, []))
         kept = scope.kept
@@ -117,14 +112,6 @@ class Changes(LateState):
         trained = {name for name, root in roots.items() if is_a(root.value, nn.Module | Optimizer)}
         return bool(shared) and trained <= shared
 
-    def note_rebound(self, name: str, variable: str) -> None:
-        """Record that the script has assigned another object to the variable that it has passed as the entry `name`."""
-        why = f"was passed by name, and training has since assigned another object to {variable}, which is not saved"
-        fix = f"keep it in a dict, as in carried = {{{name!r}: {variable}}}, and pass and use that dict"
-        loss = Loss(name, Aspect.VARIABLE, None, name, why, fix, Severity.STRUCTURE.value)
-        if loss not in self._noted:
-            self._noted.append(loss)
-
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
@@ -134,15 +121,27 @@ class Changes(LateState):
         self._snapshots += is_quick
         is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
         record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
-        record.losses.extend(self._noted)
+        record.losses.extend(self._rebound(saved))
         self._report(record.losses)
         self._recorded_losses = list(record.losses)
         if is_thorough:
             self._saved_losses = {loss.name for loss in record.losses}
         known = {(loss.path, loss.name) for loss in record.losses}
-        carried = [*self._pending, *(loss for loss in self._inherited if is_present(self._tracker, loss))]
+        carried = [*self._pending, *self._with_presence(self._inherited, Presence.PRESENT)]
         record.losses.extend(loss for loss in carried if (loss.path, loss.name) not in known)
         return {self.RECORD: record.stored(), "built": self._stored_built, "tensors": tensors}
+
+    def _rebound(self, saved: Any) -> Iterator[Loss]:
+        """A loop's own state cannot get other entries, whereas a script may replace those of `exact_state`."""
+        if self.variables is None:
+            return
+        replaced: Mapping[str, Any] = {}
+        if not self.at_boundary:
+            replaced = entries_of(saved)
+        for name, variable in self.variables.rebound(replaced).items():
+            why = f"was passed by name, and training has since assigned another object to the variable {variable}"
+            fix = f"keep it in a dict, as in carried = {{{name!r}: {variable}}}, and pass and use that dict"
+            yield Loss(name, Aspect.VARIABLE, None, name, why, fix, Severity.STRUCTURE.value)
 
     def _report(self, losses: list[Loss]) -> None:
         new = [loss for loss in losses if not loss.is_quiet and loss.name not in self._reported]
@@ -157,6 +156,9 @@ class Changes(LateState):
                 _warn(f"{_listed(alike)}. {consequence}. To avoid that, {alike[0].fix}")
 
     def objection(self) -> str:
+        missing = self._with_presence(self._pending, Presence.MISSING)
+        if not self._is_accepted and any(loss.severity > Severity.WARNING for loss in missing):
+            return f"has trained without a change that the resume lacks: {_listed(missing)}"
         new = (loss for loss in self._recorded_losses if loss.name not in self._saved_losses and not loss.is_quiet)
         critical = next((loss for loss in new if loss.severity > Severity.WARNING), None)
         if critical is not None:  # the latest checkpoint is from before the change, and so resumes exactly
@@ -185,7 +187,7 @@ class Changes(LateState):
             return
         read = read_record(record)
         fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
-        self._decide([loss for loss in fatal if not is_present(self._tracker, loss)])
+        self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
         self._restoration = Restoration(self._tracker, read)
         self._restoration.prepare()
 
@@ -203,27 +205,34 @@ class Changes(LateState):
         self._await_first_step(round, restoration.losses)
 
     def _await_first_step(self, round: Round | None, losses: list[Loss]) -> None:
-        present = [loss for loss in losses if is_present(self._tracker, loss)]
+        present = self._with_presence(losses, Presence.PRESENT)
         self._inherited = [loss._replace(is_quiet=True) for loss in present if loss.was != loss.now]
         self._pending = [loss for loss in losses if loss not in present and loss.severity != Severity.STRUCTURE]
         self._saved_losses = {loss.name for loss in losses}
+        self._reported |= self._saved_losses
         if round is None or not round.supervised:
             if self._pending:
                 _warn(f"{_listed(self._pending)}. The restore is not exact, unless the script repeats the change")
             return
+        reported = [loss for loss in self._pending if not loss.is_quiet]
+        if reported and round.rank == 0:
+            round.log(f"restore: not restored, so the first step must repeat it: {_listed(reported)}")
         checkpointer: Any = round.checkpointer
         checkpointer.restorer.after_first_step(self.confirm)
 
     def confirm(self) -> None:
         """Decide about the losses after the first step of a resume. Raises StateMismatch."""
         self._recorder.note_first_step()
-        missing = [loss for loss in self._pending if not is_present(self._tracker, loss)]
+        missing = self._with_presence(self._pending, Presence.MISSING)
         self._decide([loss for loss in missing if loss.severity > Severity.WARNING])
-        unsaved = (loss for loss in self._pending if loss.fix == SAVE_IT and loss not in missing)
-        inexact = [*(loss for loss in missing if loss.severity == Severity.WARNING), *unsaved]
+        inexact = [loss for loss in missing if loss.severity == Severity.WARNING]
+        inexact += self._with_presence(self._pending, Presence.BEGUN)
         self._pending = []
         if inexact:
             _warn(f"the resume is not exact: {_listed(inexact)}. To make it exact, {inexact[0].fix}")
+
+    def _with_presence(self, losses: list[Loss], *wanted: Presence) -> list[Loss]:
+        return [loss for loss in losses if presence_of(self._tracker, loss) in wanted]
 
     def _decide(self, missing: list[Loss]) -> None:
         """Refuse a resume that lacks these changes, unless the setting accepts that."""
@@ -231,9 +240,13 @@ class Changes(LateState):
             return
         round = current_round()
         text = f"the resume lacks a change that training had made: {_listed(missing)}"
-        if round is None or round.settings.inexact_data != "allow":
-            raise ChangesLost(f"{text}. Training would differ: {missing[0].fix}, {_ACCEPT}")
-        round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
+        if round is not None and self._is_accepted:
+            round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
+            return
+        save = SaveId(0, 0, 0)
+        if round is not None and round.resume is not None:
+            save = round.resume.save
+        raise StateMismatch(save, [f"{text}. To continue, {missing[0].fix}, {_ACCEPT}"])
 
     # ---- the values of a new launch -------------------------------------------------------------------------------
 
@@ -326,6 +339,7 @@ def changes_of(entries: Mapping[str, Any]) -> Changes:
         changes = Changes(entries)
         known.add(changes)
     changes.watch(entries)
+    changes.variables = PassedVariables(entries)
     if round is None:
         _latest[:] = [changes]
     return changes

@@ -25,7 +25,7 @@ from ...checkpoint_io.saving.copying import is_raw_memory
 from ...checkpoint_io.state.attribute_objects import AttributeAdapter
 from ...checkpoint_io.state.comparing import bytes_of
 from ...checkpoint_io.state.kinds import LateState, UnsavableState, is_ordinary
-from ...checkpoint_io.state.statefuls import map_statefuls, with_late_entry, without_side_effects
+from ...checkpoint_io.state.statefuls import map_statefuls, with_late_entries, without_side_effects
 from ...checkpoint_io.state.subclasses import address_of
 
 
@@ -129,8 +129,8 @@ class Snapshots:
         """Raises UnsavableState if `state` cannot be pickled."""
         snapshot = Snapshot()
         tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
-        for late in snapshot.late:
-            tree = with_late_entry(tree, late, Saved(late.state_dict_beside(tree, is_quick=True)))
+        if snapshot.late:
+            with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
         file = io.BytesIO()
         pickler = _SnapshotWriter(file, snapshot.large)
         try:
@@ -141,10 +141,10 @@ class Snapshots:
         snapshot.copied = [each.data_ptr() for each in pickler.small]
         return snapshot
 
-    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live | LateState:
+    def _stateful(self, value: Any, name: str, snapshot: Snapshot) -> Saved | Live:
         if isinstance(value, LateState):
             snapshot.late.append(value)
-            return value
+            return Saved({})
         number = len(snapshot.objects)
         if isinstance(value, nn.Module):
             snapshot.modules.append(self._parts_of(value))

@@ -73,7 +73,7 @@ class TensorContents(Contents):
         self._is_rewritten = self._is_rewritten or was_written
         if self.present_sample != self.sample:
             return True
-        if not was_written or local_of(tensor).nbytes <= SMALL_BYTES:
+        if not was_written or (has_data(tensor) and local_of(tensor).nbytes <= SMALL_BYTES):
             return False
         return self._sum is None or _sum_of(tensor) != self._sum
 

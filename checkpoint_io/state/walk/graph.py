@@ -54,6 +54,7 @@ _SHOWN = 80
 _OF_MODULES = frozenset({"training", NOT_PERSISTENT, *REGISTRIES, *HOOKS})
 _TORCH_FIELDS = frozenset(vars(nn.Module())).difference(_OF_MODULES)
 """The attributes of every module that do not affect a step, such as its state dict hooks."""
+_CONTAINERS = frozenset({dict, OrderedDict, list, set, Tensor, nn.Parameter})
 _WRAPPED = (nn.Module, Optimizer, LRScheduler, DataLoader, Dataset, Sampler)
 _IMMUTABLE = (
     *(enum.Enum, PurePath, range, decimal.Decimal, fractions.Fraction, uuid.UUID, np.generic, np.dtype),
@@ -79,6 +80,13 @@ class Form(enum.Enum):
     GENERATOR = enum.auto()
     OPAQUE = enum.auto()
     """Only its identity is known."""
+
+
+_OWN_CONTAINERS = {
+    **dict.fromkeys(REGISTRIES, Form.DICT),
+    **dict.fromkeys(HOOKS, Form.HOOKS),
+    NOT_PERSISTENT: Form.SET,
+}
 
 
 class Part(enum.Enum):
@@ -176,6 +184,11 @@ def is_leaf(value: Any) -> bool:
         return True
     if kind is tuple or kind is frozenset:
         return len(value) <= WIDTH and all(map(is_leaf, value))
+    return kind not in _CONTAINERS and _is_immutable(kind)
+
+
+@lru_cache(maxsize=256)
+def _is_immutable(kind: type) -> bool:
     return issubclass(kind, _IMMUTABLE)
 
 
@@ -200,6 +213,8 @@ def description(value: Any) -> str:
         return "nothing"
     if is_leaf(value):
         return repr(value)[:_SHOWN]
+    if is_a(value, (list, tuple, dict, set)):
+        return f"{_with_article(class_of(value).__name__)} of {len(value)}"
     if is_a(value, Tensor) and not is_lazy(value) and not value.is_nested:
         return f"a tensor of shape {list(value.shape)}"
     if type(value) is MethodType:
@@ -209,9 +224,13 @@ def description(value: Any) -> str:
         return f"a lambda ({xxh3_64_hexdigest(repr((value.__code__.co_names, constants)).encode())[:4]})"
     if is_a(value, FunctionType | type):
         return value.__name__
-    if is_a(value, list | tuple | dict | set):
-        return f"a {class_of(value).__name__} of {len(value)}"
-    return f"a {class_of(value).__name__}"
+    return _with_article(class_of(value).__name__)
+
+
+def _with_article(noun: str) -> str:
+    if noun.startswith(tuple("AEIOaeio")):
+        return f"an {noun}"
+    return f"a {noun}"
 
 
 def items_of(mapping: Any) -> dict[Any, Any]:
@@ -281,11 +300,17 @@ class Graph:
     def add(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> list[Node]:
         """Walk these entries, and return the new nodes."""
         known = len(self.nodes)
-        for name in sorted(entries, key=lambda name: not is_a(entries[name], nn.Module)):
+        for name in sorted(entries, key=lambda name: self._precedence(entries[name])):
             self.roots[name] = self._reach(entries[name], str(name), None, name, Place(keeper=keeper))
         while self._whole or self._others:
             self._enter((self._whole or self._others).popleft())
         return list(islice(self.nodes.values(), known, None))
+
+    def _precedence(self, entry: object) -> int:
+        """A model that is also passed without its wrapper must be reached through that."""
+        if not is_a(entry, nn.Module):
+            return 2
+        return int(not self.locality.traits(type(entry)).is_manager)
 
     def forget(self, node: Node) -> None:
         """Drop the reference to a node's object. Every slot that was built with it then counts as changed."""
@@ -353,9 +378,23 @@ class Graph:
         if node.is_registry:
             self._enter(node)
         elif node.form is Form.ATTRIBUTES:
-            for name in REGISTRIES:
-                self._reach(vars(node.value)[name], node.name_of(name), node, name, node.place)
+            for name, form in _OWN_CONTAINERS.items():
+                self._reach_own_container(node, name, form)
             self._others.append(node)
+
+    def _reach_own_container(self, module: Node, name: str, form: Form) -> None:
+        """A shortcut of `_reach` for the empty containers of a module, which are most of a model's nodes."""
+        value = vars(module.value).get(name)
+        if value is None or (module.only is not None and name not in module.only and form is Form.HOOKS):
+            return
+        path = f"{module.path}.{name}"
+        if len(value) or id(value) in self._by_id or path in self.nodes:
+            self._reach(value, path, module, name, module.place)
+            return
+        node = Node(value, form, path, module.path, (*module.keys, name), module.place, description(value))
+        node.is_structure = form is not Form.HOOKS
+        self.nodes[path] = node
+        self._by_id[id(value)] = node
 
     def _enter(self, node: Node) -> None:
         if node.form is Form.OPTIMIZER_STATE or (not node.is_structure and self._is_exhausted(node)):
@@ -366,8 +405,8 @@ class Graph:
             return
         pickled = _pickled_attributes(node)
         for position, (key, value) in enumerate(entries.items()):
-            if type(value) in SCALARS:
-                node.built[key] = value
+            if type(value) in SCALARS or id(value) in self._by_id:
+                node.built[key] = self._by_id.get(id(value), value)
                 continue
             place = self._place_inside(node, key)
             if key in pickled and pickled[key] is value:

@@ -15,6 +15,7 @@ from torch import Generator, Tensor, nn
 
 OPTIONAL_INTERNALS = (
     *("_composable", "_dynamo", "_functorch", "_inductor", "_io", "_is_protocol", "_thread", "_C"),
+    "_output_capturing_hooks_installed",
     "_torchdynamo_orig_callable",
 )
 
@@ -34,8 +35,11 @@ _PACKAGES = (
     *("aim", "clearml", "comet_ml", "loguru", "mlflow", "neptune", "rich", "tensorboardX", "tqdm", "wandb"),
     *("boto3", "botocore", "fsspec", "h5py", "lmdb", "requests"),
     *("accelerate", "sentencepiece", "tiktoken", "tokenizers", "transformers.tokenization_utils_base"),
+    "transformers.utils.output_capturing",
     *_MANAGERS,
 )
+_MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed"})
+"""With this flag, the models of transformers record in any loop that they have the hooks of that package."""
 
 
 class Traits(NamedTuple):
@@ -68,7 +72,10 @@ class Locality:
         homes = [str(base.__module__) for base in kind.__mro__ if _decides(base, kind)]
         is_local = None in listed or any(_is_inside(home, _PACKAGES) for home in homes)
         is_manager = any(_is_inside(home, _MANAGERS) for home in homes)
-        return Traits(is_local, is_manager, frozenset(name for names in listed for name in names or ()))
+        fields = frozenset(name for names in listed for name in names or ())
+        if issubclass(kind, nn.Module):
+            fields |= _MODULE_FIELDS
+        return Traits(is_local, is_manager, fields)
 
     def is_local(self, value: Any) -> bool:
         """Return whether `value` belongs to the process. That includes the functions and methods of such objects."""
@@ -81,6 +88,8 @@ class Locality:
             is_compiled = hasattr(value, "_torchdynamo_orig_callable")
             homes = (value.__module__, value.__globals__.get("__name__"))  # `wraps` overwrites the first
             return is_compiled or any(_is_inside(str(home), _PACKAGES) for home in homes)
+        if issubclass(kind, type):
+            return _is_inside(str(value.__module__), _MANAGERS)
         if kind is BuiltinFunctionType:
             return not isinstance(value.__self__, ModuleType | None)
         is_cache = kind.__module__ == "functools"

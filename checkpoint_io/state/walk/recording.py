@@ -37,10 +37,7 @@ from .tracker import Difference, Tracker, describe_hooks, hooks_of
 
 OPTIONAL_INTERNALS = ("_tensor_name",)
 
-REPEAT = (
-    "repeat the change before the restore if round.resume.step is past it, or make it in the set-up and switch it on"
-    " with an attribute"
-)
+REPEAT = "repeat the change before the restore if round.resume.step is past it"
 SAVE_IT = "give its owner state_dict and load_state_dict, and pass that owner as an entry of the state"
 
 Slot = tuple[Node, Any]
@@ -79,11 +76,13 @@ class Recorder:
         self.covered = set[Node]()
         """The watched nodes that the latest record has left to a state dict."""
         self._addresses: dict[int, bool] | None = None
+        self._missed: list[Node] = []
 
     def record(self, saved: object, *, is_quick: bool, is_thorough: bool) -> Recorded:
         """Return what has changed. saved: the rest of the checkpoint. See `Encoder` and `contents.py` for the flags."""
         if is_thorough:
             self._addresses = None
+        self._missed = []
         return _Recording(self, saved, is_quick=is_quick, is_thorough=is_thorough).run()
 
     def note_first_step(self, differences: dict[Node, Difference] | None = None) -> None:
@@ -126,12 +125,29 @@ class Recorder:
         look_at_all(unnoticed, is_thorough=False)  # what this finds has happened since the latest record
         unnoticed = [watched for watched in unnoticed if not watched.has_changed]
         look_at_all(unnoticed, is_thorough=True)
-        missed = [watched.node for watched in unnoticed if watched.has_changed]
+        missed = self._missed  # a second call finds nothing new
+        missed += [watched.node for watched in unnoticed if watched.has_changed]
+        known = set(self.tracker.changed_tensors(is_thorough=False))
+        altered = self.tracker.changed_tensors(is_thorough=True)
+        missed += [node for node in altered if node not in known and not _is_managed(node)]
         for node, (sample, data) in self.pickles.items():
             is_stale = node.value is not MISSING and are_same(sample, sample_items(node.value))
             if is_stale and _as_bytes(data) != pickled_data(node.value, is_quick=False):
                 missed.append(node)
         return min((node.path for node in missed), default="")
+
+
+def _is_left_alone(node: Node) -> bool:
+    """Return whether all changes of a node are those of an iteration, or of a library that wraps an optimizer."""
+    if node.place.keeper is Keeper.ITERATION:
+        return node.form is not Form.ATTRIBUTES
+    return node.place.is_managed and node.place.part is Part.OPTIMIZER
+
+
+def _is_managed(node: Node) -> bool:
+    """Return whether a library decides on the shape of a tensor, as DeepSpeed does when it gathers one."""
+    tensor = node.value
+    return node.place.is_managed or hasattr(tensor, "ds_tensor") or type(tensor) not in (Tensor, nn.Parameter)
 
 
 def _as_bytes(data: Any) -> bytes | None:
@@ -167,7 +183,7 @@ class _Recording:
             self._record_difference(node, difference)
         self._record_flags()
         self._recorder.known_slots = self._slots
-        for node in tracker.changed_tensors():
+        for node in tracker.changed_tensors(is_thorough=self._is_thorough):
             self._record_facts(node)
         for node in tracker.hooked_tensors():
             self._record_tensor_hooks(node)
@@ -186,7 +202,7 @@ class _Recording:
         entries = difference.entries
         if node.form is Form.HOOKS:
             self._record_hooks(node)
-        elif keeper is Keeper.ITERATION and node.form is not Form.ATTRIBUTES:
+        elif _is_left_alone(node):
             return
         elif entries is None or node.form in (Form.SEQUENCE, Form.SET):
             if keeper is not Keeper.CHECKPOINT or (entries is not None and self._has_new_weights(node, entries)):
@@ -273,12 +289,11 @@ class _Recording:
         purpose = Purpose(node.name_of(key), node.place.part, is_filling, is_structure, has_saved_weights)
         if is_filling and node.form is Form.DICT and node.place.part is Part.DATA:
             purpose = purpose._replace(name=node.path)  # the entries of a cache share one limit
-        stored_key: Any = None
         try:
             stored_key = self._encoder.encoded(key, purpose)
             encoded = self._encoder.encoded(value, purpose)
         except Unencodable as error:
-            self._lose_slot(node, key, stored_key, value, purpose, error)
+            self._lose_slot(node, key, value, purpose, error)
             return
         # A reference is set early too, so that a load fills the right object.
         is_reference = type(encoded) is list and encoded[0] == Tag.BUILT
@@ -287,23 +302,22 @@ class _Recording:
             change = change._replace(was=description(built), now=description(value))
         self._changes.append(change)
 
-    def _lose_slot(self, node: Node, key: Any, stored: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
+    def _lose_slot(self, node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
         is_new = (node, key) not in self._recorder.known_slots
         if is_new and error.obstacle is not Obstacle.SAVED and (purpose.is_filling or callable(value)):
             self._lazy_owners.add(node)
         if error.obstacle is Obstacle.LOCAL and self._graph.locality.is_local(value) and not purpose.is_structure:
             return
-        if node.form is Form.DICT and purpose.is_filling and not purpose.is_structure:
-            self._lose_contents(node, error)  # a resume does not add the same key in its first step
+        is_cache = node.place.part is Part.DATA and purpose.is_filling and not callable(value)
+        if node.form is Form.DICT and (is_cache or not is_leaf(key)) and not purpose.is_structure:
+            self._lose_contents(node, error)  # the first step of a resume adds other keys
             return
         severity = _severity(value, purpose, error.obstacle)
-        if type(stored) is list and stored[0] == Tag.NEW:
-            stored = None
         why, fix = _explanation(f"is now {description(value)}", value, error)
         was = description(node.built.get(key, MISSING))
         is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
         name = node.name_of(key)
-        loss = Loss(node.path, Aspect.SLOT, stored, name, why, fix, severity.value, was, description(value), is_quiet)
+        loss = Loss(node.path, Aspect.SLOT, key, name, why, fix, severity.value, was, description(value), is_quiet)
         self._losses.append(loss)
 
     # ---- contents -------------------------------------------------------------------------------------------------
@@ -386,8 +400,7 @@ class _Recording:
     def _record_facts(self, node: Node) -> None:
         tensor = node.value
         built = self._tracker.tensors[node]
-        is_managed = node.place.is_managed or hasattr(tensor, "ds_tensor") or type(tensor) not in (Tensor, nn.Parameter)
-        if (tensor.shape, tensor.dtype) != (built.shape, built.dtype) and not is_managed:
+        if (tensor.shape, tensor.dtype) != (built.shape, built.dtype) and not _is_managed(node):
             form = tuple(tensor.shape), tensor.dtype
             self._changes.append(Change(node.path, Action.RESHAPE, None, form, is_structure=True))
         if tensor.requires_grad != built.requires_grad and tensor.is_leaf:

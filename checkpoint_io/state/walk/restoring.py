@@ -27,7 +27,6 @@ from .record import Action, Aspect, Change, Loss, Record, Severity, Tag
 from .recording import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of
 
-_EMPTY = tuple(map(description, (None, MISSING, False)))
 _REPAIRED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE)
 
 
@@ -50,10 +49,13 @@ class Restoration:
         self._decoder = Decoder(self._graph, record.objects, _Free(tracker, record).includes)
         self._before: dict[Node, dict[Any, Any]] = {}
         """The attributes and entries before the state dicts are loaded."""
+        self._repeated = set[int]()
+        """The `id` of each change that the script has made itself."""
         self._merged: dict[Node, Any] = {}
         """The copy whose contents each node has received."""
 
     def prepare(self) -> None:
+        self._repeated = {id(change) for change in self._record.changes if self._is_repeated(change)}
         for change in self._record.changes:
             if change.is_structure:
                 self._apply(change)
@@ -78,6 +80,16 @@ class Restoration:
 
     # ---- applying changes -----------------------------------------------------------------------------------------
 
+    def _is_repeated(self, change: Change) -> bool:
+        """Return whether the script has made the change itself, by the objects before any change is applied."""
+        node = self._graph.nodes.get(change.path)
+        if node is None or change.was == change.now or type(change.key) is list:
+            return False
+        present = node.value
+        if change.action == Action.SET:
+            present = self._graph.entries(node).get(change.key, MISSING)
+        return description(present) == change.now
+
     def _apply(self, change: Change) -> None:
         node = self._graph.nodes.get(change.path)
         if node is None or not _suits(node, change):
@@ -100,7 +112,7 @@ class Restoration:
         if change.action == Action.SET:
             self._set(node, change)
         elif change.action == Action.FILL:
-            self._decoder.fill(value, change.value, is_repeated=_is_repeated(change, description(value)))
+            self._decoder.fill(value, change.value, is_repeated=id(change) in self._repeated)
             if node in self._tracker.contents:
                 self._tracker.contents[node].has_changed = True
         elif change.action == Action.ORDER:
@@ -121,8 +133,7 @@ class Restoration:
     def _set(self, node: Node, change: Change) -> None:
         key = self._decoder.decoded(change.key)
         present = slots_of(node.value).get(key, MISSING)
-        is_repeated = _is_repeated(change, description(present))
-        value = self._decoder.decoded(change.value, present, is_repeated=is_repeated)
+        value = self._decoder.decoded(change.value, present, is_repeated=id(change) in self._repeated)
         put(node.value, key, value)
         self._tracker.restored.add((node, key))
         if is_leaf(value) and is_same(node.built.get(key, MISSING), value):
@@ -186,7 +197,8 @@ class Restoration:
         if loss.aspect != Aspect.SLOT or loss.key is None or type(loss.key) is list:
             return self._is_touched(node)
         built = node.built.get(loss.key)
-        return self._is_touched(node, loss.key) or (type(built) is Node and self._is_touched(built))
+        is_filled = loss.is_quiet and type(built) is Node and self._is_touched(built)  # as by `copy_`
+        return is_filled or self._is_touched(node, loss.key)
 
     # ---- putting originals back -----------------------------------------------------------------------------------
 
@@ -284,11 +296,6 @@ def _suits(node: Node, change: Change) -> bool:
     return node.form is forms.get(change.action, Form.TENSOR)
 
 
-def _is_repeated(change: Change, present: str) -> bool:
-    """Return whether the script has made the change itself before the restore."""
-    return change.was != present == change.now
-
-
 class _Free:
     """The built objects that have no place once the record is applied, and so may become new objects."""
 
@@ -327,35 +334,3 @@ def _built_paths(encoded: Any) -> Iterator[str]:
         return
     for inner in encoded:
         yield from _built_paths(inner)
-
-
-# ---- checking -----------------------------------------------------------------------------------------------------
-
-
-def is_present(tracker: Tracker, loss: Loss) -> bool:
-    """Return whether the objects have a change that the checkpoint could not hold, because the script has made it."""
-    graph = tracker.graph
-    node = graph.nodes.get(loss.path)
-    if loss.aspect == Aspect.VARIABLE:
-        return False
-    if node is None:
-        return True  # this set-up has no such object, or has replaced it
-    if loss.aspect == Aspect.HOOKS:
-        return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == loss.now
-    if loss.aspect == Aspect.LEFT_TO_LOAD or node.form in (Form.TENSOR, Form.ARRAY, Form.OPTIMIZER_STATE):
-        return False
-    if loss.aspect == Aspect.CLASS:
-        return description(node.value) == loss.now
-    if loss.aspect == Aspect.SLOT and loss.key is not None and type(loss.key) is not list:
-        value = graph.entries(node).get(loss.key, MISSING)
-        if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:
-            return description(value) not in _EMPTY
-        has_changed = not is_same(node.built.get(loss.key, MISSING), value)
-        return description(value) == loss.now and (has_changed or loss.was != loss.now)
-    is_cache = is_a(node.value, dict | set) or loss.aspect == Aspect.SLOT
-    if loss.was != loss.now and (not is_cache or description(node.value) == loss.now):
-        return description(node.value) == loss.now
-    if node in tracker.contents:
-        tracker.contents[node].look(is_thorough=True)
-        return tracker.contents[node].has_changed
-    return tracker.difference(node) is not None

@@ -4,7 +4,7 @@ The next round may resume from a step before a change, and must take the object'
 weak references to the objects are kept between the rounds, so that everything else is freed.
 
 A model keeps the layers and parameters that it has gained, because the new set-up builds its optimizer from them. Data
-keeps the entries that its dicts have gained, because that is how a cache is meant to survive.
+keeps the objects that its dicts have gained, because that is how a cache is meant to survive.
 """
 
 import weakref
@@ -42,7 +42,7 @@ def undos_of(tracker: Tracker) -> list[Undo]:
         start = _start(tracker.graph, node)
         if start is not None and node.place.keeper is Keeper.STATE_DICT and not node.is_structure:
             found += (Undo(*start, *change) for change in _changes(node, difference))
-    for node in tracker.changed_tensors():
+    for node in tracker.changed_tensors(is_thorough=False):
         start = _start(tracker.graph, node)
         if start is not None and node.value.is_leaf:
             found.append(Undo(*start, _FLAG, tracker.tensors[node].requires_grad))
@@ -70,9 +70,10 @@ def _changes(node: Node, difference: Difference) -> Iterator[tuple[Any, Any, Any
         return
     for key in filter(is_leaf, difference.keys):
         built = _kept(node, node.built.get(key, MISSING))
-        is_cache = node.form is Form.DICT and node.place.part is Part.DATA and built is MISSING
+        value = difference.entries.get(key, MISSING)
+        is_cache = node.form is Form.DICT and node.place.part is Part.DATA and built is MISSING and not is_leaf(value)
         if built is not _WHOLE and not is_cache:
-            yield key, built, _mark(difference.entries.get(key, MISSING))
+            yield key, built, _mark(value)
 
 
 def _kept(node: Node, built: Any) -> Any:

@@ -9,7 +9,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, compress
-from operator import attrgetter, is_, ne
+from operator import attrgetter, is_, itemgetter, ne
 from typing import Any, NamedTuple
 
 from torch import nn
@@ -27,6 +27,7 @@ _SETTLED = 64
 _CLOCK_S = 6 * 3600
 _VALUE = attrgetter("value")
 _TENSOR_FACTS = attrgetter("value.requires_grad", "value.shape", "value.dtype")
+_REQUIRES_GRAD = attrgetter("value.requires_grad")
 _TENSOR_HOOKS = attrgetter("value._backward_hooks")
 _DICT_VALUES: Any = vars(dict)["values"]
 _DICT_KEYS: Any = vars(dict)["keys"]
@@ -55,7 +56,7 @@ class TensorFacts(NamedTuple):
 
 def is_clock_reading(value: object) -> bool:
     """Return whether `value` is the present time as an integer, which scripts use as a seed."""
-    if type(value) is not int:
+    if type(value) is not int or value < 10**9:
         return False
     return any(abs(value - time.time() * unit) < _CLOCK_S * unit for unit in (1, 10**3, 10**6, 10**9))
 
@@ -72,41 +73,49 @@ def hooks_of(graph: Graph, node: Node) -> list[Any]:
 
 
 class _Table:
-    """The keys and values of unchanged containers, side by side."""
+    """The values of unchanged objects and containers, side by side."""
 
     def __init__(self, nodes: list[Node]) -> None:
+        is_spare = {node: _is_spare(node) for node in nodes}
+        self._empty = [node.value for node in nodes if is_spare[node]]
         self._objects = [node for node in nodes if node.form is Form.ATTRIBUTES]
-        self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS)]
-        self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET)]
-        self._lengths, self._items = self._read()
+        self._attributes = [vars(node.value) for node in self._objects]
+        self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS) and not is_spare[node]]
+        self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET) and not is_spare[node]]
+        self._lengths, items = self._read()
+        self._items = list(items)
 
-    def _read(self) -> tuple[list[int], list[Any]]:
-        dicts = [*map(vars, map(_VALUE, self._objects)), *map(_VALUE, self._dicts)]
+    def _read(self) -> tuple[list[int], Iterable[Any]]:
+        """Return the length of each container, and all their values, followed by the keys of the dicts."""
+        dicts = list(map(_VALUE, self._dicts))
         others = list(map(_VALUE, self._others))
-        filled = list(filter(None, dicts))
-        items = chain(map(_DICT_VALUES, filled), map(_DICT_KEYS, filled), others)
-        return [*map(len, dicts), *map(len, others)], list(chain.from_iterable(items))
+        lengths = [*map(len, self._attributes), *map(len, dicts), *map(len, others)]
+        parts = chain(map(_DICT_VALUES, self._attributes), map(_DICT_VALUES, dicts), others, map(_DICT_KEYS, dicts))
+        return lengths, chain.from_iterable(parts)
 
     def is_intact(self) -> bool:
+        if any(self._empty) or not all(map(is_, map(vars, map(_VALUE, self._objects)), self._attributes)):
+            return False
         lengths, items = self._read()
         return lengths == self._lengths and all(map(is_, items, self._items))
 
     def upset(self) -> Iterator[Node]:
         """Yield the nodes that have other values than the table."""
-        nodes = [*self._objects, *self._dicts]
         begin = 0
-        for node, length in zip(nodes, self._lengths, strict=False):
-            raw = node.value
+        for node, length in zip((*self._objects, *self._dicts, *self._others), self._lengths, strict=True):
+            values = node.value
             if node.form is Form.ATTRIBUTES:
-                raw = vars(raw)
-            if len(raw) != length or not all(map(is_, _DICT_VALUES(raw), self._items[begin : begin + length])):
+                values = vars(values)
+            if is_a(values, dict):
+                values = _DICT_VALUES(values)
+            if len(values) != length or not all(map(is_, values, self._items[begin : begin + length])):
                 yield node
             begin += length
-        begin *= 2
-        for node, length in zip(self._others, self._lengths[len(nodes) :], strict=True):
-            if len(node.value) != length or not all(map(is_, node.value, self._items[begin : begin + length])):
-                yield node
-            begin += length
+
+
+def _is_spare(node: Node) -> bool:
+    """Return whether a node is one of the empty containers that every module has."""
+    return (node.is_structure or node.form is Form.HOOKS) and not len(node.value)
 
 
 class Tracker:
@@ -126,6 +135,8 @@ class Tracker:
         self.restored = set[tuple[Node, Any]]()
         self.dropped = set[str]()
         self.tensors: dict[Node, TensorFacts] = {}
+        self.altered: dict[Node, None] = {}
+        """The tensors whose facts have differed at any time."""
         self.tensor_hooks: dict[Node, str] = {}
         """The description of the hooks of each tensor that was built with any."""
         self.optimizer_states: dict[Node, None] = {}
@@ -157,7 +168,7 @@ class Tracker:
 
     def _note_built(self, node: Node) -> None:
         value = node.value
-        if node.form is Form.TENSOR and not is_lazy(value):
+        if node.form is Form.TENSOR and not is_lazy(value) and not value.is_nested:
             self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
             if _TENSOR_HOOKS(node):
                 self.tensor_hooks[node] = describe_hooks(hooks_of(self.graph, node))
@@ -180,6 +191,7 @@ class Tracker:
         for known in (self.contents, self.pinned, self.tensors, self.tensor_hooks, self.classes, self._apart):
             known.pop(node, None)
         self.optimizer_states.pop(node, None)
+        self.altered.pop(node, None)
         self._restless.discard(node)
         self._detached.discard(node)
         self.graph.forget(node)
@@ -213,7 +225,8 @@ class Tracker:
 
     def _note_restless(self) -> None:
         """Find the nodes that have upset the table without a difference, so that they do not do so in every step."""
-        self._restless.update(node for node in self._table.upset() if self.difference(node) is None)
+        upset = (node for node in self._table.upset() if node.form is not Form.HOOKS)
+        self._restless.update(node for node in upset if self.difference(node) is None)
 
     def _differences(self) -> dict[Node, Difference]:
         compared = ((node, self.difference(node)) for node in self._apart)
@@ -236,9 +249,14 @@ class Tracker:
             return None
         return Difference(entries, keys, is_reordered)
 
-    def changed_tensors(self) -> Iterator[Node]:
-        """Yield the tensors whose facts have changed."""
-        return compress(self.tensors, map(ne, map(_TENSOR_FACTS, self.tensors), self.tensors.values()))
+    def changed_tensors(self, *, is_thorough: bool) -> list[Node]:
+        """Return the tensors whose facts may have changed. Only a thorough look finds a first change of a shape."""
+        if is_thorough:
+            differs = map(ne, map(_TENSOR_FACTS, self.tensors), self.tensors.values())
+        else:
+            differs = map(ne, map(_REQUIRES_GRAD, self.tensors), map(itemgetter(0), self.tensors.values()))
+        self.altered.update(dict.fromkeys(compress(self.tensors, differs)))
+        return list(self.altered)
 
     def hooked_tensors(self) -> Iterator[Node]:
         """Yield the tensors that have hooks, or were built with any."""

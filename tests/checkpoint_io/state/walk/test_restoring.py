@@ -1,7 +1,9 @@
 """A resume equals a pause: trainers whose state dicts leave something out continue exactly, or are refused."""
 
 import re
+import time
 import warnings
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -9,6 +11,7 @@ import torch
 import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
+from perdure.checkpoint_io.state.statefuls import unwrapped
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
@@ -64,3 +67,59 @@ def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(save
     with pytest.raises(StateMismatch, match=f"{reason}.*repeat the change.*inexact_data=allow"):
         run(REFUSED[reason], saved, [CHANGE + 1])
     assert re.search(f"{reason}.*will be refused", log())
+
+
+QUIET = (
+    "a scheduler inside another",
+    "an inner optimizer",
+    "pruning",
+    "parametrizations",
+    "spectral_norm",
+    "GradScaler",
+)
+
+
+@pytest.mark.parametrize("name", [*QUIET, "activation checkpointing", "AveragedModel", "a stream"])
+def test_nothing_is_reported_about_what_comes_back(saved, log, name):
+    run(EXACT[name], saved, [CHANGE + 1])
+    assert log() == ""
+
+
+def test_a_cache_is_named_but_neither_saved_nor_refused(saved, log):
+    entries, train = EXACT["a dataset"]()
+    state = perdure.exact_state(**entries)
+    for step in (1, 2):
+        train(step)
+    assert state["perdure"]["changes"].state_dict()["tensors"] == {}
+    run(EXACT["a dataset"], saved, [CHANGE + 1])
+    assert re.search(r"the resume is not exact: \S*dataset.cache has other contents", log())
+
+
+def test_weights_that_a_state_dict_holds_are_not_saved_again():
+    entries, train = EXACT["an incomplete state dict"]()
+    state = perdure.exact_state(app=entries["app"])
+    train(1)
+    assert {name.split(".")[1] for name in unwrapped(state)["perdure"]["changes"]["tensors"]} == {"teacher"}
+
+
+def test_a_seed_from_the_clock_is_restored_and_an_option_is_not(saved):
+    def state_of(number):
+        model = torch.nn.Linear(1, 1)
+        model.drawn, model.option = time.time_ns() + number, number
+        return perdure.exact_state(model=model)
+
+    old, new = state_of(1), state_of(2)
+    checkpoint_io.load(saved(old), new)
+    assert (new["model"].drawn, new["model"].option) == (old["model"].drawn, 2)
+
+
+@pytest.mark.parametrize("updates_state", [False, True])
+def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, updates_state):
+    batch = torch.zeros(2)
+    state = perdure.exact_state(batch=batch)
+    batch = torch.ones(2)
+    if updates_state:
+        state["batch"] = batch
+    path = saved(state)
+    with nullcontext() if updates_state else pytest.raises(StateMismatch, match=r"variable batch.*keep it in a dict"):
+        checkpoint_io.load(path, perdure.exact_state(batch=torch.zeros(2)))

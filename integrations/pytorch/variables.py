@@ -1,7 +1,7 @@
-"""Notices that the script has assigned another object to a variable that it has passed to `round.steps`.
+"""Notices that the script has assigned another object to a variable that it has passed as an entry.
 
-The loop goes on saving the first object, and a restore cannot assign to the variable. The variables are found by the
-identity of their values, in the frames that run the loop and in the attributes of those frames' objects.
+Checkpoints go on saving the first object, and a restore cannot assign to the variable. The variables are found by the
+identity of their values, in the frame that has passed them and in the attributes of that frame's objects.
 """
 
 import sys
@@ -28,11 +28,12 @@ class _Variable(NamedTuple):
 
 
 class PassedVariables:
-    """The variables that hold the tensors, arrays, lists and dicts among a loop's entries."""
+    """The variables that hold the tensors, arrays, lists and dicts among a state's entries."""
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
         self._entries = {name: entry for name, entry in entries.items() if _is_data(entry)}
         self._variables: dict[str, list[_Variable]] = {}
+        self._rebound: dict[str, str] = {}
         frame = next(_script_frames(), None)
         if frame is None or not self._entries:
             return
@@ -44,21 +45,28 @@ class PassedVariables:
             if holders:
                 self._variables[name] = namesakes or holders
 
-    def rebound(self) -> Iterator[tuple[str, str]]:
-        """Yield the name of each entry that none of its variables holds any more, and one of those variables. Once."""
-        if not self._variables:
-            return
+    def rebound(self, saved: Mapping[str, Any]) -> dict[str, str]:
+        """Return a variable for each entry that none of its variables holds any more, if the state still has it.
+
+        saved: the entries that the script may have replaced in its state.
+        """
+        if self._variables:
+            self._look()
+        entries = self._entries
+        return {name: held for name, held in self._rebound.items() if saved.get(name, entries[name]) is entries[name]}
+
+    def _look(self) -> None:
+        """Keep the previous result if the frame is not running, as in a rescue."""
         code = next(iter(self._variables.values()))[0].code
         frame = next((frame for frame in _script_frames() if frame.f_code is code), None)
         if frame is None:
             return
         own = _locals_of(frame)
-        for name, variables in list(self._variables.items()):
+        self._rebound = {}
+        for name, variables in self._variables.items():
             entry = self._entries[name]
-            values = [_value(variable, own, frame.f_globals, entry) for variable in variables]
-            if not any(value is entry for value in values):
-                del self._variables[name]
-                yield name, str(variables[0])
+            if not any(_value(variable, own, frame.f_globals, entry) is entry for variable in variables):
+                self._rebound[name] = str(variables[0])
 
 
 def _is_data(entry: object) -> bool:

@@ -1,0 +1,111 @@
+"""What a step costs, what a rescue may miss, and that the walk keeps nothing alive."""
+
+import sys
+import weakref
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+from perdure import ResumableLoader
+from perdure.integrations.pytorch.changes import THOROUGH_SNAPSHOTS, Changes
+
+
+def settled(**entries):
+    changes = Changes(entries, at_boundary=True)
+    for _ in range(THOROUGH_SNAPSHOTS):
+        snapshot(changes)
+    return changes
+
+
+def snapshot(changes):
+    return changes.state_dict_beside({}, is_quick=True)
+
+
+def python_calls(changes):
+    events = []
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        snapshot(changes)
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+class Items(Dataset):
+    def __init__(self, count):
+        self.names, self.rows, self.labels = [""] * min(count, 10**6), torch.empty(count, 0), np.zeros(10_000)
+
+    def __len__(self):
+        return len(self.rows)
+
+
+def test_the_python_code_of_a_step_does_not_grow_with_the_model_or_the_dataset():
+    def calls(layers, items):
+        model = nn.Sequential(*(nn.Linear(1, 1) for _ in range(layers)))
+        return python_calls(settled(model=model, loader=ResumableLoader(DataLoader(Items(items)))))
+
+    assert calls(1000, 10**8) < 2 * calls(2, 1000)
+
+
+def test_a_step_reads_no_constant_although_ddp_writes_it():
+    model = nn.Module()
+    model.register_buffer("mask", torch.ones(50_000), persistent=False)
+    changes = settled(model=model)
+    model.mask.fill_(1)
+    snapshot(changes)
+    with patch.object(torch.Tensor, "cpu", side_effect=AssertionError("waits for the device")):
+        model.mask.fill_(1)
+        assert snapshot(changes)["tensors"] == {}
+    assert changes.objection() == ""
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda model: model.count.data.add_(1),
+        lambda model: model.table.fill(1),
+        lambda model: model.labels.__setitem__(1, 5),
+        lambda model: setattr(model.weight, "data", torch.zeros(2, 1)),
+    ],
+)
+def test_a_rescue_falls_back_once_after_a_change_that_no_step_has_seen(change):
+    model = nn.Linear(1, 1)
+    model.count, model.table, model.labels = torch.zeros(1), np.zeros(1000), [0] * 1000
+    changes = settled(model=model)
+    change(model)
+    snapshot(changes)
+    assert changes.objection() == changes.objection() != ""
+    changes.state_dict()
+    snapshot(changes)
+    assert changes.objection() == ""
+
+
+def test_a_rescue_falls_back_to_the_checkpoint_before_a_hook():
+    changes = settled(model=(model := nn.Linear(1, 1)))
+    model.register_forward_hook(lambda *_: None)
+    with pytest.warns(RuntimeWarning, match="other hooks"):
+        snapshot(changes)
+    assert "model has other hooks" in changes.objection()
+
+
+def test_a_layer_that_training_deletes_is_freed():
+    model = nn.ModuleDict({"teacher": nn.Linear(1, 1)})
+    weight, changes = weakref.ref(model["teacher"].weight), settled(model=model)
+    del model["teacher"]
+    snapshot(changes)
+    assert weight() is None
+
+
+def test_an_adapter_lists_what_belongs_to_the_process():
+    class Callback:
+        pass
+
+    callback = Callback()
+    changes = Changes({}, others={"callbacks": [callback]}, local={Callback: {"handle"}})
+    callback.handle, callback.count = (lambda: None), 1
+    _, recorded, _, losses, _ = changes.state_dict()["record"]
+    assert ([change[:4] for change in recorded], losses) == ([("callbacks[0]", "set", "count", 1)], [])

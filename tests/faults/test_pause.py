@@ -1,0 +1,105 @@
+"""Jobs whose training changes what no state dict holds: a resume equals a pause, or is refused."""
+
+HEAD = """
+import os, perdure, torch, torch.distributed as dist
+from torch import nn
+from trainer_kit import emit
+
+def plain_steps(total, loader=(None,), **state):
+    batches = [batch for _ in range(total) for batch in loader] if loader == (None,) else cycle(loader)
+    return zip(range(1, total + 1), batches)
+
+def cycle(loader):
+    while True:
+        yield from loader
+"""
+
+CHANGING = """
+class Rows(torch.utils.data.Dataset):
+    def __init__(self):
+        self.mosaic = True
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        return torch.full((4,), (index + dist.get_rank()) * (1.0 + self.mosaic))
+
+class Cooling(nn.Module):
+    temperature = 1.0
+    def forward(self, inputs):
+        self.temperature *= 0.9
+        return inputs * self.temperature
+
+def fit(steps, dataset, fault):
+    torch.manual_seed(0)
+    layers = nn.Sequential(nn.Linear(4, 4), Cooling(), nn.Linear(4, 1))
+    model = nn.parallel.DistributedDataParallel(layers)
+    optimizer = torch.optim.Adam(model.parameters())
+    (group,), hook = optimizer.param_groups, None
+    for step, batch in steps(9, model=model, optimizer=optimizer, loader=torch.utils.data.DataLoader(dataset, 2)):
+        hook = hook or layers[0].register_forward_hook(lambda module, inputs, output: output.tanh())
+        group["lr"] = 0.1 / step
+        dist.barrier()
+        if step == 5:
+            fault(0)
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+        if step == 7:
+            dataset.mosaic = False
+            fault(1)  # after the update, so that the next round begins before the switch
+    return [parameter.tolist() for parameter in model.parameters()]
+
+SURVIVOR = Rows()
+
+@perdure.resilient
+def train(round):
+    def fault(index):
+        if (round.index, round.rank) == (index, 1):
+            raise OSError("a passing error")
+    dist.init_process_group("gloo")
+    emit("resumed", round, saved=round.resume and round.resume.step)
+    resumed = fit(round.steps, SURVIVOR, fault)
+    emit("result", round, exact=resumed == fit(plain_steps, Rows(), lambda index: None))
+train()
+"""
+
+LOSING = """
+@perdure.resilient
+def train(round):
+    total = int(os.environ["STEPS"])
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total)
+    for step, _ in round.steps(total, model=model, optimizer=optimizer, scheduler=scheduler):
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        scheduler.step()
+        if step == 2:
+            model.register_forward_hook(lambda module, inputs, output: 2 * output)
+train()
+"""
+
+
+def test_a_rescue_and_a_fallback_are_exact(launch, tmp_path):
+    job = launch(HEAD + CHANGING, nproc=2, torch=True, save=tmp_path / "save", save_interval=1000)
+    assert job.wait_end(200) == 0
+    assert [event.more["exact"] for event in job.events("result")] == [True, True]
+    assert 4 in [event.more.get("saved") for event in job.events("resumed")], "no periodic checkpoint has this step"
+
+
+def test_a_lost_hook_is_reported_and_refused_unless_the_setting_accepts_it(launch, tmp_path):
+    def run(steps, **settings):
+        job = launch(HEAD + LOSING, nproc=1, torch=True, save=tmp_path / "save", env={"STEPS": str(steps)}, **settings)
+        return job.wait_end(200), " ".join(line["text"] for line in job.log()) + job.output()
+
+    code, log = run(3)
+    assert code == 0
+    assert "model has other hooks" in log
+    code, log = run(5)
+    assert code == 97
+    assert "accept the difference with inexact_data=allow" in log
+    code, log = run(5, inexact_data="allow")
+    assert code == 0
+    assert "resumes from step 3" in log, "the refused job has saved nothing"
+    assert "scheduler.T_max is restored to 3, although this job starts with 5" in log
