@@ -346,7 +346,6 @@ def resilient_main(
     """Implement an adapter's `resilient`. `attach` patches the framework at the start of each round."""
     if function is None:
         return functools.partial(resilient_main, hooks=hooks, framework=framework, attach=attach, rescue=rescue)
-    takes_round = "round" in inspect.signature(function).parameters
 
     @functools.wraps(function)
     def main(*args: Any, **kwargs: Any) -> Any:
@@ -354,11 +353,10 @@ def resilient_main(
         initial = InitialWeights()
 
         def call(round: Round) -> Any:
-            if takes_round:
-                return _call_with_round(function, round, args, kwargs)
-            return function(*args, **kwargs)
+            return _bound(function, round, args, kwargs)()
 
-        def attempt(round: Round) -> Any:
+        def attempt(round: Round, inputs: object) -> Any:
+            """`inputs` is an argument so that perdure finds the variables of the script's function."""
             if not round.supervised:
                 return call(round)
             training = FrameworkRound(round, framework, number, initial, rescue=rescue, can_fall_back=True)
@@ -368,13 +366,17 @@ def resilient_main(
                 return call(round)
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
-        return resilient(**hooks)(attempt)()
+        return resilient(**hooks)(attempt)(_bound(function, None, args, kwargs))
 
     return main
 
 
-def _call_with_round(function: Callable[..., Any], round: Round, args: tuple[Any, ...], kwargs: Any) -> Any:
-    place = list(inspect.signature(function).parameters).index("round")
+def _bound(function: Callable[..., Any], round: Round | None, args: tuple[Any, ...], kwargs: Any) -> Callable[[], Any]:
+    """Return the call of `function`, with `round` among the arguments if the function has such a parameter."""
+    names = list(inspect.signature(function).parameters)
+    if "round" not in names:
+        return functools.partial(function, *args, **kwargs)
+    place = names.index("round")
     if place < len(args):
-        return function(*args[:place], round, *args[place:], **kwargs)
-    return function(*args, round=round, **kwargs)
+        return functools.partial(function, *args[:place], round, *args[place:], **kwargs)
+    return functools.partial(function, *args, round=round, **kwargs)

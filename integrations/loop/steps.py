@@ -55,6 +55,7 @@ class Scope(Protocol):
     has_loop: bool
     is_leaving: Callable[[], bool]
     is_in_step: Callable[[], bool]
+    on_loop: Callable[[], None]
 
     def push(self, exit: Any, /) -> Any: ...
 
@@ -214,6 +215,7 @@ class TrainingLoop:
         scope = self._scope
         if scope.has_loop:
             self._refuse(f"the function begins a second loop over round.steps, but {ONE_LOOP}")
+        scope.on_loop()
         scope.has_loop = True
         self._stage = _Stage.BETWEEN_STEPS
         scope.push(self._at_exit)

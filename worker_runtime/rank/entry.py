@@ -65,7 +65,8 @@ def resilient(
     Each call is a *round*. After a fault, perdure raises `RoundInterrupted` in the function on every rank, destroys
     the process groups and calls the function again, until it has returned on all ranks. The rank and world size may
     change between rounds, so create process groups, models and data loaders inside the function. Each round starts
-    with the same global random number generators.
+    with the same global random number generators, and with the first values of the arguments and globals that the
+    function has overwritten before it began to train. Caches, counters and flags keep their values.
 
     Call the decorated function from the main thread, without the `round` argument. Outside of `perdure run` it prints a
     notice and runs once; use `require` to make that an error.
@@ -127,7 +128,7 @@ def _resilient(function: Callable[..., Any], hooks: Hooks) -> Callable[..., Any]
             supervised = _supervised()
             if supervised is None:
                 return _run_once(bound)
-            return _SupervisedCall(supervised, hooks).serve(bound)
+            return _SupervisedCall(supervised, hooks, training_function.inputs(args, kwargs)).serve(bound)
 
     return call
 
@@ -215,10 +216,10 @@ def _print_rejected(checked: CheckedStep) -> None:
 class _SupervisedCall:
     """One call of a decorated function under an agent."""
 
-    def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
+    def __init__(self, supervised: Supervision, hooks: Hooks, inputs: functools.partial[Any]) -> None:
         observer.stop()
         self._exit_watch = supervised.exit_watch
-        self._runtime = RankRuntime(supervised, hooks)
+        self._runtime = RankRuntime(supervised, hooks, inputs)
         self._page = self._runtime.page
         self._link = self._runtime.link
         self._port: Port | None = None
@@ -269,6 +270,7 @@ class _SupervisedCall:
         runtime.waits.remove()
         runtime.caches.unwatch()
         runtime.leaks.unwatch()
+        runtime.setup.close()
 
     def _run_rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._runtime.first_ready()
@@ -311,13 +313,23 @@ class _SupervisedCall:
 
     def _call(self, function: Callable[[Round], Any], enter: Enter, round: Round) -> Any:
         """Call the function with the training's run identity and its first random number generators."""
+        setup = self._runtime.setup
         with scope_of(round) as scope:
             scope.enter_context(same_run(enter, self._link.warn_once))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept = self._kept
-            scope.keep_random = self._random.keep
-            return function(round)
+            scope.keep_random = self._keep_random
+            scope.on_loop = setup.on_loop
+            scope.on_early_ping = setup.on_early_ping
+            value = function(round)
+            if not self._is_forked_child:
+                setup.on_return()
+            return value
+
+    def _keep_random(self) -> None:
+        self._runtime.setup.note_seed()
+        self._random.keep()
 
     def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""

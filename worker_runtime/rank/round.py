@@ -366,6 +366,7 @@ class Round:
             words[W_IRREGULAR] = irregular
             words[SPENT_THEN] = words[SPENT]
         if is_early and get_ident() == self._thread:
+            self._scope.on_early_ping()
             self._checkpoints.check_optimizers()
         if self._observer is not None:
             self._observer.on_ping(int(step))

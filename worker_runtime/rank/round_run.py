@@ -28,6 +28,7 @@ from ...protocol.checkpoints import SaveReport, SaveReports
 from ...protocol.config.knobs import limits_of
 from ...protocol.control.chaos import PlannedFault
 from ...protocol.control.rank_orders import NcclTimeout, RankOrders
+from ...protocol.control.script_requests import RestartRequest
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.agent_rank import (
@@ -85,6 +86,7 @@ from .rehearsing import rehearsed
 from .rescuing import RescueServices, Rescuing
 from .results import Results
 from .round import Round, end_round
+from .setup_changes.watch import SetupWatch
 from .step_orders import StepOrders
 from .stop_orders import StopOrders
 from .stop_signal import LOADER_SIGNALS, LoaderWorkers, StopSignal
@@ -115,7 +117,8 @@ class Hooks(NamedTuple):
 class RankRuntime:
     """The objects that all rounds of one call of a resilient function share."""
 
-    def __init__(self, supervised: Supervision, hooks: Hooks) -> None:
+    def __init__(self, supervised: Supervision, hooks: Hooks, inputs: partial[Any]) -> None:
+        """inputs: the training function with its arguments."""
         self.hooks = hooks
         self.page = supervised.page
         self.pid = os.getpid()
@@ -137,6 +140,7 @@ class RankRuntime:
         self._compatibility = Compatibility(self.link.warn_once)
         self._nccl_limit_s = inf
         self.torch = self._make_torch_hooks()
+        self.setup = SetupWatch(inputs, partial(self.link.note, "info"), self._forbid_restart)
 
         # What the members of `Round` use.
         self.checkpoints = Checkpoints(
@@ -197,6 +201,9 @@ class RankRuntime:
             kind = error.error
         fault = self.faults.unhealthy(text, str(error.__cause__ or ""), round, self.pinged_step())
         return msgspec.structs.replace(fault, error=kind)
+
+    def _forbid_restart(self, reason: str) -> None:
+        self.link.send(RestartRequest(ends_job=True, reason=shortened(reason, USER_TEXT_LIMIT)))
 
     def _report_save(self, report: SaveReport) -> None:
         self.link.send(SaveReports((report,)))
@@ -319,6 +326,7 @@ class RoundRun:
         interrupt = call.close()
         if interrupt is not None:
             self.returned = False
+        self._runtime.setup.end_round(has_own_fault=self._has_own_fault)
 
     def _train(self, function: Callable[[Round], Any], round: Round) -> Any:
         """Call the training function. During an orderly stop, wait for its checkpoints afterwards."""
@@ -368,6 +376,7 @@ class RoundRun:
         runtime.torch.store_port = enter.master_port
         runtime.torch.nccl_backend = ""
         runtime.caches.enter(enter.round, enter.rank, enter.world_size)
+        runtime.setup.begin_round(enter.rank, enter.world_size, is_replaceable=self._is_replaceable)
         runtime.torch.hosts_store = False
         runtime.torch.on_distributed_import = None
         if enter.rank == 0:
@@ -587,6 +596,8 @@ class RoundRun:
         health.run_devices(devices, self._deadlines, runtime.link.warn_once, nvml=self.enter.settings.gpu_health_check)
         with self._deadlines.step("the check that it can still compute and communicate"):
             reason = find_damage(devices, runtime.torch.nccl_backend)
+        if not reason:
+            reason = runtime.setup.why_replace()
         if not reason:
             reason = self._release_memory(devices)
         if reason:

@@ -73,6 +73,11 @@ class TrainingFunction:
             self._refuse(f"the arguments do not match its signature: {error}; omit {name}, because perdure passes it")
         return partial(self._run, args, kwargs)
 
+    def inputs(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[Any]:
+        """Return the function with its arguments, and with None for the `Round`, as the root of its variables."""
+        all_args, all_kwargs = self._add_round(None, args, kwargs)
+        return partial(self._function, *all_args, **all_kwargs)
+
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any], round: Round) -> Any:
         all_args, all_kwargs = self._add_round(round, args, kwargs)
         value = self._function(*all_args, **all_kwargs)

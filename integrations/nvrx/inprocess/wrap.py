@@ -176,7 +176,8 @@ class _WrappedCall:
         receivers = [name for name, each in signature.parameters.items() if "CallWrapper" in str(each.annotation)]
         bound = signature.bind_partial(*args, **kwargs)
 
-        def call(round: Round) -> Any:
+        def call(round: Round, inputs: object) -> Any:
+            """`inputs` is an argument so that perdure finds the variables of the script's function."""
             self._state = FrozenState(round.rank, round.world_size, round.rank, round.world_size, round.index)
             bound.arguments.update(dict.fromkeys(receivers, CallWrapper(round, self._progress)))
             try:
@@ -188,7 +189,7 @@ class _WrappedCall:
                     self._state = dataclasses.replace(self._state, fn_exception=_without_traceback(error))
                 raise
 
-        return self._resilient(call)()
+        return self._resilient(call)(functools.partial(self._function, *args, **kwargs))
 
 
 def _without_traceback(error: Exception) -> Exception:

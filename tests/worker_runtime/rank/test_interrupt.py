@@ -65,15 +65,15 @@ def test_an_import_is_never_cut_short() -> None:
 
         @perdure.resilient
         def train(round):
-            train_rounds.append(round)
+            global current
+            current = round
             import slow_to_import
             if round.index == 0:
                 time.sleep(1000)
             return slow_to_import.whole
-        train_rounds = []
         def until_named():
-            train_rounds[0].ping(1)
-            while not train_rounds[0]._call.remarks: time.sleep(0.01)
+            current.ping(1)
+            while not current._call.remarks: time.sleep(0.01)
             time.sleep(0.3)  # further signals come
         print(train())
         folder.cleanup()
@@ -87,7 +87,7 @@ def test_an_import_is_never_cut_short() -> None:
         rank.expect(Returned)
         assert rank.finish()[:2] == (0, "True\n")
         (note,) = rank.notes
-        assert "<string>:15 still imports slow_to_import, which is never interrupted" in note.text
+        assert "<string>:16 still imports slow_to_import, which is never interrupted" in note.text
 
 
 def test_code_that_swallows_the_interrupt_is_logged() -> None:

@@ -312,7 +312,7 @@ def test_a_standard_library_lock_is_never_leaked() -> None:
             assert ready.fault is None
             _again(rank, ready.port, index + 1)
         rank.wait_page(1)
-        assert [note.text for note in rank.notes] == []
+        assert [note.text for note in rank.notes if note.level != "info"] == []
 
 
 def test_the_deferral_for_a_possible_lock_is_bounded() -> None:

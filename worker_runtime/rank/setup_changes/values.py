@@ -1,0 +1,265 @@
+"""Remembers the value of a variable, to notice a change and to put the value back, and keeps nothing large alive.
+
+Plain values are kept. Any other object is referenced weakly, or by its address if it supports no weak reference. Of a
+tensor, an array or a large container only a sample is kept, so a change may be noticed but never undone. This module
+imports neither torch nor NumPy.
+"""
+
+import enum
+import sys
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import date, timedelta
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from typing import Any, Protocol
+
+MAX_ITEMS = 1000
+"""A container with more items is data, and is only sampled."""
+MAX_TEXT = 1 << 20
+"""The same for the length of a string."""
+SAMPLES = 61
+"""A prime, so that the samples of a matrix fall into different columns."""
+
+_SCALARS = frozenset({type(None), bool, int, float})
+_CONTAINERS = (list, tuple, deque, dict, set, frozenset)
+
+
+class Missing(enum.Enum):
+    """Stands in for a value."""
+
+    ABSENT = enum.auto()
+    """The variable does not exist."""
+    LOST = enum.auto()
+    """The value has been freed or changed, so it cannot be put back."""
+
+
+class Remembered(Protocol):
+    """A value that a variable has had."""
+
+    def matches(self, value: Any) -> bool:
+        """Return whether `value` is that value."""
+        ...
+
+    def recall(self) -> Any:
+        """Return the value, or `Missing.LOST`."""
+        ...
+
+
+def class_of(value: object) -> Any:
+    """Like `type`, for the type checker."""
+    return type(value)
+
+
+def is_a(value: object, kinds: Any) -> bool:
+    """Like `isinstance`, but runs no code of `value`, which may be a lazy proxy."""
+    return issubclass(type(value), kinds)
+
+
+def is_plain(value: Any) -> bool:
+    """Whether `value` is small and immutable."""
+    if type(value) in _SCALARS:
+        return True
+    if is_a(value, (str, bytes)):
+        return len(value) <= MAX_TEXT
+    if is_a(value, (tuple, frozenset)):
+        return _length(value) <= MAX_ITEMS and all(map(is_plain, value))
+    if is_a(value, (enum.Enum, PurePath, range, Number, date, timedelta)):
+        return True
+    return is_a(value, (_library_class("torch", "device"), _library_class("torch", "dtype")))
+
+
+def is_data(value: Any) -> bool:
+    """Whether `value` is a tensor, an array, or a large container or string."""
+    if is_a(value, _CONTAINERS):
+        return _length(value) > MAX_ITEMS
+    if is_a(value, (str, bytes)):
+        return len(value) > MAX_TEXT
+    return is_a(value, (_library_class("torch", "Tensor"), _library_class("numpy", "ndarray")))
+
+
+def is_empty(value: Any) -> bool:
+    """Whether `value` is a placeholder, as which a cache or a record begins."""
+    if value is None or value is Missing.ABSENT:
+        return True
+    if type(value) is int:
+        return value == -1
+    return is_a(value, (*_CONTAINERS, str)) and _length(value) == 0
+
+
+def remember(value: Any) -> Remembered:
+    """Return a record of `value` that keeps it alive only if it is plain."""
+    if is_plain(value):
+        return KeptValue(value)
+    if is_data(value):
+        return Sample(value)
+    return Reference(value)
+
+
+class KeptValue:
+    """A plain value."""
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def matches(self, value: Any) -> bool:
+        if value is self._value:
+            return True
+        return type(value) is type(self._value) and is_plain(value) and bool(value == self._value)
+
+    def recall(self) -> Any:
+        return self._value
+
+
+class KeptObject(KeptValue):
+    """An object that is small, and refers to nothing large."""
+
+    __slots__ = ()
+
+    def matches(self, value: Any) -> bool:
+        return value is self._value
+
+
+class Items:
+    """The contents of a list, a deque or a set. They are matched against, and recalled as, a list."""
+
+    __slots__ = ("items",)
+
+    def __init__(self, items: Sequence[Remembered]) -> None:
+        self.items = items
+
+    def matches(self, value: Any) -> bool:
+        return len(value) == len(self.items) and self.begins(value)
+
+    def begins(self, value: Any) -> bool:
+        """Return whether the list `value` begins with these items."""
+        pairs = zip(self.items, value, strict=False)
+        return len(value) >= len(self.items) and all(item.matches(present) for item, present in pairs)
+
+    def recall(self) -> Any:
+        values = [item.recall() for item in self.items]
+        if any(value is Missing.LOST for value in values):
+            return Missing.LOST
+        return values
+
+
+def is_kept(remembered: Remembered) -> bool:
+    """Whether `remembered` holds its value, which therefore cannot be lost."""
+    if isinstance(remembered, Items):
+        return all(map(is_kept, remembered.items))
+    return isinstance(remembered, KeptValue)
+
+
+class Address:
+    """An object that is not referenced at all. A later object of its class at the same address passes for it."""
+
+    __slots__ = ("_address", "_type")
+
+    def __init__(self, value: object) -> None:
+        self._address = id(value)
+        self._type = id(type(value))
+
+    def matches(self, value: Any) -> bool:
+        return id(value) == self._address and id(class_of(value)) == self._type
+
+    def recall(self) -> Any:
+        return Missing.LOST
+
+
+class Reference(Address):
+    """An object that may be large. It is referenced weakly, if it supports that."""
+
+    __slots__ = ("_reference",)
+
+    def __init__(self, value: object) -> None:
+        super().__init__(value)
+        self._reference: weakref.ref[Any] | None = None
+        with suppress(TypeError):
+            self._reference = weakref.ref(value)
+
+    def matches(self, value: Any) -> bool:
+        if self._reference is None:
+            return super().matches(value)
+        return self.recall() is value
+
+    def recall(self) -> Any:
+        if self._reference is None:
+            return Missing.LOST
+        value = self._reference()
+        if value is None:
+            return Missing.LOST
+        return value
+
+
+class Sample:
+    """Data. It is not referenced even weakly, because torch then refuses to swap a tensor, and NumPy to resize."""
+
+    __slots__ = ("_digest", "is_blank")
+
+    def __init__(self, data: object) -> None:
+        size, elements = _sample(data)
+        self._digest = hash(repr((size, elements)))  # as text, so that NaN equals itself
+        self.is_blank = not any(elements)
+        """Whether the data is a buffer of zeros that has yet to be filled."""
+
+    def matches(self, value: Any) -> bool:
+        return is_data(value) and Sample(value)._digest == self._digest
+
+    def recall(self) -> Any:
+        return Missing.LOST
+
+
+def _sample(data: Any) -> tuple[Any, list[Any]]:
+    """Return the size of `data` and some of its elements, or its address if those cannot be read cheaply."""
+    if is_a(data, (*_CONTAINERS, str, bytes)):
+        return _length(data), [_plain_or_address(item) for item in _sample_items(data)]
+    with suppress(Exception):  # a sparse, quantized or lazy tensor
+        if is_a(data, _library_class("torch", "Tensor")):
+            return _sample_tensor(data)
+        if data.flags.writeable:  # otherwise it may be a large file, which a sample would read
+            return data.shape, list(data.flat[:: max(data.size // SAMPLES, 1)].tobytes())
+    return None, [id(data)]
+
+
+def _sample_items(data: Any) -> list[Any]:
+    kind = _base_of(data)
+    if is_a(data, dict):
+        return list(islice(kind.values(data), SAMPLES))
+    if is_a(data, (set, frozenset, deque)):
+        return list(islice(kind.__iter__(data), SAMPLES))
+    return list(kind.__getitem__(data, slice(None, None, _length(data) // SAMPLES)))
+
+
+def _plain_or_address(item: Any) -> Any:
+    if is_plain(item):
+        return item
+    return id(item)
+
+
+def _sample_tensor(tensor: Any) -> tuple[Any, list[Any]]:
+    """Run no operation on a GPU, which may have failed. Weights are left to the checkpoints."""
+    torch: Any = sys.modules["torch"]
+    if type(tensor) is not torch.Tensor or not tensor.is_cpu or tensor.requires_grad:
+        return None, [id(tensor)]
+    count = tensor.numel()
+    places = torch.arange(0, count, max(count // SAMPLES, 1), device="cpu")
+    return tuple(tensor.shape), tensor.take(places).tolist()
+
+
+def _base_of(container: Any) -> Any:
+    """Return the built-in class of a container or a string. Its methods run no code of a subclass."""
+    return next(kind for kind in (*_CONTAINERS, str, bytes) if is_a(container, kind))
+
+
+def _length(container: Any) -> int:
+    return _base_of(container).__len__(container)
+
+
+def _library_class(module: str, name: str) -> Any:
+    """Return a class of a library, or an empty tuple of classes if the library is not imported."""
+    return getattr(sys.modules.get(module), name, ())
