@@ -132,7 +132,7 @@ def fill(
         saved = saved_state(own, resume, where, _top_level_names(state), same_world=shards.same_world)
         if not partial:
             refuse_lacking_shards(state, sharded.containers, saved.root.entries.get(CONTAINERS))
-        _prepare_late_entries(state, shards, own, trust=trust)
+        sidecars = _prepare_late_entries(state, shards, own, trust=trust)
         keep_objects = bool(sharded.entries)  # Megatron compares the saved `args` with the present ones
         target = Target(sharded.rest, replace(saved, same_job=same_job), partial=partial, keep_objects=keep_objects)
         flat = target.flat
@@ -145,7 +145,7 @@ def fill(
             partial=partial,
             padded=sharded.padded(),
         )
-        passes = _Passes(shards, plan)
+        passes = _Passes(shards, plan, sidecars)
         values = passes.run(own, target.check, trust=trust)
         target.deliver({name: value for name, value in values.items() if name in flat.values})
         sharded.deliver(values)
@@ -178,14 +178,21 @@ def fill(
     return restored, target.flat
 
 
-def _prepare_late_entries(state: Mapping[str, Any], shards: Shards, own: Sidecar, *, trust: bool) -> None:
-    """Read the records of changes first, because the state may not fit the checkpoint without them."""
+def _prepare_late_entries(state: Mapping[str, Any], shards: Shards, own: Sidecar, *, trust: bool) -> list[Sidecar]:
+    """Read the records of changes first, because the state may not fit the checkpoint without them.
+
+    Return the further sidecars that this has read, which `shards` does not yield again.
+    """
     saved = {*own.held, *(item.fqn for item in own.items)}
-    for name, late in late_entries(state):
-        record = f"{name}.{late.RECORD}"
-        if record in saved:
-            plan = Plan(shards.resume.save, {}, [record], kin=shards.kin, same_world=shards.same_world)
-            late.prepare(_Passes(shards, plan).run(own, lambda _: None, trust=trust)[record])
+    records = {f"{name}.{late.RECORD}": late for name, late in late_entries(state)}
+    names = [name for name in records if name in saved]
+    if not names:
+        return []
+    passes = _Passes(shards, Plan(shards.resume.save, {}, names, kin=shards.kin, same_world=shards.same_world))
+    values, sidecars = passes.read_ahead(own, trust=trust)
+    for name in names:
+        records[name].prepare(values[name])
+    return sidecars
 
 
 class _Filled(NamedTuple):
@@ -236,9 +243,12 @@ def _from_committed_tier(shards: Shards, attempt: Callable[[Shards, Sidecar], _T
 class _Passes:
     """Runs the passes of one restore, and plans again if a shard turns out to be bad."""
 
-    def __init__(self, shards: Shards, plan: Plan) -> None:
+    def __init__(self, shards: Shards, plan: Plan, earlier: Iterable[Sidecar] = ()) -> None:
+        """earlier: the sidecars that `read_ahead` has returned."""
         self._shards = shards
         self._plan = plan
+        self._earlier = earlier
+        self._kept: list[Sidecar] | None = None
         self.reader = ShardReader()
         self.used: dict[int, FoundShard] = {}
         """The replica that was last read, by rank."""
@@ -255,6 +265,19 @@ class _Passes:
         finally:
             self.reader.close()
         return values
+
+    def read_ahead(self, own: Sidecar, *, trust: bool) -> tuple[dict[str, object], list[Sidecar]]:
+        """Return the plan's values, and the sidecars that were read for them. As a rule, that is at most one."""
+        self._shards.wanted = None
+        self._kept = []
+        try:
+            self._add(own)
+            self._plan_with_writers(own)
+            if not self._plan.complete:
+                self._plan_with_all()
+            return self._unpickle(self._read_values(), trust=trust), self._kept[1:]
+        finally:
+            self.reader.close()
 
     def notes(self) -> tuple[str, ...]:
         """Return log lines about anything that is not bit for bit what this rank saved."""
@@ -278,18 +301,25 @@ class _Passes:
         If the world size is unchanged, start with the rank's own shard and the writers that its sidecar names. With an
         unchanged layout that is enough, and the other shards, perhaps 10,000, are never opened.
         """
-        shards = self._shards
-        plan = self._plan
-        plan.add(own)
-        if shards.own is not None:
-            others = plan.writers(own)
-            if others:
-                self._add_sidecars(others)
-            if others is not None:
-                plan.choose(rank for rank in (own.rank, *others) if rank in shards.present)
-        if not plan.complete:
+        for sidecar in (own, *self._earlier):
+            self._add(sidecar)
+        if self._shards.own is not None:
+            self._plan_with_writers(own)
+        if not self._plan.complete:
             self._plan_with_all()
         self._refuse_ambiguous_weights()
+
+    def _plan_with_writers(self, own: Sidecar) -> None:
+        others = self._plan.writers(own)
+        if others:
+            self._add_sidecars(others)
+        if others is not None:
+            self._plan.choose(rank for rank in (own.rank, *others) if rank in self._shards.present)
+
+    def _add(self, sidecar: Sidecar) -> None:
+        self._plan.add(sidecar)
+        if self._kept is not None:
+            self._kept.append(sidecar)
 
     def _refuse_ambiguous_weights(self) -> None:
         """Raise unless all ranks saved identical data for the weights that may be read from another rank's shard."""
@@ -327,12 +357,12 @@ class _Passes:
         """Plan the reads from a shard's nearest remaining replica, if there is one."""
         sidecar = self._shards.try_next_replica(rank)
         if sidecar is not None:
-            self._plan.add(sidecar)
+            self._add(sidecar)
             self._plan.choose([rank])
 
     def _add_sidecars(self, ranks: Iterable[int]) -> None:
         for sidecar in self._shards.locate(ranks):
-            self._plan.add(sidecar)
+            self._add(sidecar)
 
     def _add_all_sidecars(self) -> None:
         """Read the sidecars of all ranks. Raises _TierRefused if they are not the ones that the job committed."""

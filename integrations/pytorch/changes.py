@@ -11,7 +11,8 @@ import json
 import warnings
 import weakref
 import zlib
-from collections.abc import Generator, Iterator, Mapping
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,7 +23,7 @@ from xxhash import xxh32_intdigest
 from ... import Round, current_round
 from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
-from ...checkpoint_io.state.kinds import LateState, entries_of
+from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.walk.decoding import slots_of
 from ...checkpoint_io.state.walk.graph import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
@@ -31,7 +32,7 @@ from ...checkpoint_io.state.walk.process import LocalFields, Locality
 from ...checkpoint_io.state.walk.record import Aspect, Loss, Severity, read_record
 from ...checkpoint_io.state.walk.recording import Recorder
 from ...checkpoint_io.state.walk.restoring import Restoration
-from ...checkpoint_io.state.walk.survivors import undo, undos_of
+from ...checkpoint_io.state.walk.survivors import Undo, undo, undos_of
 from ...checkpoint_io.state.walk.tracker import Tracker
 from ...protocol.checkpoints import SaveId
 from ...worker_runtime.rank.round import scope_of
@@ -44,6 +45,7 @@ THOROUGH_SNAPSHOTS = 3
 _ACCEPT = "or accept the difference with inexact_data=allow"
 _UNDOS = "undos of changes"
 _KNOWN = "changes"
+_KNOWN_ENTRIES = 8
 _SHOWN = 5
 
 
@@ -90,27 +92,29 @@ class Changes(LateState):
         self._stored_built = _packed(self._built)
 
     def _follow_round(self) -> None:
-        """Undo the previous round's changes to the objects that have outlived it, and prepare that for the next."""
+        """Undo the previous round's changes to the objects that have outlived it."""
         round = current_round()
-        if round is None:
-            return
-        self._is_accepted = round.settings.inexact_data == "allow"
-        scope = scope_of(round)
-        undo(scope.kept.pop(_UNDOS, []))
-        kept = scope.kept
-        tracker = self._tracker
-        scope.callback(lambda: kept.setdefault(_UNDOS, []).extend(undos_of(tracker)))
+        if round is not None:
+            self._is_accepted = round.settings.inexact_data == "allow"
+            undo(scope_of(round).kept.pop(_UNDOS, []))
+            _of_round(round).append(self)
+
+    def undos(self) -> list[Undo]:
+        return undos_of(self._tracker)
 
     def watch(self, entries: Mapping[str, Any]) -> None:
         """Take further entries as built, or other objects in place of earlier ones."""
         self._tracker.watch(entries)
 
     def is_for(self, entries: Mapping[str, Any]) -> bool:
-        """Return whether `entries` has the same models and optimizers, or without any, one of the same objects."""
-        roots = {name: root for name, root in self._tracker.graph.roots.items() if type(root) is Node}
-        shared = {name for name, root in roots.items() if root.value is entries.get(name)}
-        trained = {name for name, root in roots.items() if is_a(root.value, nn.Module | Optimizer)}
-        return bool(shared) and trained <= shared
+        """Return whether this entry knows the models and optimizers in `entries`, or else any of the entries."""
+        graph = self._tracker.graph
+        trained = [found for _, found in objects_in(entries) if isinstance(found, nn.Module | Optimizer)]
+        if not trained:
+            return any(graph.node_of(entry) is not None for entry in entries.values())
+        roots = ((name, root.value) for name, root in graph.roots.items() if is_a(root.value, nn.Module | Optimizer))
+        is_replaced = any(entries.get(name, value) is not value for name, value in roots)
+        return graph.node_of(trained[0]) is not None and not is_replaced
 
     # ---- saving ---------------------------------------------------------------------------------------------------
 
@@ -316,30 +320,36 @@ def _warn(text: str) -> None:
 
 
 _alive: "weakref.WeakSet[Changes]" = weakref.WeakSet()
-_latest: list[Changes] = []
+_latest = deque[Changes](maxlen=1)
 """Outside of a round, nothing else may refer to the latest entry between two calls of `changes_of`."""
 
 
-def _of_round(round: Round) -> set[Changes]:
+def _of_round(round: Round) -> deque[Changes]:
+    """Return the latest entries of a round. When it ends, only what undoes their changes is kept."""
     scope = scope_of(round)
-    if _KNOWN not in scope.kept:
-        scope.kept[_KNOWN] = set[Changes]()
-        scope.callback(scope.kept.pop, _KNOWN)
-    return scope.kept[_KNOWN]
+    kept = scope.kept
+
+    def end_round() -> None:
+        kept[_UNDOS] = [undo for changes in kept.pop(_KNOWN) for undo in changes.undos()]
+
+    if _KNOWN not in kept:
+        kept[_KNOWN] = deque[Changes](maxlen=_KNOWN_ENTRIES)
+        scope.callback(end_round)
+    return kept[_KNOWN]
 
 
 def changes_of(entries: Mapping[str, Any]) -> Changes:
-    """Return the entry for these objects. A trainer may build its state again for every checkpoint."""
+    """Return the entry of `exact_state` for these objects. A trainer may build its state again for every checkpoint."""
     round = current_round()
-    known: Any = _alive
+    known: Iterable[Changes] = _alive
     if round is not None:
         known = _of_round(round)
-    changes = next((changes for changes in known if changes.is_for(entries)), None)
+    changes = next((changes for changes in known if not changes.at_boundary and changes.is_for(entries)), None)
     if changes is None:
         changes = Changes(entries)
-        known.add(changes)
     changes.watch(entries)
     changes.variables = PassedVariables(entries)
     if round is None:
-        _latest[:] = [changes]
+        _alive.add(changes)
+        _latest.append(changes)
     return changes

@@ -149,7 +149,7 @@ class Encoder:
 
     def contents(self, value: Any, purpose: Purpose) -> Any:
         """Return an encoded new object with the contents of the built object `value`. Raises Unencodable."""
-        return self._attempt(partial(self._added, value, is_weight=False, is_built=True), purpose, value)
+        return self._attempt(partial(self._added, value, is_weight=purpose.is_structure, is_built=True), purpose, value)
 
     def pickled(self, data: bytes | Tensor) -> Any:
         """Return the encoded container for a result of `pickled_data`."""

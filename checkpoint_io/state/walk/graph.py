@@ -265,7 +265,7 @@ class Graph:
     """The nodes of a state's entries.
 
     Attributes:
-        roots: The entries, by name.
+        roots: The nodes of the entries, by name.
         nodes: All nodes by their path, in the order of the walk.
         local_classes: The classes of the objects that are defined inside a function, by their qualified name.
     """
@@ -273,7 +273,7 @@ class Graph:
     def __init__(self, locality: Locality | None = None, *, is_shallow: bool = False) -> None:
         """is_shallow: list only the containers and attribute objects that a checkpoint holds whole."""
         self.locality = locality or Locality()
-        self.roots: dict[str, Any] = {}
+        self.roots: dict[str, Node] = {}
         self.nodes: dict[str, Node] = {}
         self.local_classes: dict[str, type] = {}
         self._by_id: dict[int, Node] = {}
@@ -301,7 +301,9 @@ class Graph:
         """Walk these entries, and return the new nodes."""
         known = len(self.nodes)
         for name in sorted(entries, key=lambda name: self._precedence(entries[name])):
-            self.roots[name] = self._reach(entries[name], str(name), None, name, Place(keeper=keeper))
+            root = self._reach(entries[name], str(name), None, name, Place(keeper=keeper))
+            if type(root) is Node:
+                self.roots[name] = root
         while self._whole or self._others:
             self._enter((self._whole or self._others).popleft())
         return list(islice(self.nodes.values(), known, None))

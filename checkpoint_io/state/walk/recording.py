@@ -351,9 +351,8 @@ class _Recording:
     def _record_filling(self, node: Node) -> None:
         is_weight = node.place.keeper is Keeper.CHECKPOINT
         is_structure = node.is_structure or is_weight
-        purpose = Purpose(node.path, node.place.part, not node.built and node.form is not Form.TENSOR, is_structure)
-        if node.form in (Form.ARRAY, Form.BULK):
-            purpose = purpose._replace(is_filling=False)
+        is_filling = not node.built and node.form in (Form.DICT, Form.SEQUENCE, Form.SET)
+        purpose = Purpose(node.path, node.place.part, is_filling, is_structure, has_saved_weights=is_weight)
         try:
             encoded = self._pickled_again(node) or self._encoder.contents(node.value, purpose)
         except Unencodable as error:

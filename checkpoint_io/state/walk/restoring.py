@@ -323,7 +323,7 @@ class _Free:
             for key, built in node.built.items():
                 if type(built) is Node and not (is_leaf(key) and (node.path, repr(key)) in slots):
                     kept.add(built.path)
-        return kept | {root.path for root in self._graph.roots.values() if type(root) is Node}
+        return kept | {root.path for root in self._graph.roots.values()}
 
 
 def _built_paths(encoded: Any) -> Iterator[str]:

@@ -154,12 +154,18 @@ class Tracker:
     def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> None:
         """Take those entries as built that are new, or are other objects than before."""
         graph = self.graph
-        new = {name: value for name, value in entries.items() if not is_same(graph.roots.get(name, MISSING), value)}
+        objects = {name: value for name, value in entries.items() if not is_leaf(value)}
+        new = {name: value for name, value in objects.items() if not is_same(graph.roots.get(name, MISSING), value)}
         if not new:
             return
-        for node in [node for node in graph.nodes.values() if node.keys[0] in new]:
-            self.forget(node)
+        for name, root in graph.roots.items():
+            if name in new and root.keys == (name,):  # what it contains may be in the new entry too, and stays built
+                self._detached.update(_nodes_among(root.built.values()))
+                self.forget(root)
+        self._table = _Table([])
+        self._release_detached({})
         nodes = graph.add(new, keeper)
+        self.dropped.difference_update(node.path for node in nodes)
         for node in nodes:
             self._note_built(node)
         watched = watch_all(filter(_has_unsaved_contents, nodes))

@@ -9,7 +9,7 @@ from perdure import checkpoint_io
 from perdure.integrations.pytorch.changes import Changes
 from perdure.integrations.pytorch.state import state_with
 
-from ...checkpoint_io.restore.test_target import equal, saved  # noqa: F401
+from ...checkpoint_io.restore.test_target import App, equal, saved  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -87,3 +87,21 @@ def test_a_parameter_group_that_training_has_added_is_created(saved):
         checkpoint_io.load(saved(old), new := state_of())
         equal(learn(new), learn(old))
         old = new
+
+
+def test_a_state_that_is_built_again_for_each_save_keeps_the_first_set_up(saved):
+    def state_of(model):
+        return perdure.exact_state(step=0, app=App(model, torch.optim.SGD(model.parameters())), models={"a": model})
+
+    old, new = build(), build()
+    state_of(old)
+    old.length = 7
+    checkpoint_io.load(saved(state_of(old)), state_of(new))
+    assert new.length == 7
+
+
+def test_large_parameters_in_a_list_may_grow(saved):
+    old, new = (perdure.exact_state(points=[nn.Parameter(torch.zeros(20_000))]) for _ in range(2))
+    old["points"][0] = nn.Parameter(torch.ones(30_000))
+    checkpoint_io.load(saved(old), new)
+    equal(new["points"], old["points"])
