@@ -65,6 +65,10 @@ class LateState(OptionalState):
         """Give the objects the structure that their saved state dicts need."""
         raise NotImplementedError
 
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Complete the restore, after all other state dicts are loaded."""
+        raise NotImplementedError
+
     def objection(self) -> str:
         """After a fault, return why the latest snapshot must not be saved, or an empty string."""
         raise NotImplementedError

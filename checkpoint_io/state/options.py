@@ -29,7 +29,8 @@ import xxhash
 from .attribute_objects import needs_adapter
 from .kinds import SCALARS, OptionalState, entries_of
 from .walk.decoding import put, slots_of
-from .walk.graph import MISSING, Form, Graph, Node
+from .walk.graph import Graph
+from .walk.nodes import MISSING, Form, Node, is_a
 from .walk.tracker import is_clock_reading
 
 INITIAL = "__initial_v1__"
@@ -80,7 +81,7 @@ def dict_options(entries: Mapping[str, Any]) -> Iterator[tuple[str, Attribute]]:
     paths = {""}
     found: list[tuple[str, Attribute]] = []
     for node in _shallow_nodes(entries):
-        if node.parent in paths and isinstance(node.value, dict) and len(slots_of(node.value)) <= _WIDTH:
+        if node.parent in paths and is_a(node.value, dict) and len(slots_of(node.value)) <= _WIDTH:
             paths.add(node.path)
             simple = [(key, value) for key, value in slots_of(node.value).items() if _is_simple(value, _DEPTH)]
             found[:0] = [(f"{node.path}[{key!r}]", Attribute(node.value, key, copy.deepcopy(v))) for key, v in simple]
@@ -98,7 +99,7 @@ def _digest(attribute: Attribute, value: Any) -> int | None:
     """All dicts inside a dict have the same digest, because their entries are compared one by one."""
     if value is MISSING:
         return None
-    if isinstance(value, dict) and isinstance(attribute.owner, dict):
+    if is_a(value, dict) and is_a(attribute.owner, dict):
         return 1
     if not _is_simple(value, _DEPTH):
         return 0

@@ -54,14 +54,14 @@ def _state_dict_of(name: str, stateful: Any) -> Any:
 
 def with_late_entries(state: Any, saved: Any, replace: Callable[[LateState], Any]) -> Any:
     """Put `replace(entry)` into `saved`, a result of `map_statefuls`, wherever `state` has a `LateState`."""
-    if state is saved or not isinstance(saved, dict | list) or is_stateful(state):
+    if state is saved or saved.__class__ not in (dict, list) or is_stateful(state):
         return saved
     for key, entry in entries_of(state).items():
         if issubclass(entry.__class__, LateState):
             saved[key] = replace(entry)
         else:
             with_late_entries(entry, saved[key], replace)
-    return cast("Any", saved)
+    return saved
 
 
 @contextmanager

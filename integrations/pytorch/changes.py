@@ -14,7 +14,7 @@ import zlib
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -26,8 +26,8 @@ from ...checkpoint_io.restore.plan import StateMismatch
 from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.walk.decoding import slots_of
-from ...checkpoint_io.state.walk.graph import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
 from ...checkpoint_io.state.walk.losses import Presence, presence_of
+from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
 from ...checkpoint_io.state.walk.process import LocalFields, Locality
 from ...checkpoint_io.state.walk.record import Aspect, Loss, Severity, read_record
 from ...checkpoint_io.state.walk.recording import Recorder
@@ -96,7 +96,7 @@ class Changes(LateState):
         round = current_round()
         if round is not None:
             self._is_accepted = round.settings.inexact_data == "allow"
-            undo(scope_of(round).kept.pop(_UNDOS, []))
+            undo(scope_of(cast("Any", round)).kept.pop(_UNDOS, []))
             _of_round(round).append(self)
 
     def undos(self) -> list[Undo]:
@@ -247,7 +247,7 @@ class Changes(LateState):
         if round is not None and self._is_accepted:
             round.log(f"{text}. Training differs, which inexact_data=allow accepts", "warning")
             return
-        save = SaveId(0, 0, 0)
+        save: Any = SaveId(0, 0, 0)
         if round is not None and round.resume is not None:
             save = round.resume.save
         raise StateMismatch(save, [f"{text}. To continue, {missing[0].fix}, {_ACCEPT}"])
@@ -326,7 +326,7 @@ _latest = deque[Changes](maxlen=1)
 
 def _of_round(round: Round) -> deque[Changes]:
     """Return the latest entries of a round. When it ends, only what undoes their changes is kept."""
-    scope = scope_of(round)
+    scope = scope_of(cast("Any", round))
     kept = scope.kept
 
     def end_round() -> None:

@@ -5,6 +5,6 @@ given, in those same objects. What cannot come back is named.
 
 `graph` walks the objects once, as the set-up has built them, and gives each a path. `tracker` finds what differs from
 that walk, and `recording` turns the differences into a `record`. Another process builds the same objects, finds them by
-their paths, and applies the record (`restoring`). Only differences are saved, so constant data costs no storage, and a
-later job keeps the options that it sets differently.
+their paths, applies the record (`restoring`), and checks what it lacks (`losses`). Only differences are saved, so
+constant data costs no storage, and a later job keeps the options that it sets differently.
 """

@@ -19,7 +19,7 @@ from ...random_state import digest_of, get_state
 from ..comparing import blocks_of, bytes_of, sample_of
 from ..dtensors import local_of
 from ..subclasses import address_of, plain_parts
-from .graph import Form, Node, is_a, is_same, items_of
+from .nodes import Form, Node, is_a, is_same, items_of
 
 ITEMS = 200_000
 """Of a longer container, only the length and a sample are compared, and a change cannot be saved."""

@@ -15,8 +15,9 @@ from ...random_state import generator_like, is_generator, set_state
 from ..comparing import overlaps_itself
 from ..dtensors import local_of
 from ..kinds import attributes_of, entries_of
-from .graph import MISSING, Graph, class_of, has_slots, is_a, items_of
-from .record import Shape, Tag, TensorForm
+from .graph import Graph
+from .nodes import MISSING, class_of, has_slots, is_a, items_of, own_dict
+from .record import Shape, Tag, TensorForm, is_tagged
 
 
 class Undecodable(Exception):
@@ -67,7 +68,7 @@ class Decoder:
         Other references to the same new object then get `loaded`.
         repair: is called with each built object and the copy of it that `loaded` has.
         """
-        if type(encoded) is not list:
+        if not is_tagged(encoded):
             return loaded
         if encoded[0] == Tag.BUILT and encoded[1] in self._graph.nodes:
             return repair(self._graph.nodes[encoded[1]].value, loaded)
@@ -79,12 +80,12 @@ class Decoder:
         self._made[encoded[1]] = loaded
         own = slots_of(loaded)
         for key, inner in _encoded_slots(entry):
-            if type(key) is not list and key in own and (new := self.adopt(inner, own[key], repair)) is not own[key]:
+            if not is_tagged(key) and key in own and (new := self.adopt(inner, own[key], repair)) is not own[key]:
                 put(loaded, key, new)
         return loaded
 
     def _value(self, encoded: Any, present: Any = MISSING) -> Any:
-        if type(encoded) is not list:
+        if not is_tagged(encoded):
             return encoded
         tag, *rest = encoded
         if tag == Tag.NOTHING:
@@ -225,7 +226,7 @@ class Decoder:
         elif isinstance(data, str):
             tensor = self._data(data).detach()
         else:
-            tensor = data.detach().to(device, copy=True)
+            tensor = self._data(data).detach().to(device, copy=True)
         if is_unread and data is not None:
             self._unfilled.append((tensor, data))
         if present is not MISSING:
@@ -238,7 +239,8 @@ class Decoder:
 
 def _encoded_slots(entry: list[Any]) -> list[Any]:
     if entry[0] == Shape.SEQUENCE:
-        return list(enumerate(entry[2]))
+        items: list[Any] = entry[2]
+        return list(enumerate(items))
     if entry[0] in (Shape.OBJECT, Shape.DICT):
         return entry[2]
     return []
@@ -285,7 +287,7 @@ def put(owner: Any, key: Any, value: Any) -> None:
             object.__delattr__(owner, key)
         return
     if not is_a(owner, dict):
-        owner = vars(owner)
+        owner = own_dict(owner)
     base: Any = dict
     if is_a(owner, OrderedDict):
         base = OrderedDict

@@ -22,8 +22,8 @@ from ..flatten import UNSAVED
 from ..kinds import SCALARS, attributes_of, has_plain_attributes, nested_entries
 from ..subclasses import address_of, is_wrapper
 from .contents import ITEMS, has_data
-from .graph import MISSING, NOT_PERSISTENT, REGISTRIES, Graph, Part, class_of, description, is_a, is_bulk, is_leaf
-from .graph import items_of as dict_items
+from .graph import Graph
+from .nodes import MISSING, NOT_PERSISTENT, REGISTRIES, Part, class_of, description, is_a, is_bulk, is_leaf, items_of
 from .process import is_importable
 from .record import Shape, Tag, TensorForm
 
@@ -193,14 +193,15 @@ class Encoder:
         return self._added(value, is_weight=is_weight)
 
     def _leaf(self, value: Any) -> Any:
-        if type(value) is int and value > _LEAST_ADDRESS and (node := self._graph.node_at(value)) is not None:
+        kind = class_of(value)
+        if kind is int and value > _LEAST_ADDRESS and (node := self._graph.node_at(value)) is not None:
             return [Tag.ADDRESS, node.path]
-        if type(value) is torch.device and value.index is not None:
+        if kind is torch.device and value.index is not None:
             return [Tag.DEVICE, value.type]
-        if type(value) in (tuple, frozenset):
+        if kind in (tuple, frozenset):
             for item in value:
                 self._leaf(item)
-        elif type(value) not in SCALARS and not is_importable(class_of(value)) and not is_a(value, np.dtype):
+        elif kind not in SCALARS and not is_importable(kind) and not is_a(value, np.dtype):
             raise Unencodable(Obstacle.UNKNOWN, value)
         return value
 
@@ -275,7 +276,7 @@ class Encoder:
         if not is_built:
             definition = self._definition(kind)
         if is_a(value, dict):
-            return [Shape.DICT, definition, self._pairs(dict_items(value), is_weight=is_weight), self._factory(value)]
+            return [Shape.DICT, definition, self._pairs(items_of(value), is_weight=is_weight), self._factory(value)]
         items = self._values(list(value), is_weight=is_weight)
         if is_a(value, tuple | frozenset):
             return [Shape.TUPLE, definition, items]
@@ -285,7 +286,7 @@ class Encoder:
         return [[self._value(key), self._value(value, is_weight=is_weight)] for key, value in entries.items()]
 
     def _factory(self, mapping: Any) -> Any:
-        if type(mapping) is defaultdict and self._graph.node_of(mapping) is None:
+        if class_of(mapping) is defaultdict and self._graph.node_of(mapping) is None:
             return self._value(mapping.default_factory)
         return None
 
@@ -333,7 +334,7 @@ class Encoder:
         if self._coverage.holds(array):
             raise Unencodable(Obstacle.SAVED, array)
         self._count(array.nbytes, array)
-        flat = np.require(array, requirements="CW").reshape(-1).view(np.uint8)
+        flat = np.require(array, requirements=["C", "W"]).reshape(-1).view(np.uint8)
         return [Shape.ARRAY, None, self._staged(torch.as_tensor(flat)), array.dtype, array.shape]
 
     def _count(self, size: int, value: object) -> None:

@@ -2,8 +2,8 @@
 
 import enum
 
-from .graph import MISSING, Form, Node, description, is_a, is_same
-from .record import Aspect, Loss, Severity
+from .nodes import MISSING, Form, Node, description, is_a, is_same
+from .record import Aspect, Loss, Severity, is_tagged
 from .tracker import Tracker, describe_hooks, hooks_of
 
 _EMPTY = tuple(map(description, (None, MISSING, False)))
@@ -37,7 +37,7 @@ def _is_repeated(tracker: Tracker, node: Node, loss: Loss) -> bool:
         return node.form in (Form.HOOKS, Form.TENSOR) and describe_hooks(hooks_of(graph, node)) == loss.now
     if loss.aspect in (Aspect.CLASS, Aspect.CONTENTS):
         return loss.was != loss.now == description(node.value)
-    if loss.aspect != Aspect.SLOT or type(loss.key) is list:
+    if loss.aspect != Aspect.SLOT or is_tagged(loss.key):
         return False
     value = graph.entries(node).get(loss.key, MISSING)
     if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:

@@ -1,6 +1,6 @@
 """The stored form of the changes: format 1. It consists of data, tensors, and the classes of new objects.
 
-A leaf (`graph.is_leaf`) stands for itself. Any other value is a list that starts with a `Tag`. The objects that
+A leaf (`nodes.is_leaf`) stands for itself. Any other value is a list that starts with a `Tag`. The objects that
 training has created are listed once in `Record.objects`, so aliases and cycles survive.
 """
 
@@ -26,6 +26,11 @@ class Tag:
     DEVICE = "device"
     """The type of a device. Its index is that of the restoring process."""
     NOTHING = "nothing"
+
+
+def is_tagged(encoded: object) -> bool:
+    """Return whether an encoded value starts with a `Tag`, as opposed to being a leaf."""
+    return type(encoded) is list
 
 
 class Shape:

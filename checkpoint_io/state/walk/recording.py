@@ -16,23 +16,11 @@ from torch import Tensor, nn
 
 from ..dtensors import is_dtensor
 from ..subclasses import address_of
+from .classifying import is_structure_slot
 from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
-from .graph import (
-    MISSING,
-    NOT_PERSISTENT,
-    Form,
-    Keeper,
-    Node,
-    Part,
-    class_of,
-    description,
-    is_a,
-    is_leaf,
-    is_same,
-    is_structure_slot,
-)
-from .record import Action, Aspect, Change, Loss, Record, Severity, Tag
+from .nodes import MISSING, NOT_PERSISTENT, Form, Keeper, Node, Part, class_of, description, is_a, is_leaf, is_same
+from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
 from .tracker import Difference, Tracker, describe_hooks, hooks_of
 
 OPTIONAL_INTERNALS = ("_tensor_name",)
@@ -296,7 +284,7 @@ class _Recording:
             self._lose_slot(node, key, value, purpose, error)
             return
         # A reference is set early too, so that a load fills the right object.
-        is_reference = type(encoded) is list and encoded[0] == Tag.BUILT
+        is_reference = is_tagged(encoded) and encoded[0] == Tag.BUILT
         change = Change(node.path, Action.SET, stored_key, encoded, is_structure or is_reference)
         if not is_leaf(value):
             change = change._replace(was=description(built), now=description(value))

@@ -22,8 +22,8 @@ from ..comparing import overlaps_itself, same_value
 from ..kinds import has_plain_attributes
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, put, refill, replace_data, slots_of
-from .graph import MISSING, Form, Keeper, Node, class_of, description, has_state_dict, is_a, is_leaf, is_same
-from .record import Action, Aspect, Change, Loss, Record, Severity, Tag
+from .nodes import MISSING, Form, Keeper, Node, class_of, description, has_state_dict, is_a, is_leaf, is_same
+from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
 from .recording import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of
 
@@ -83,7 +83,7 @@ class Restoration:
     def _is_repeated(self, change: Change) -> bool:
         """Return whether the script has made the change itself, by the objects before any change is applied."""
         node = self._graph.nodes.get(change.path)
-        if node is None or change.was == change.now or type(change.key) is list:
+        if node is None or change.was == change.now or is_tagged(change.key):
             return False
         present = node.value
         if change.action == Action.SET:
@@ -173,7 +173,7 @@ class Restoration:
         if node is None or change.action not in (Action.SET, Action.FILL):
             return False
         if change.action == Action.SET:
-            return type(change.key) is not list and self._is_touched(node, change.key)
+            return not is_tagged(change.key) and self._is_touched(node, change.key)
         if node.form in (Form.TENSOR, Form.ARRAY, Form.GENERATOR) and is_same_world:
             return False
         return self._is_touched(node)
@@ -194,7 +194,7 @@ class Restoration:
             return False
         if node.form is Form.OPTIMIZER_STATE and node.value:
             return True
-        if loss.aspect != Aspect.SLOT or loss.key is None or type(loss.key) is list:
+        if loss.aspect != Aspect.SLOT or loss.key is None or is_tagged(loss.key):
             return self._is_touched(node)
         built = node.built.get(loss.key)
         is_filled = loss.is_quiet and type(built) is Node and self._is_touched(built)  # as by `copy_`
@@ -209,7 +209,7 @@ class Restoration:
         slots = [(change.path, change.key) for change in later if change.action == Action.SET]
         slots += [(loss.path, loss.key) for loss in self._record.losses if loss.aspect == Aspect.SLOT]
         slots += [(change.path, MISSING) for change in later if change.action == Action.FILL]
-        return {(path, key) for path, key in slots if type(key) is not list}
+        return {(path, key) for path, key in slots if not is_tagged(key)}
 
     @cached_property
     def _changed(self) -> set[Node]:
@@ -327,7 +327,7 @@ class _Free:
 
 
 def _built_paths(encoded: Any) -> Iterator[str]:
-    if type(encoded) is not list:
+    if not is_tagged(encoded):
         return
     if len(encoded) == 2 and type(encoded[0]) is str and encoded[0] == Tag.BUILT and type(encoded[1]) is str:
         yield encoded[1]

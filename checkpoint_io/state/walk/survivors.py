@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from .decoding import put, refill, slots_of
-from .graph import MISSING, Form, Graph, Keeper, Node, Part, is_leaf, is_same
+from .graph import Graph
+from .nodes import MISSING, Form, Keeper, Node, Part, is_leaf, is_same
 from .tracker import Difference, Tracker
 
 _WHOLE: Any = object()

@@ -16,7 +16,21 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from .contents import Contents, watch_all
-from .graph import MISSING, Form, Graph, Keeper, Node, class_of, description, has_slots, is_a, is_bulk, is_leaf, is_same
+from .graph import Graph
+from .nodes import (
+    MISSING,
+    Form,
+    Keeper,
+    Node,
+    class_of,
+    description,
+    has_slots,
+    is_a,
+    is_bulk,
+    is_leaf,
+    is_same,
+    own_dict,
+)
 from .process import Locality
 
 OPTIONAL_INTERNALS = ("_backward_hooks",)
@@ -79,7 +93,7 @@ class _Table:
         is_spare = {node: _is_spare(node) for node in nodes}
         self._empty = [node.value for node in nodes if is_spare[node]]
         self._objects = [node for node in nodes if node.form is Form.ATTRIBUTES]
-        self._attributes = [vars(node.value) for node in self._objects]
+        self._attributes = [own_dict(node.value) for node in self._objects]
         self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS) and not is_spare[node]]
         self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET) and not is_spare[node]]
         self._lengths, items = self._read()
@@ -103,9 +117,9 @@ class _Table:
         """Yield the nodes that have other values than the table."""
         begin = 0
         for node, length in zip((*self._objects, *self._dicts, *self._others), self._lengths, strict=True):
-            values = node.value
+            values: Any = node.value
             if node.form is Form.ATTRIBUTES:
-                values = vars(values)
+                values = own_dict(values)
             if is_a(values, dict):
                 values = _DICT_VALUES(values)
             if len(values) != length or not all(map(is_, values, self._items[begin : begin + length])):

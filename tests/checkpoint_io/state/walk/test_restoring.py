@@ -123,3 +123,19 @@ def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, upd
     path = saved(state)
     with nullcontext() if updates_state else pytest.raises(StateMismatch, match=r"variable batch.*keep it in a dict"):
         checkpoint_io.load(path, perdure.exact_state(batch=torch.zeros(2)))
+
+
+@pytest.mark.slow
+@pytest.mark.release
+def test_compiled_code_profilers_and_the_hooks_of_transformers_belong_to_the_process(log, tmp_path):
+    from torch.utils.tensorboard import SummaryWriter
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    model, tokens = LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, **sizes)), torch.ones(1, 4, dtype=torch.long)
+    state = perdure.exact_state(model=model)
+    model.lm_head.compile(backend="eager")
+    with SummaryWriter(tmp_path) as model.writer, torch.profiler.profile() as model.profiler:
+        model(tokens, labels=tokens, output_hidden_states=True).loss.backward()
+        _, changes, _, losses, _ = state["perdure"]["changes"].state_dict()["record"]
+    assert (changes, losses, log()) == ([], [], "")
