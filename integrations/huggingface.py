@@ -15,17 +15,20 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
 from .common.training import FrameworkRound, SavedProgress, resilient_main
 from .common.updates import LongWork, StateParts
+from .huggingface_changes import trainer_changes
 from .huggingface_data import TrainerData
 from .huggingface_evaluation import EvaluationLoaders
 from .huggingface_export import export_entry
 from .huggingface_generations import generations_of, restore_generations
 from .huggingface_level import further_state, obstacle_to_restore
 from .huggingface_native import TrainerCheckpoints
+from .pytorch.framework_changes import ENTRY, FrameworkChanges
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
 from .pytorch.resizing import read_entry
 from .pytorch.state import bucket_layouts
@@ -191,6 +194,9 @@ class _TrainerAdapter:
         self._native = native
         native.is_alone = False
         self._data: TrainerData
+        self._changes: FrameworkChanges
+        self._frozen: set[str] = set()
+        """The names of the parameters that the checkpoints leave out."""
         self._buckets: Mapping[str, Any] = {}
         self._export: dict[str, str] = {}
         self._prepared: Any = None
@@ -208,6 +214,8 @@ class _TrainerAdapter:
         patches.wrap(trainer, "set_initial_training_values", self._plan)
         patches.wrap(trainer, "_init_training_state", self._initialize)
         patches.wrap(trainer, "_prepare_for_training", self._prepare)
+        patches.inside(trainer.callback_handler, "on_train_begin", lambda: self._changes.repeatable(is_start=True))
+        patches.wrap(trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
         patches.wrap(trainer, "_run_epoch", self._run_epoch)
         patches.wrap(trainer, "get_batch_samples", self._get_batches)
         patches.after(trainer.callback_handler, "on_pre_optimizer_step", self._begin_update)
@@ -231,6 +239,7 @@ class _TrainerAdapter:
         own = {
             "sums": self._unlogged if is_reset else sums,
             "loader": self._data.position(),
+            "loaded_with": self._data.loaded_with(),
             "generations": generations_of(trainer),
         }
         progress: dict[str, Any] = {
@@ -242,6 +251,7 @@ class _TrainerAdapter:
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
             # A training that has reached max_steps may be extended.
             "stopped_early": self._is_finished and trainer.state.global_step < trainer.state.max_steps,
+            "has_ended": self._is_finished,
             "paused_in": self._training.native.paused_in,
         }
         orders = self._evaluation.orders()
@@ -255,7 +265,7 @@ class _TrainerAdapter:
             # The history only grows, and may be long.
             "log_history": (len(trainer.state.log_history), is_updated),
         }
-        return StateParts(self._objects(), own, shared)
+        return StateParts(self._objects() | {ENTRY: self._changes}, own, shared)
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
         objects, own, shared, _ = parts
@@ -264,6 +274,7 @@ class _TrainerAdapter:
         loss, flos = (0.0, 0.0) if shared["is_reset"] else own["sums"]
         progress = shared["progress"] | {"loss": loss, "flos": flos, "loader": own["loader"], "random": random}
         progress |= {"generations": own["generations"]} if own["generations"] else {}
+        progress["loaded_with"] = own["loaded_with"]
         progress["state"] = json.dumps(dataclasses.asdict(state))
         return {**self._without_frozen(objects), "trainer": SavedProgress(progress), **self._export}
 
@@ -302,15 +313,13 @@ class _TrainerAdapter:
         return self._trainer.accelerator.unwrap_model(self._trainer.model, keep_torch_compile=False)
 
     def _without_frozen(self, objects: dict[str, Any]) -> dict[str, Any]:
-        """Keep only the tensors of a PEFT model that training changes. The script loads the others in every round."""
+        """Leave out the frozen parameters of a PEFT model. The script loads them in every round."""
         model = self._model()
         if not getattr(model, "peft_config", None):
             return objects
-        trained = {name for name, each in model.named_parameters() if each.requires_grad}
-        trained |= {name for name, _ in model.named_buffers()}
-        return objects | {
-            "model": {name: each for name, each in objects["model"].state_dict().items() if name in trained}
-        }
+        saved = {name for name, _ in chain(model.named_parameters(), model.named_buffers())} - self._frozen
+        weights = objects["model"].state_dict()
+        return objects | {"model": {name: tensor for name, tensor in weights.items() if name in saved}}
 
     def _stateful_callbacks(self) -> list[Any]:
         callbacks = self._trainer.callback_handler.callbacks
@@ -344,14 +353,28 @@ class _TrainerAdapter:
         if prepared is None:
             prepared = original(*args, **kwargs)
             self._buckets = bucket_layouts("model", self._trainer.model_wrapped)
+            self._watch_objects()
         self._export = export_entry(self._model())
         self._began = time.monotonic()
         return prepared
 
+    def _watch_objects(self) -> None:
+        objects = self._objects()
+        self._changes = trainer_changes(self._training.round, self._trainer, objects, self._data.loader)
+        self._data.changes = self._changes
+        model = objects["model"]
+        if getattr(model, "peft_config", None):
+            frozen = {name: weight for name, weight in model.named_parameters() if not weight.requires_grad}
+            self._frozen = set(frozen)
+            self._changes.watch_weights(frozen.values())
+
     def _restore(self, max_steps: int) -> tuple[int, int]:
         trainer = self._trainer
         saved = SavedProgress()
-        self._training.round.checkpointer.restore({**self._without_frozen(self._objects()), "trainer": saved})
+        self._changes.read_record()
+        with self._changes.loading():
+            state = {**self._without_frozen(self._objects()), "trainer": saved, ENTRY: self._changes}
+            self._training.round.checkpointer.restore(state)
         progress = saved.value
         for name in self._buckets.keys() & progress["buckets"].keys():
             self._buckets[name].load_state_dict(progress["buckets"][name])
@@ -374,12 +397,18 @@ class _TrainerAdapter:
         return self._data.epoch, self._data.batches
 
     def _undo_beginning(self, progress: dict[str, Any]) -> None:
-        """Restore what the beginning of the trainer's loop and `on_train_begin` have reset."""
-        for callback, attributes in zip(self._stateful_callbacks(), progress["callbacks"], strict=False):
-            callback.__dict__.update(attributes)
+        """Restore what the beginning of the trainer's loop and its hooks have reset."""
+        self._complete_restore(progress)
         self._trainer.__dict__.update(progress["totals"])
         self._trainer._tr_loss.fill_(progress["loss"])
         self._earlier_s = progress["seconds"]
+
+    def _complete_restore(self, progress: dict[str, Any]) -> None:
+        """Restore the callbacks and the remaining changes. A second call does nothing."""
+        with self._changes.loading():
+            for callback, attributes in zip(self._stateful_callbacks(), progress.pop("callbacks", ()), strict=False):
+                callback.__dict__.update(attributes)
+        self._changes.complete()
 
     def _evaluate(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         """Skip `eval_on_start` in a resume, because callbacks would act on it, for example by stopping early."""
@@ -399,6 +428,14 @@ class _TrainerAdapter:
             self._random = None
 
     # ---- the loop ---------------------------------------------------------------------------------------------
+
+    def _begin_epoch(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        """A resume repeats this hook, because it precedes a step boundary, unless the saved training had ended."""
+        restored = self._restored
+        if restored is not None and restored.get("has_ended") and not restored["batches"]:
+            self._complete_restore(restored)
+        with self._changes.repeatable(is_start=False):
+            return original(*args, **kwargs)
 
     def _run_epoch(self, original: Any, **options: Any) -> None:
         if self._is_finished:  # the trainer would take another step

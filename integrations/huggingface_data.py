@@ -8,13 +8,17 @@ of the learning rate schedule is spread over the steps that remain.
 
 import json
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from .common.training import FrameworkRound
 from .pytorch.dealing import division_of, length_of
+from .pytorch.framework_changes import FrameworkChanges, Values
 from .pytorch.loader import FrameworkLoader
+from .pytorch.replay import END
 from .pytorch.resizing import GlobalBatch, refuse_unless_allowed
 from .pytorch.schedules import StretchedSchedule
 from .pytorch.seeking import iterates_like_dataloader
@@ -30,6 +34,7 @@ class TrainerData:
         epoch, batches: The running epoch, and how many of its batches this rank has trained on.
         is_tracked: Whether perdure knows the running epoch. If not, the trainer skips batches by itself.
         schedule: Set if the number of steps has changed with the global batch.
+        changes: Set by the adapter before the first batch.
     """
 
     def __init__(self, training: FrameworkRound, trainer: Any, loader: Any) -> None:
@@ -47,6 +52,11 @@ class TrainerData:
         self._dispatches = type(loader).__name__ == "DataLoaderDispatcher"
         reads_all = self._dispatches and not loader.split_batches and not getattr(loader, "submesh_tp", None)
         self._reads: int = loader.state.num_processes if reads_all else 1
+        self.changes: FrameworkChanges
+        self._loaded_with = deque[Values](maxlen=2 * self._reads)
+        """The changed attributes of the data before each of the latest batches was loaded."""
+        self._reloaded_with: list[Values] = []
+        """Likewise for the batches that the saved run had loaded ahead, until they are loaded again."""
         if self._inner is None:
             self._position = FrameworkLoader(loader)
         elif iterates_like_dataloader(self._inner):
@@ -62,11 +72,29 @@ class TrainerData:
             return iter(self._inner)
         self.is_tracked = True
         self._unused = 0
-        return map(self._note_loaded, self._position)
+        with ExitStack() as stack:
+            if self._reloaded_with:  # the loader may read the epoch's earlier batches again
+                stack.enter_context(self.changes.with_data_values(self._reloaded_with[0]))
+            return self._load(iter(self._position))
 
-    def _note_loaded(self, batch: Any) -> Any:
-        self._unused += 1
-        return batch
+    def _load(self, batches: Iterator[Any]) -> Iterator[Any]:
+        while True:
+            with ExitStack() as stack:
+                if self._reloaded_with:
+                    stack.enter_context(self.changes.with_data_values(self._reloaded_with.pop(0)))
+                values = self.changes.data_values()
+                batch = next(batches, END)
+            if batch is END:
+                return
+            self._loaded_with.append(values)
+            self._unused += 1
+            yield batch
+
+    def loaded_with(self) -> list[Values]:
+        """Return the attributes of the data for each batch that accelerate has loaded ahead."""
+        if not self.batches or not self._unused:
+            return []
+        return list(self._loaded_with)[-self._unused :]
 
     def fetch(self, get_batches: Callable[[], Any]) -> Any:
         """Call `Trainer.get_batch_samples`, and count its batches."""
@@ -190,6 +218,7 @@ class TrainerData:
             self._used = self.batches * self._reads
             return
         position.load_state_dict(progress["loader"])
+        self._reloaded_with = list(progress.get("loaded_with", ()))
         self.is_tracked, self._used = True, progress.get("used", saved)
         self._was_exhausted = progress.get("exhausted", False) or bool(saved and not position.running)
         if length is None or not saved or self._was_exhausted:

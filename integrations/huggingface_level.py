@@ -1,7 +1,7 @@
 """Decides whether perdure's exact checkpoints are safe for a trainer. See the table in docs/frameworks.md.
 
-They are safe only if perdure saves all state that the training has. perdure cannot know what other code keeps, so the
-exact level is for the classes that are listed here, and for those that declare `perdure_stateless = True`. The level
+They hold whatever training changes in the trainer and its callbacks (`huggingface_changes.py`). They cannot replace
+code that takes part in the trainer's own saving, loading or loop, so such code selects the fallback level. The level
 follows from the classes and the arguments alone, so all ranks choose the same one.
 """
 
@@ -17,7 +17,7 @@ from ..protocol.patching.declared import HUGGINGFACE
 from ..protocol.patching.patches import Patches
 from .huggingface_generations import has_known_buffer, is_buffering
 
-OPTIONAL_INTERNALS = ("_inner_training_loop", "_load_", "_save_", "_load_optimizer_and_scheduler", "_BaseTrainer")
+OPTIONAL_INTERNALS = ("_inner_training_loop", "_load_", "_save_", "_load_optimizer_and_scheduler")
 
 LOOP = {"train", "_inner_training_loop", "_init_training_state", "_prepare_for_training", "_run_epoch"}
 """The methods that receive the checkpoint of a resume."""
@@ -25,18 +25,13 @@ PERSISTENCE = ("_save_", "_load_")
 """The prefixes of the methods that write and read the parts of the trainer's checkpoints."""
 
 KNOWN: Mapping[str, tuple[str, ...]] = {
-    "transformers.Seq2SeqTrainer": (),
-    "trl._BaseTrainer": (),
-    "trl.BaseTrainer": (),
     "trl.SFTTrainer": ("_save_checkpoint",),
     "trl.DPOTrainer": ("_save_checkpoint",),
     "trl.GRPOTrainer": ("_save_checkpoint", "_load_optimizer_and_scheduler"),
 }
-"""Subclasses whose state is known, with their known overrides. `_options` covers their further state."""
+"""The overrides that are known to save and load no state, apart from that of `STATEFUL_OPTIONS`."""
 
 STATEFUL_OPTIONS = ("auto_find_batch_size", "sync_ref_model", "use_adaptive_entropy")
-STATELESS = "perdure_stateless"
-"""The class attribute that declares that a class's methods keep no state. It is not inherited."""
 
 
 def obstacle_to_restore(trainer: Any) -> str:
@@ -74,29 +69,10 @@ def _subclass(trainer: Any, base: type) -> Iterator[str]:
     for kind in subclasses:
         if overridden := sorted(hooks.intersection(_members(kind)).difference(KNOWN.get(_listed_name(kind), ()))):
             yield f"{kind.__name__} overrides {' and '.join(overridden)}"
-    for kind in subclasses:
-        if _listed_name(kind) not in KNOWN:
-            yield from _undeclared(kind, _methods(kind))
 
 
 def _listed_name(kind: type) -> str:
     return f"{kind.__module__.partition('.')[0]}.{kind.__name__}"
-
-
-def _methods(kind: type) -> list[str]:
-    """Return the names of the code of a class that may run during the training."""
-    names: list[str] = []
-    for name, member in _members(kind).items():
-        is_code = callable(member) or hasattr(member, "__get__")
-        if is_code and name not in ("__init__", "__dict__", "__weakref__"):
-            names.append(name)
-    return names
-
-
-def _undeclared(kind: type, methods: list[str]) -> Iterator[str]:
-    if methods and not vars(kind).get(STATELESS):
-        name = kind.__name__
-        yield f"{name}.{methods[0]} may keep state that perdure would not save (if not, set {name}.{STATELESS} = True)"
 
 
 def _authors(member: Any) -> set[str]:
@@ -120,11 +96,16 @@ def _is_patch(member: object) -> bool:
 
 
 def _callbacks(trainer: Any) -> Iterator[str]:
-    """Find callbacks that may store their state in the trainer's checkpoints."""
-    savers = ["on_save"]
-    if getattr(trainer.args, "restore_callback_states_from_checkpoint", False):
-        savers.append("state")
+    """Find an `on_save` that can store a variable of the script, which perdure does not see, in the checkpoints."""
     for callback in trainer.callback_handler.callbacks:
-        for kind in inspect.getmro(callback.__class__):
-            if not kind.__module__.startswith("transformers."):
-                yield from _undeclared(kind, [name for name in savers if name in vars(kind)])
+        hook = inspect.unwrap(getattr(callback.__class__, "on_save", print))
+        if not inspect.isfunction(hook):
+            continue
+        try:
+            variables = inspect.getclosurevars(hook)
+        except ValueError:  # a variable of the closure has no value yet
+            continue
+        for name, value in {**variables.globals, **variables.nonlocals}.items():
+            is_saved = value is trainer.model or value is trainer.optimizer or value is trainer.lr_scheduler
+            if hasattr(value.__class__, "state_dict") and not is_saved:
+                yield f"{type(callback).__name__}.on_save uses the variable {name}, whose state perdure would not save"

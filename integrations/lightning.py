@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import compress
+from itertools import chain, compress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,11 +26,13 @@ from ..protocol.patching.patches import Patches, ignored
 from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import LongWork, StateParts
+from .lightning_changes import FitChanges
 from .lightning_fallback import LightningSaves, attach_callback, fallback_reason, has_known_loops, has_known_state
 from .lightning_long_work import FitForecast
 from .lightning_schedule import FitSchedule
 from .lightning_search import Searches, is_tuning
 from .pytorch.dealing import length_of
+from .pytorch.framework_changes import ENTRY, Values
 from .pytorch.loader import FrameworkLoader
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, preserved_random, set_random
 from .pytorch.resizing import GlobalBatch, read_entry
@@ -131,11 +133,13 @@ class _FitAdapter:
         self._has_ended = False
         self._loaders_created: tuple[int, RandomSnapshot] | None = None
         """The epoch and the generators with which `train_dataloader` was last called."""
+        self._created_with: Values = {}
+        """The numbers that training had changed before that call."""
         self._reload_callbacks: Callable[[], None] = ignored
         self._package = package
-        bases = (package.LightningModule, package.plugins.Precision, package.Callback)
+        bases = (package.LightningModule, package.plugins.Precision, package.Callback, package.callbacks.ModelPruning)
         self._inert_hook_modules = {each.on_save_checkpoint.__module__ for each in bases}
-        """The modules that define an `on_save_checkpoint` which does nothing."""
+        """The modules that define an `on_save_checkpoint` which does nothing in perdure's checkpoints."""
         self._abandoned: set[str] = set()
         """Lightning's files from the steps that this round repeats."""
         self._saves = LightningSaves(training, trainer, package, searches)
@@ -150,6 +154,7 @@ class _FitAdapter:
         patches.callback(self._close_loaders)
         searches.follow(trainer)
         patches = self._patches = searches.outside()
+        self._changes = FitChanges(training.round, trainer, package, patches)
         self._schedule = FitSchedule(trainer, patches, resumes=training.resumes)
         patches.wrap(connector, "_select_ckpt_path", self._choose_checkpoint)
         patches.wrap(connector, "resume_start", self._restore)
@@ -171,15 +176,24 @@ class _FitAdapter:
     def state(self) -> Mapping[str, Any]:
         checkpoint = self._dump(with_tensors=not self._is_sharded)
         progress = self._progress() | {"loaders": self._positions(), "random": get_random()}
-        return _state(self._sharded_objects(), checkpoint, progress)
+        return _state(self._sharded_objects() | self._changes_entry(), checkpoint, progress)
+
+    def _changes_entry(self) -> dict[str, Any]:
+        self._changes.watch_optimizers()
+        return {ENTRY: self._changes.entry}
+
+    def _save_hooks(self) -> list[Any]:
+        """Return the objects whose `on_save_checkpoint` may change the checkpoint."""
+        trainer = self._trainer
+        owners = (trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks)
+        inert = self._inert_hook_modules
+        return [owner for owner in owners if getattr(owner.on_save_checkpoint, "__module__", "") not in inert]
 
     def parts(self, *, is_updated: bool) -> StateParts:
         trainer = self._trainer
-        for each in (trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks):
-            # The hook would run twice in every step, and on a checkpoint without tensors.
-            hook = getattr(each.on_save_checkpoint, "__module__", "")
-            if hook not in self._inert_hook_modules:
-                raise TypeError(f"{type(each).__name__} defines on_save_checkpoint, which needs the whole checkpoint")
+        hooks = self._save_hooks()
+        if hooks:  # they would run twice in every step, and on a checkpoint without tensors
+            raise TypeError(f"{type(hooks[0]).__name__} defines on_save_checkpoint, which needs the whole checkpoint")
         checkpoint = self._dump(with_tensors=False)
         progress = self._progress()
         if not is_updated:
@@ -189,6 +203,7 @@ class _FitAdapter:
                 if isinstance(each, self._package.callbacks.Timer):  # a dead rank gets a replica's time
                     checkpoint["callbacks"][each.state_key] = None
         objects = self._sharded_objects() or {"model": trainer.lightning_module, "optimizers": list(trainer.optimizers)}
+        objects |= self._changes_entry()
         return StateParts(objects, {"loaders": self._positions()}, {"checkpoint": checkpoint, "progress": progress})
 
     def assemble(self, parts: StateParts, random: RandomSnapshot) -> Mapping[str, Any]:
@@ -197,11 +212,14 @@ class _FitAdapter:
         if not self._is_sharded:
             checkpoint["state_dict"] = objects["model"].state_dict()
             checkpoint["optimizer_states"] = [each.state_dict() for each in objects["optimizers"]]
-        return _state(objects if self._is_sharded else {}, checkpoint, shared["progress"] | own | {"random": random})
+            objects = {ENTRY: objects[ENTRY]}
+        return _state(objects, checkpoint, shared["progress"] | own | {"random": random})
 
     def _dump(self, *, with_tensors: bool) -> dict[str, Any]:
         """Return Lightning's checkpoint. For the tensors, ModelParallelStrategy would copy or gather the shards."""
         with Patches() as patches:
+            # That hook would merge the masks into the weights, which would then grow back.
+            patches.replace(self._package.callbacks.ModelPruning, "on_save_checkpoint", ignored)
             if not with_tensors:
                 patches.replace(self._trainer.strategy, "lightning_module_state_dict", dict)
                 patches.replace(self._trainer.strategy, "optimizer_state", ignored)
@@ -225,6 +243,7 @@ class _FitAdapter:
             "global_batch": self._batch and self._batch.state_dict(),
             "schedule": self._schedule.state(),
             "created": self._loaders_created,
+            "created_with": self._created_with,
             "reloaded": loop._last_train_dl_reload_epoch,
             "metrics": {name: each.detach() for name, each in trainer._logger_connector._callback_metrics.items()},
             "sums": self._partial_metrics | {name: _sums(each) for name, each in results if each.is_tensor},
@@ -304,13 +323,18 @@ class _FitAdapter:
 
     def _restore(self, original: Any, *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
-        if not self._training.resumes or self._trainer.state.fn != "fit":
+        training = self._training
+        if self._trainer.state.fn != "fit" or not (training.saves or training.resumes):
+            return
+        changes = self._changes.begin(resumes=training.resumes, has_save_hooks=bool(self._save_hooks()))
+        if not training.resumes:
             return
         saved = {"tensors": SavedValue(), "trainer": SavedValue(), "progress": SavedProgress()}
-        self._training.round.checkpointer.restore({**self._sharded_objects(), **saved})
+        training.round.checkpointer.restore({**self._sharded_objects(), **saved, ENTRY: changes})
         self._trainer._checkpoint_connector._loaded_checkpoint = saved["trainer"].value | saved["tensors"].value
         self._restored = saved["progress"].value | {"random": for_this_rank(saved["progress"].value["random"])}
         self._loaders_created = saved["progress"].value["created"]
+        self._created_with = saved["progress"].value.get("created_with", {})
         load = self._package.trainer.call._call_callbacks_load_state_dict
         self._reload_callbacks = partial(load, self._trainer, saved["trainer"].value)
         for callback in self._trainer.callbacks:
@@ -323,12 +347,13 @@ class _FitAdapter:
             original(*args)
 
     def _create_loaders(self, original: Any) -> Any:
-        """Call `train_dataloader`, in a resume with the epoch and the random numbers of the saved run's last call."""
+        """Call `train_dataloader`, in a resume with the epoch, numbers and generators of the saved run's last call."""
         if self._restored is None or self._loaders_created is None:
             self._loaders_created = self._trainer.current_epoch, get_random()
+            self._created_with = self._changes.numbers()
             return original()
         epoch, random = self._loaders_created
-        with Patches() as patches, preserved_random():
+        with Patches() as patches, preserved_random(), self._changes.with_numbers(self._created_with):
             patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
             set_random(random)
             return original()
@@ -363,13 +388,20 @@ class _FitAdapter:
             original(checkpoint)
 
     def _keep_buffers(self, original: Any, trainer: Any) -> None:
-        """Keep this rank's restored buffers, which the construction of DDP overwrites with those of rank 0."""
+        """Keep this rank's own restored tensors, which the construction of DDP overwrites with those of rank 0.
+
+        These are the buffers, and the parameters that were unfrozen later, whose gradients DDP does not average.
+        """
         module = trainer.lightning_module
-        kept = {} if self._is_sharded else {name: each.clone() for name, each in module.named_buffers()}
+        kept: dict[str, Any] = {}
+        if self._changes.entry is not None:
+            unfrozen = set(self._changes.entry.unfrozen())
+            kept = {name: buffer.clone() for name, buffer in module.named_buffers()}
+            kept |= {name: weight.detach().clone() for name, weight in module.named_parameters() if weight in unfrozen}
         original(trainer)
-        for name, each in module.named_buffers():
+        for name, tensor in chain(module.named_buffers(), module.named_parameters()):
             if name in kept:
-                each.detach().copy_(kept[name])
+                tensor.detach().copy_(kept[name])
 
     def _start_validation_workers(self, started: list[bool]) -> None:
         """Start persistent workers before the generators are restored, because only their start draws a seed."""
@@ -391,6 +423,7 @@ class _FitAdapter:
             # Lightning loads one batch ahead if it does not know the length.
             lookahead = int(None in map(length_of, combined.flattened))
             self._loaders = [FrameworkLoader(each, lookahead=lookahead) for each in combined.flattened]
+            self._changes.watch_loaders()
             combined = copy.copy(combined)
             combined._flattened = list(self._loaders)
         original(fetcher, combined)
@@ -483,6 +516,7 @@ class _FitAdapter:
             loop.advance()
             loop.on_advance_end()
         else:
+            self._changes.complete()
             set_random(saved["random"])
         loop.on_run_end()
 
@@ -496,25 +530,32 @@ class _FitAdapter:
         if saved is None:
             self._saves.before_boundary()
             self._training.end_step(self._trainer.global_step, self)  # now known not to be the last one
-            original()
+            self._start_epoch(original)
             return
         loop._last_train_dl_reload_epoch = saved["reloaded"]
         self._start_validation_workers(saved["persistent"])
         if not saved["in_epoch"]:
+            self._changes.complete()
             self._restore_position(saved)
-            original()
+            self._start_epoch(original)
             return
-        # Run the epoch's start hooks again, because they often set attributes that no checkpoint holds.
+        # Run the epoch's start hooks again, because they often set what no checkpoint holds, as in the trainer.
         for counters in (loop.epoch_progress.total, loop.epoch_progress.current):
             counters.ready = counters.ready - 1
             counters.started = counters.started - 1
         with _kept_hyperparameters(self._trainer.optimizers):
-            original()
+            self._start_epoch(original)
         self._searches.are_repeated = False
-        reload_callbacks()
+        with self._changes.loading():
+            reload_callbacks()
+        self._changes.complete()
         once = self._training.patches.enter_context(Patches())
         once.replace(loop.epoch_loop, "reset", ignored)
         once.wrap(loop.epoch_loop, "on_run_start", partial(self._continue_epoch, saved, once))
+
+    def _start_epoch(self, original: Any) -> None:
+        with self._changes.starting_epoch():
+            original()
 
     def _end_batch(self, original: Any, *args: Any) -> None:
         original(*args)
@@ -541,6 +582,7 @@ class _FitAdapter:
 
     def _finish(self) -> None:
         self._has_ended = True
+        self._changes.complete()
         self._saves.before_boundary()
         self._end_last_step()
 

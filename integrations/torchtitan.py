@@ -14,6 +14,7 @@ import torch.distributed as dist
 from ..protocol.patching.patches import attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import LongWork, RecordedState, StateParts
+from .pytorch.framework_changes import ENTRY, FrameworkChanges, LocalFields
 from .pytorch.random_state import RandomSnapshot, preserved_random
 from .pytorch.resizing import GlobalBatch, WorldSizeMismatch, read_entry
 from .pytorch.state import ADDED, state_with
@@ -167,6 +168,7 @@ class _TitanAdapter:
             replicas=self._loader.replicas,
             batch_size=getattr(sizes, "local_batch_size", None),
         )
+        self._changes: FrameworkChanges
         training.patches.wrap(trainer, "microbatch_generator" if self._has_engine else "batch_generator", self._batches)
         update = self._optim.optimizers
         if type(update).__name__ == "OptimizersInBackwardContainer":
@@ -215,7 +217,10 @@ class _TitanAdapter:
         assert round.resume is not None
         if self._has_engine and (size := round.resume.world_size) != round.world_size:
             raise WorldSizeMismatch(f"torchtitan's data loader cannot change its number of ranks: resume on {size}")
-        round.checkpointer.restore(self._state(self._engine.model_parts, self._others(), data))
+        self._changes.read_record()
+        with self._changes.loading():
+            round.checkpointer.restore(self._state(self._engine.model_parts, self._others(), data))
+        self._changes.complete()
         saved = data.state_dict()
         replicas = self._loader.resume(saved, round.resume.world_size, _read_position, self._build_loader)
         self._batch.resume(saved if "sizes" in saved else None, replicas)
@@ -238,7 +243,17 @@ class _TitanAdapter:
         others = {name: each for name, each in added.items() if name not in ("model", "optimizer", "dataloader")}
         if (average := getattr(self._optim, "ema", None)) is not None:
             others["ema"] = average
-        return others | {"lr_scheduler": self._optim.lr_schedulers, "train_state": self._engine}
+        return others | {"lr_scheduler": self._optim.lr_schedulers, "train_state": self._engine, ENTRY: self._changes}
+
+    def _watch_objects(self) -> None:
+        """Take the objects as built. The trainer and its engine are left to their state dicts."""
+        models = {f"model_parts[{number}]": part for number, part in enumerate(self._engine.model_parts)}
+        optimizers = {f"optimizers[{number}]": inner for number, inner in enumerate(self._optim.optimizers)}
+        owners = (self._trainer, self._engine, self._optim, self._manager, self._trainer.dataloader)
+        local: LocalFields = dict.fromkeys(owner.__class__ for owner in owners if owner is not None)
+        self._changes = FrameworkChanges(self._training.round, models | optimizers, local)
+        others = self._others()
+        self._changes.watch_others({name: others[name] for name in others if name not in ("train_state", ENTRY)})
 
     def _state(self, models: list[Any], others: dict[str, Any], loader: Any) -> dict[str, Any]:
         # Names are unique over the pipeline stages, so the checkpoint also fits another layout.
@@ -250,6 +265,8 @@ class _TitanAdapter:
 
     def _load(self, original: Any, step: int = -1) -> bool:
         training = self._training
+        if training.saves or training.resumes:
+            self._watch_objects()
         if training.resumes:
             if step != -1:
                 training.note_ignored(f"load_step={step}")

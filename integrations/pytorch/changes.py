@@ -12,8 +12,7 @@ import warnings
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
 from torch import nn
@@ -27,9 +26,9 @@ from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.walk.decoding import slots_of
 from ...checkpoint_io.state.walk.losses import Presence, presence_of
-from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, class_of, is_a, is_leaf, is_same
+from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
 from ...checkpoint_io.state.walk.process import LocalFields, Locality
-from ...checkpoint_io.state.walk.record import Aspect, Loss, Severity, read_record
+from ...checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity, read_record
 from ...checkpoint_io.state.walk.recording import Recorder
 from ...checkpoint_io.state.walk.restoring import Restoration
 from ...checkpoint_io.state.walk.survivors import Undo, undo, undos_of
@@ -53,19 +52,17 @@ class Changes(LateState):
     """What training changes in `entries` from now on, as a further entry of their state.
 
     Create it once per round, when the objects are built and before anything is restored into them. A checkpointer
-    saves and restores it around the other entries. An adapter whose framework loads the state dicts uses `restoring`.
+    saves and restores it around the other entries. An adapter uses `FrameworkChanges`.
     """
 
     def __init__(
         self,
         entries: Mapping[str, Any],
         *,
-        others: Mapping[str, Any] | None = None,
         local: LocalFields | None = None,
         at_boundary: bool = False,
     ) -> None:
-        """others: further objects, such as a framework's callbacks, of which the checkpoint holds at most a share.
-        local: the classes and attributes of a framework that belong to the process.
+        """local: the classes and attributes of a framework that belong to the process.
         at_boundary: see `Recorder`.
         """
         self._tracker = Tracker(Locality(local))
@@ -86,10 +83,9 @@ class Changes(LateState):
         self._is_accepted = False
         """Whether the setting accepts a resume that lacks a change."""
         self._follow_round()
-        self._tracker.watch(entries)
-        self._tracker.watch(others or {}, Keeper.STATE_DICT)
-        self._built = {name: _digest(value) for name, _, _, value in self._built_values()}
+        self._built: dict[str, int] = {}
         self._stored_built = _packed(self._built)
+        self.watch(entries)
 
     def _follow_round(self) -> None:
         """Undo the previous round's changes to the objects that have outlived it."""
@@ -102,9 +98,13 @@ class Changes(LateState):
     def undos(self) -> list[Undo]:
         return undos_of(self._tracker)
 
-    def watch(self, entries: Mapping[str, Any]) -> None:
+    def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
         """Take further entries as built, or other objects in place of earlier ones."""
-        self._tracker.watch(entries)
+        names = len(self._tracker.graph.roots)
+        self._tracker.watch(entries, keeper, part)
+        if len(self._tracker.graph.roots) > names:
+            self._built = {name: _digest(value) for name, _, _, value in self._built_values()} | self._built
+            self._stored_built = _packed(self._built)
 
     def is_for(self, entries: Mapping[str, Any]) -> bool:
         """Return whether this entry knows the models and optimizers in `entries`, or else any of the entries."""
@@ -174,26 +174,17 @@ class Changes(LateState):
 
     # ---- restoring ------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def restoring(self, saved: Mapping[str, Any]) -> Generator[None]:
-        """Restore a saved state dict of this entry around a block that loads the other state dicts.
-
-        saved: is empty for a checkpoint without this entry.
-        Raises StateMismatch.
-        """
-        if saved:
-            self.prepare(saved[self.RECORD])
-        yield
-        self.load_state_dict(saved)
-
     def prepare(self, record: Any) -> None:
         if self._restoration is not None:
             return
         read = read_record(record)
         fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
         self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
-        self._restoration = Restoration(self._tracker, read)
+        self._restoration = self._new_restoration(read)
         self._restoration.prepare()
+
+    def _new_restoration(self, record: Record) -> Restoration:
+        return Restoration(self._tracker, record)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         round = current_round()

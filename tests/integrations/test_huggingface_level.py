@@ -23,32 +23,13 @@ def sign(body="    pass", callbacks=(), **args):
     Patches().before(names["Own"], "train", print)  # as --framework does, whether or not the class defines it
     trainer = names["Own"]()
     trainer.args = SimpleNamespace(**{"gradient_accumulation_steps": 1} | args)
+    trainer.model = trainer.optimizer = trainer.lr_scheduler = None
     trainer.callback_handler = SimpleNamespace(callbacks=callbacks)
     return further_state(trainer, names["Trainer"])
 
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        "    def compute_loss(self): return advance(self)",
-        "    compute_loss = __import__('functools').partialmethod(print)",
-        "    compute_loss = property(print)",
-    ],
-)
-def test_a_subclass_with_any_code_needs_a_declaration(body):
-    assert sign(body).startswith("Own.compute_loss may keep state")
-    assert sign(body).endswith("set Own.perdure_stateless = True)")
-    assert sign(f"{body}\n    perdure_stateless = True") == ""
-
-
-def test_a_subclass_that_only_configures_the_trainer_is_safe():
-    assert sign("    name = 'own'\n    def __init__(self): self.rate = 0.1") == ""
-
-
-def test_a_declaration_covers_neither_a_further_subclass_nor_an_override_of_the_resume():
-    declared = "    perdure_stateless = True\n"
-    assert "Own.log may keep" in sign(f"{declared}class Own(Own):\n    def log(self): ...")
-    assert sign(f"{declared}    def train(self): ...") == "Own overrides train"
+def test_a_subclass_with_its_own_state_is_safe():
+    assert sign("    def compute_loss(self): self.rate *= 0.9") == ""
 
 
 @pytest.mark.parametrize("name", ["train", "_save_checkpoint", "_load_optimizer_and_scheduler"])
@@ -57,23 +38,22 @@ def test_an_override_of_the_resume_is_found(name):
     assert name in sign(f"    def __init__(self): self.{name} = print")
 
 
-def test_a_callback_counts_if_it_may_save_its_state():
-    class Counts:
-        def on_step_end(self): ...
+def test_on_save_counts_only_if_it_uses_a_stateful_variable_of_the_script():
+    class Average:
+        def state_dict(self): ...
 
-    class Uploads:
-        def on_save(self): ...
+    average = Average()
 
-    class Both(Counts, Uploads): ...
+    class Own:
+        def on_save(self):
+            return self.average.state_dict()
 
-    class Exports:
-        def state(self): ...
+    class Foreign:
+        def on_save(self):
+            return average.state_dict()
 
-    assert sign(callbacks=[Counts(), Exports()]) == ""
-    assert "Exports.state" in sign(callbacks=[Exports()], restore_callback_states_from_checkpoint=True)
-    assert "Uploads.on_save" in sign(callbacks=[Both()])
-    Uploads.perdure_stateless = True
-    assert sign(callbacks=[Both()]) == ""
+    assert sign(callbacks=[Own()]) == ""
+    assert sign(callbacks=[Foreign()]).startswith("Foreign.on_save uses the variable average")
 
 
 def test_a_patch_of_the_trainer_itself_is_found():

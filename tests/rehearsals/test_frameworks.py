@@ -1,11 +1,13 @@
 """A rehearsal works with each integration, and neither loads nor changes the framework's real checkpoints."""
 
+import json
 import tempfile
 from importlib.util import find_spec
 
 import pytest
 
 from ..faults.framework_scripts import SCRIPTS
+from ..faults.stock_parts import CALLBACKS, METHODS
 from ..faults.test_integrations import MODULES, PRELOADED
 from ..gpu.scripts import TorchtitanPopen
 from ..integrations.megatron.conftest import BridgePopen, environment, program
@@ -36,6 +38,21 @@ def test_framework(rehearse, work, monkeypatch, framework):
     report = rehearse("exact", SCRIPTS / f"with_{framework}.py", steps=11)
     assert is_untouched()
     assert {"batch", "model", "optim"} <= {name[:5] for name in report["compared"]}
+
+
+STOCK_PARTS = {
+    **{f"lightning-{name}": ("lightning_callbacks.py", {"callbacks": group}) for name, group in CALLBACKS.items()},
+    **{f"peft-{name}": ("peft_methods.py", {"methods": group}) for name, group in METHODS.items()},
+}
+
+
+@pytest.mark.xdist_group("integrations")
+@pytest.mark.release
+@pytest.mark.parametrize("name", STOCK_PARTS)
+def test_stock_callbacks_and_peft_methods(rehearse, monkeypatch, name):
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
+    script, given = STOCK_PARTS[name]
+    rehearse("exact", SCRIPTS / script, steps=11, env={"SCRIPT_OPTIONS": json.dumps(given)})
 
 
 @pytest.mark.xdist_group("integrations")

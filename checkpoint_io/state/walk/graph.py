@@ -84,13 +84,24 @@ class Graph:
             yield found
             found = self.nodes.get(found.parent)
 
-    def add(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> list[Node]:
+    def add(
+        self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER
+    ) -> list[Node]:
         """Walk these entries, and return the new nodes."""
         known = len(self.nodes)
         for name in sorted(entries, key=lambda name: self._precedence(entries[name])):
-            root = self._reach(entries[name], str(name), None, name, Place(keeper=keeper))
+            root = self._reach(entries[name], str(name), None, name, Place(part, keeper))
             if type(root) is Node:
                 self.roots[name] = root
+        return self._finish_walk(known)
+
+    def add_inside(self, node: Node, key: Any, value: Any) -> list[Node]:
+        """Take `value` as what an attribute or entry of `node` was built with, and return the new nodes."""
+        known = len(self.nodes)
+        node.built[key] = self._reach(value, node.name_of(key), node, key, self._place_inside(node, key))
+        return self._finish_walk(known)
+
+    def _finish_walk(self, known: int) -> list[Node]:
         while self._whole or self._others:
             self._enter((self._whole or self._others).popleft())
         return list(islice(self.nodes.values(), known, None))

@@ -77,6 +77,8 @@ class Action:
     """Give it the contents of a new object."""
     RESHAPE = "reshape"
     """Give a tensor this shape and dtype."""
+    SHARE = "share"
+    """Give a tensor the memory of the parameter at this path."""
     REQUIRES_GRAD = "requires_grad"
     HOOKS = "hooks"
     """Keep these hooks, and add those that are new."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from ..comparing import is_same_view
 from ..dtensors import is_dtensor
 from ..subclasses import address_of
 from .classifying import is_structure_slot
@@ -63,6 +64,8 @@ class Recorder:
         """For a changed bulk container, a sample of its items and its pickle, which quick records use again."""
         self.covered = set[Node]()
         """The watched nodes that the latest record has left to a state dict."""
+        self.sharing: dict[Node, Node] = {}
+        """The watched tensors that have the memory of another parameter, as after `weight.data = copy.data`."""
         self._addresses: dict[int, bool] | None = None
         self._missed: list[Node] = []
 
@@ -106,6 +109,14 @@ class Recorder:
         self._addresses = None
         return self._built_addresses().get(address, False)
 
+    def find_sharing(self) -> dict[Node, Node]:
+        """Pair each watched parameter with an earlier one that has the same memory, which no state dict restores."""
+        plain = [node for node in self.tracker.tensors if type(node.value) is nn.Parameter and not _is_managed(node)]
+        owners = {address_of(node.value): node for node in reversed(plain)}
+        copies = (node for node in plain if node in self.tracker.contents)
+        pairs = ((node, owners[address_of(node.value)]) for node in copies)
+        return {node: owner for node, owner in pairs if owner is not node and _is_shared(node, owner)}
+
     def missed_change(self) -> str:
         """Return the path of contents that have changed without a sign that a quick record sees, or an empty string."""
         contents = self.tracker.contents.values()
@@ -115,6 +126,7 @@ class Recorder:
         look_at_all(unnoticed, is_thorough=True)
         missed = self._missed  # a second call finds nothing new
         missed += [watched.node for watched in unnoticed if watched.has_changed]
+        missed += self.find_sharing().keys() - self.sharing.keys()
         known = set(self.tracker.changed_tensors(is_thorough=False))
         altered = self.tracker.changed_tensors(is_thorough=True)
         missed += [node for node in altered if node not in known and not _is_managed(node)]
@@ -316,11 +328,21 @@ class _Recording:
         if self._is_thorough:
             covered.clear()
             covered.update(contents.node for contents in watched if self._is_covered(contents.node))
+            self._recorder.sharing = self._recorder.find_sharing()
+        self._record_sharing()
         look_at_all((contents for contents in watched if contents.node not in covered), is_thorough=self._is_thorough)
         for contents in watched:
             node = contents.node
             if contents.has_changed and node not in covered and not self._is_covered(node):
                 self._record_filling(node)
+
+    def _record_sharing(self) -> None:
+        for node, owner in self._recorder.sharing.items():
+            if _is_shared(node, owner):
+                self._recorder.covered.add(node)
+                self._changes.append(Change(node.path, Action.SHARE, None, [Tag.BUILT, owner.path]))
+            else:
+                self._recorder.covered.discard(node)
 
     def _is_covered(self, node: Node) -> bool:
         """A generator is never left to a state dict, because it is small."""
@@ -390,7 +412,8 @@ class _Recording:
         if (tensor.shape, tensor.dtype) != (built.shape, built.dtype) and not _is_managed(node):
             form = tuple(tensor.shape), tensor.dtype
             self._changes.append(Change(node.path, Action.RESHAPE, None, form, is_structure=True))
-        if tensor.requires_grad != built.requires_grad and tensor.is_leaf:
+        has_changed = tensor.requires_grad != built.requires_grad or node in self._tracker.pinned_flags
+        if has_changed and tensor.is_leaf:
             self._changes.append(Change(node.path, Action.REQUIRES_GRAD, None, tensor.requires_grad))
 
     def _record_hooks(self, node: Node) -> None:
@@ -469,6 +492,12 @@ def _is_new_weight(built: Any, value: Any) -> bool:
     if type(value) is nn.Parameter:
         return True
     return type(built) is Node and built.form is Form.TENSOR and built.description != description(value)
+
+
+def _is_shared(node: Node, owner: Node) -> bool:
+    if node.value is MISSING or owner.value is MISSING or not address_of(owner.value):
+        return False
+    return address_of(node.value) == address_of(owner.value) and is_same_view(node.value, owner.value)
 
 
 def _is_closure(value: Any) -> bool:

@@ -59,6 +59,9 @@ class Restoration:
         for change in self._record.changes:
             if change.is_structure:
                 self._apply(change)
+        self._note_entries()
+
+    def _note_entries(self) -> None:
         nodes = (node for node in self._graph.nodes.values() if node.form in (*_REPAIRED, Form.SET))
         self._before = {node: self._graph.entries(node) for node in nodes}
 
@@ -119,11 +122,9 @@ class Restoration:
             entries = slots_of(value)
             refill(value, {key: entries[key] for key in change.value if key in entries} | dict(entries))
         elif change.action == Action.RESHAPE:
-            shape, dtype = change.value
-            if value.shape != shape:
-                replace_data(value, torch.zeros(shape, dtype=dtype, device=value.device))
-            elif value.dtype != dtype:
-                replace_data(value, value.detach().to(dtype))
+            _reshape(value, *change.value)
+        elif change.action == Action.SHARE:
+            replace_data(value, self._decoder.decoded(change.value).data)
         elif change.action == Action.REQUIRES_GRAD:
             value.requires_grad_(change.value)
             self.flags.append(node.path)
@@ -284,6 +285,13 @@ class Restoration:
             if node.form is Form.ATTRIBUTES:  # a pickle may leave attributes out
                 merged = {**slots_of(original), **merged}
             refill(original, merged)
+
+
+def _reshape(tensor: Tensor, shape: tuple[int, ...], dtype: torch.dtype) -> None:
+    if tensor.shape != shape:
+        replace_data(tensor, torch.zeros(shape, dtype=dtype, device=tensor.device))
+    elif tensor.dtype != dtype:
+        replace_data(tensor, tensor.detach().to(dtype))
 
 
 def _suits(node: Node, change: Change) -> bool:

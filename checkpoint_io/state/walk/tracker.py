@@ -7,7 +7,8 @@ Python loop. Only the containers that have differed before are compared entry by
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import chain, compress
 from operator import attrgetter, is_, itemgetter, ne
 from typing import Any, NamedTuple
@@ -15,13 +16,14 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from .contents import Contents, watch_all
+from .contents import Contents, look_at_all, watch_all
 from .graph import Graph
 from .nodes import (
     MISSING,
     Form,
     Keeper,
     Node,
+    Part,
     class_of,
     description,
     has_slots,
@@ -146,6 +148,8 @@ class Tracker:
         self.graph = Graph(locality)
         self.contents: dict[Node, Contents] = {}
         self.pinned: dict[Node, set[Any]] = {}
+        self.pinned_flags = set[Node]()
+        """The tensors whose `requires_grad` counts as changed whatever its value."""
         self.restored = set[tuple[Node, Any]]()
         self.dropped = set[str]()
         self.tensors: dict[Node, TensorFacts] = {}
@@ -165,7 +169,7 @@ class Tracker:
         self._detached = set[Node]()
         """The nodes that have lost a place in the graph."""
 
-    def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT) -> None:
+    def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
         """Take those entries as built that are new, or are other objects than before."""
         graph = self.graph
         objects = {name: value for name, value in entries.items() if not is_leaf(value)}
@@ -178,13 +182,51 @@ class Tracker:
                 self.forget(root)
         self._table = _Table([])
         self._release_detached({})
-        nodes = graph.add(new, keeper)
+        self._note_all_built(graph.add(new, keeper, part))
+        self.arrange()
+
+    def _note_all_built(self, nodes: list[Node]) -> None:
         self.dropped.difference_update(node.path for node in nodes)
         for node in nodes:
             self._note_built(node)
-        watched = watch_all(filter(_has_unsaved_contents, nodes))
-        self.contents.update((contents.node, contents) for contents in watched)
+        self.watch_contents(filter(_has_unsaved_contents, nodes))
+
+    def watch_contents(self, nodes: Iterable[Node]) -> None:
+        """Take the present contents of these nodes as built."""
+        self.contents.update((contents.node, contents) for contents in watch_all(nodes))
+
+    @contextmanager
+    def accepting(self) -> Generator[None]:
+        """Take what a block changes as built, unless it differed before. Each process must run that block."""
+        earlier = self.scan()
+        altered = set(self.changed_tensors(is_thorough=True))
+        look_at_all(self.contents.values(), is_thorough=True)
+        yield
+        self._table = _Table([])
+        added: list[Node] = []
+        for node in list(self.graph.nodes.values()):
+            if node.form in (Form.ATTRIBUTES, Form.DICT):
+                added += self._accept(node, earlier.get(node))
+        for node in self.tensors.keys() - altered:
+            self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
+        self.watch_contents([node for node, contents in self.contents.items() if not contents.has_changed])
+        self._note_all_built(added)
         self.arrange()
+
+    def _accept(self, node: Node, earlier: Difference | None) -> list[Node]:
+        difference = self.difference(node)
+        if difference is None or difference.entries is None:
+            return []
+        added: list[Node] = []
+        for key in filter(is_leaf, difference.keys):
+            if key not in difference.entries or (earlier is not None and key in earlier.keys):
+                continue
+            built = node.built.get(key)
+            if type(built) is Node and built.form is Form.TENSOR and built.path == node.name_of(key):
+                self.forget(built)  # its path stays the same, whatever the device
+            self._detached.update(_nodes_among([built]))
+            added += self.graph.add_inside(node, key, difference.entries[key])
+        return added
 
     def _note_built(self, node: Node) -> None:
         value = node.value
@@ -206,12 +248,18 @@ class Tracker:
     def pin(self, node: Node, key: Any) -> None:
         self.pinned.setdefault(node, set()).add(key)
 
+    def pin_requires_grad(self, node: Node) -> None:
+        if node in self.tensors:
+            self.altered[node] = None
+            self.pinned_flags.add(node)
+
     def forget(self, node: Node) -> None:
         """Stop watching a node. If its object is still in use, it counts as one that training has created."""
         for known in (self.contents, self.pinned, self.tensors, self.tensor_hooks, self.classes, self._apart):
             known.pop(node, None)
         self.optimizer_states.pop(node, None)
         self.altered.pop(node, None)
+        self.pinned_flags.discard(node)
         self._restless.discard(node)
         self._detached.discard(node)
         self.graph.forget(node)

@@ -1,6 +1,7 @@
 """A tiny network with dropout, batch norm and augmented data, trained by Lightning. An epoch has 6 steps."""
 
 import importlib
+import itertools
 import os
 from pathlib import Path
 
@@ -81,11 +82,11 @@ class Sparse(pl.Callback):
 class TimeLimit(pl.Callback):
     """Stops after a number of batches in each process and round, as a callback with a clock would."""
 
-    batches = 0
+    def __init__(self):
+        self.batches = itertools.count(1)  # no checkpoint holds the state of an iterator
 
     def on_train_batch_end(self, trainer, *_):
-        self.batches += 1
-        trainer.should_stop |= self.batches == OPTIONS["limit"]
+        trainer.should_stop |= next(self.batches) == OPTIONS["limit"]
 
 
 class Remembering(pl.strategies.DDPStrategy):

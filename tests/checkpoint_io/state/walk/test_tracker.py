@@ -11,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from perdure import ResumableLoader
+from perdure.checkpoint_io.state.walk.nodes import Keeper
 from perdure.integrations.pytorch.changes import THOROUGH_SNAPSHOTS, Changes
 
 
@@ -105,7 +106,8 @@ def test_an_adapter_lists_what_belongs_to_the_process():
         pass
 
     callback = Callback()
-    changes = Changes({}, others={"callbacks": [callback]}, local={Callback: {"handle"}})
+    changes = Changes({}, local={Callback: {"handle"}})
+    changes.watch({"callbacks": [callback]}, Keeper.STATE_DICT)
     callback.handle, callback.count = (lambda: None), 1
     _, recorded, _, losses, _ = changes.state_dict()["record"]
     assert ([change[:4] for change in recorded], losses) == ([("callbacks[0]", "set", "count", 1)], [])
