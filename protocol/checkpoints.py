@@ -129,6 +129,11 @@ class SaveEvent(str, Enum):
     """A committed checkpoint was marked as certified."""
     PRUNED = "pruned"
     """A checkpoint was deleted from a tier; for the local tier, from `node`."""
+    STARTED = "started"
+    """The trainer has started from this step by itself, below the one that the round was to resume from.
+
+    Each rank reports this before its first shard, and in order with the shards. The tier has no meaning.
+    """
 
 
 class StagedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -45,6 +45,7 @@ class Restorer:
         self._initial = InitialValues()
         self._checks: list[Callable[[], None]] = []
         self._has_restored = False
+        self._own_start: int | None = None
         self._unrestored: set[str] | None = None
         """The checkpoint's top-level entries with tensors that no `restore` of this round has asked for."""
 
@@ -55,6 +56,7 @@ class Restorer:
         self.differing_values = ()
         self._initial = InitialValues()
         self._has_restored = False
+        self._own_start = None
         self._unrestored = None
 
     def end_round(self) -> None:
@@ -196,6 +198,10 @@ class Restorer:
             self._warn([f"{named(sorted(self._unrestored))}: {text}"])
             self._unrestored = set()
 
+    def start_at(self, step: int) -> None:
+        """Note that the trainer has started from a lower step by itself, instead of from the round's checkpoint."""
+        self._own_start = step
+
     def check_rollback(self, step: int) -> None:
         """Refuse to save a step below the resumed one, because the controller would discard the trainer's work.
 
@@ -204,6 +210,8 @@ class Restorer:
         context = self._context
         resume = context.resume
         if resume is None or step >= resume.step:
+            return
+        if self._own_start is not None and step >= self._own_start:
             return
         other_ways = "to start over use another directory, to roll back set ckpt_step"
         if self._has_restored:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ...checkpoint_io.api.observer import NO_OBSERVER, CheckpointObserver
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
-from ...protocol.checkpoints import SaveId, SaveReport, Tier, due_tiers
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tiers
 from ...protocol.messages.agent_rank import Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
 from ...protocol.settings import Settings
@@ -240,6 +240,14 @@ class Checkpoints:
     def _note_save(self, step: int) -> None:
         self._saved_step = step
         self._called(step)
+
+    def start_at(self, step: int) -> None:
+        """Keep the checkpoints from `step` on, if the trainer has started there instead of at the round's own."""
+        enter = self._enter
+        if enter is None or enter.resume is None or step >= enter.resume.step:
+            return
+        self.current.restorer.start_at(step)
+        self._report(SaveReport(SaveId(step, enter.epoch, enter.round), SaveEvent.STARTED, Tier.DURABLE))
 
     def follow_settings(self) -> None:
         """Adopt the settings that an operator has changed during this round."""

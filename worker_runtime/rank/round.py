@@ -732,6 +732,9 @@ class Round:
 
         Call this only in a loop that calls `should_stop`, because a stop then waits for that call in the next step.
 
+        Call this on all ranks. If `step` is below that of `resume`, the checkpoints that follow it are kept, and may
+        displace the one that the trainer has declined.
+
         Example:
             ```python
             round.resumed_after(trainer.load_latest_checkpoint())
@@ -739,6 +742,8 @@ class Round:
         """
         with suppress(TypeError):  # a trainer without a checkpoint may pass None
             self._stop.began_after = _number(step, "resumed_after(step)")
+
+        self._checkpoints.start_at(step)
         interval = self.settings.exit_interval
         if interval:
             self._stop.limit = (step // interval + 1) * interval

@@ -98,9 +98,17 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 _certified(job, report)
             case SaveEvent.PRUNED:
                 retention.pruned(job, report)
+            case SaveEvent.STARTED:
+                _started(job, report)
     if len(job.saves.records) > known_count and job.round.assignments:
         record_limits.forget_deleted(job)
         record_limits.forget_old_commits(job)
+
+
+def _started(job: JobState, report: SaveReport) -> None:
+    round = _round_of(job, report)
+    if round is not None:
+        round.checkpoints.own_start = report.save.step
 
 
 def _take_shard(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:

@@ -4,6 +4,9 @@ Such a checkpoint does not continue the training. The trainer has started over, 
 restores. If the checkpoint counted, it would be the newest: retention would delete the one that the round is about to
 restore, its commit could replace an earlier one of its step, and the next job would take it for a rollback. So the
 ledger never sees it. Only `ckpt_step`, `perdure rollback` and a fallback go back, and they lower the resumed step.
+
+A trainer may also decline the round's checkpoint, as Megatron does for a new experiment in the same directory. It
+declares that with `Round.resumed_after`. Nothing is about to be restored then, and its own step is the limit.
 """
 
 from ....protocol.checkpoints import SaveEvent, SaveReport
@@ -14,15 +17,21 @@ from . import cancellation, outcomes, retention
 
 
 def is_below_resume(job: JobState, step: int) -> bool:
-    plan = job.round.resumes_from
-    return plan is not None and step < plan.resume.step
+    return step < _resumed_step(job)
+
+
+def _resumed_step(job: JobState) -> int:
+    round = job.round
+    if round.resumes_from is None:
+        return 0
+    if round.checkpoints.own_start is not None:
+        return round.checkpoints.own_start
+    return round.resumes_from.resume.step
 
 
 def discard(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Handle a written or failed shard of such a checkpoint."""
-    plan = job.round.resumes_from
-    assert plan is not None
-    why = f"it is below step {plan.resume.step}, from which this round was to resume"
+    why = f"it is below step {_resumed_step(job)}, from which this round was to resume"
     if report.last or 0 < job.stop.step <= record.step:
         outcomes.note_failed(job, record.save, why)
     if not any(on_tier.dropped for on_tier in record.on.values()):

@@ -185,6 +185,8 @@ class RoundCheckpoints:
 
     saved_step: int = -1
     """The highest step with a complete checkpoint from this round, on any tier."""
+    own_start: int | None = None
+    """The step from which the trainer has started instead of the round's checkpoint; see `saves/lower_steps.py`."""
     shard_steps: dict[int, int] = field(default_factory=dict[int, int])
     """The highest step for which each rank has written a shard. It can exceed the rank's last reported step."""
     awaited: dict[SaveId, CheckpointRecord] = field(default_factory=dict[SaveId, CheckpointRecord])

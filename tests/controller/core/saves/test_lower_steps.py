@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from perdure.controller.core.saves import outcomes, resumable
-from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.checkpoints import SaveEvent, SaveReport
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
@@ -51,3 +51,19 @@ def test_a_job_that_ends_at_a_lower_step_has_not_stored_its_work():
     core = resuming_from_50("this job")
     core.report_saves("n0", core.save_report(core.save(20), SaveEvent.WRITTEN, DURABLE, 0, last=True))
     assert "below step 50" in outcomes.unstored(core.state)
+
+
+@pytest.mark.parametrize("origin", ["an earlier job", "this job"])
+def test_a_trainer_that_declares_a_lower_start_keeps_its_checkpoints_in_that_round(origin):
+    core = resuming_from_50(origin)
+    started = SaveReport(core.save(8), SaveEvent.STARTED, DURABLE)
+    core.report_saves("n0", started)
+    core.written(5, DURABLE)
+    core.published(12)
+    assert [text.split()[1] for text in core.logged("save_failed")] == ["5"]
+    assert [text.split()[1] for text in core.logged("checkpoint")][-1] == "12"
+    core.restart()
+    assert core.resumed[0] == {"an earlier job": 12, "this job": 50}[origin]
+    core.report_saves("n0", started)
+    core.written(9, DURABLE)
+    assert core.logged("save_failed")[-1].split()[1] == "9"
