@@ -5,8 +5,8 @@ sees only those descriptions, and applies the same rules to all frameworks:
 
 1. A damaged checkpoint is never chosen. An unfinished one is not even listed.
 2. The training continues from one of its own checkpoints. Those with the whole state come first.
-3. Among them, the latest save wins, because a higher step may be one that the user has rolled back from. If the time of
-   any save is unknown, the highest step wins. In a tie, the first in the list wins.
+3. Among them, the latest attempt wins, because a higher step may be one that the user has rolled back from. Within an
+   attempt, or if the attempt of any save is unknown, the highest step wins. In a tie, the first in the list wins.
 4. Without such a checkpoint, the one that the user has named for a rollback is chosen.
 5. A training whose checkpoints are all damaged is lost. It must not start over.
 6. Otherwise the round does the *first load*: the framework starts as the script has configured it.
@@ -38,7 +38,7 @@ class Candidate(Generic[T]):
     """A committed checkpoint, with the facts that decide whether a round resumes from it.
 
     is_whole: it has all of the training's state at its step.
-    created: the Unix time of the save, or 0 if it is unknown.
+    attempt: orders the attempts that have saved the checkpoints. Empty if it is unknown.
     is_damaged: a part of it is missing or corrupt.
     """
 
@@ -46,7 +46,7 @@ class Candidate(Generic[T]):
     step: int
     relation: Relation = Relation.OWN
     is_whole: bool = True
-    created: float = 0.0
+    attempt: tuple[float, ...] = ()
     is_damaged: bool = False
 
 
@@ -100,8 +100,8 @@ def choose(candidates: Sequence[Candidate[T]]) -> Choice[T]:
 def _best(own: list[Candidate[T]]) -> Candidate[T]:
     whole = [candidate for candidate in own if candidate.is_whole]
     preferred = whole or own
-    if all(candidate.created for candidate in preferred):
-        return max(preferred, key=lambda candidate: candidate.created)
+    if all(candidate.attempt for candidate in preferred):
+        return max(preferred, key=lambda candidate: (candidate.attempt, candidate.step))
     return max(preferred, key=lambda candidate: candidate.step)
 
 

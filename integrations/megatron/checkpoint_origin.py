@@ -41,7 +41,7 @@ class Origin(msgspec.Struct):
     lacks: `optim` and `rng`, if `save_optim` or `save_rng` left that state out.
     layout: the model-parallel layout if perdure's writer saved the sharded state dict, and otherwise empty.
     checkpoint_version: Megatron's version of that state dict.
-    attempt: identifies the job's attempt and the call of `pretrain()` in it.
+    attempt: the job's `attempt_id` in hexadecimal and, after a slash, the number of the call of `pretrain()`.
     recipe: the result of `recipe_digest`.
     last_step: `train_iters`. The round's load sets it again, because Megatron may derive it from samples or epochs.
     split: None if an earlier release of perdure has saved the checkpoint.

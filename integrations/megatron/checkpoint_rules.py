@@ -55,7 +55,16 @@ def as_candidate(
     else:
         relation = Relation.OTHER
     saved = checkpoint.origin or Origin()
-    return Candidate(checkpoint, checkpoint.step, relation, is_whole=not saved.lacks, created=saved.created)
+    return Candidate(checkpoint, checkpoint.step, relation, is_whole=not saved.lacks, attempt=_order_of(saved))
+
+
+def _order_of(saved: Origin) -> tuple[float, ...]:
+    """Return `Candidate.attempt`. The IDs of a training's attempts rise even if a node's clock is wrong."""
+    if saved.attempt:
+        return tuple(int(number, 16) for number in saved.attempt.split("/"))
+    if saved.created:  # an early release, which stored only the time
+        return (0, saved.created)
+    return ()
 
 
 def judge(found: ResumeCandidate, current: Origin, *, is_restart: bool, last_step: int | None = None) -> Verdict:

@@ -13,6 +13,7 @@ from perdure.integrations.common.checkpoint_choice import (
     find_checkpoint,
 )
 
+FIRST, SECOND = (1,), (2,)
 FIRST_LOAD = Choice(None)
 LOST = Choice(None, is_lost=True)
 
@@ -33,18 +34,24 @@ CASES = {
     "nothing": ([], FIRST_LOAD),
     "the highest step": ([own(4), own(12), own(8)], Choice(12)),
     "the first in a tie": ([Candidate("first", 4), Candidate("second", 4)], Choice("first")),
-    "the latest save after a rollback": ([own(18, created=1), own(8, created=2)], Choice(8)),
-    "the highest step if a time is unknown": ([own(18, created=1), own(8, created=2), own(4)], Choice(18)),
-    "only the times of the rivals count": ([own(18, created=1), own(8, created=2), own(4, is_whole=False)], Choice(8)),
+    "the latest attempt after a rollback": ([own(18, attempt=FIRST), own(8, attempt=SECOND)], Choice(8)),
+    "the highest step if an attempt is unknown": ([own(18, attempt=FIRST), own(8, attempt=SECOND), own(4)], Choice(18)),
+    "only the attempts of the rivals count": (
+        [own(18, attempt=FIRST), own(8, attempt=SECOND), own(4, is_whole=False)],
+        Choice(8),
+    ),
     "a whole one before a higher step": ([own(4), own(8, is_whole=False)], Choice(4)),
-    "a whole one before a later save": ([own(4, created=1), own(8, created=2, is_whole=False)], Choice(4)),
+    "a whole one before a later attempt's": (
+        [own(4, attempt=FIRST), own(8, attempt=SECOND, is_whole=False)],
+        Choice(4),
+    ),
     "a partial one as the last resort": ([own(4, is_whole=False), own(8, is_whole=False)], Choice(8)),
     "an older one instead of a damaged one": ([own(4), own(8, is_damaged=True)], Choice(4)),
     "a partial one instead of a damaged one": ([own(4, is_whole=False), own(8, is_damaged=True)], Choice(4)),
     "only damaged ones": ([own(4, is_damaged=True), other(8)], LOST),
     "only another training's": ([other(8)], FIRST_LOAD),
     "only another training's damaged one": ([other(8, is_damaged=True)], FIRST_LOAD),
-    "an own one before another training's": ([other(8, created=2), own(4, created=1)], Choice(4)),
+    "an own one before another training's": ([other(8, attempt=SECOND), own(4, attempt=FIRST)], Choice(4)),
     "the step of a rollback": ([other(8), named(4)], Choice(4)),
     "a rollback happens once": ([named(4), own(6, is_whole=False)], Choice(6)),
     "a rollback from a damaged one": ([own(8, is_damaged=True), named(4)], Choice(4)),

@@ -50,6 +50,15 @@ def test_a_step_from_before_a_rollback_is_not_resumed():
     assert choose_candidate([abandoned, later], {}) == later
 
 
+def test_a_wrong_clock_does_not_make_an_older_checkpoint_win():
+    def saved(step, created, attempt):
+        return ResumeCandidate(step, Origin(created=created, attempt=attempt))
+
+    newest = saved(12, 1.0, "10/1")
+    for older in (saved(8, 9.0, "10/1"), saved(18, 9.0, "10/0"), saved(18, 9.0, "f/1"), saved(18, 9.0, "")):
+        assert choose_candidate([older, newest], {}) == newest
+
+
 def test_an_attempt_resumes_its_checkpoints_although_a_new_process_has_other_options():
     saved = ResumeCandidate(8, Origin({"ckpt_step": 4}, attempt="a/0"), "run")
     assert [choose_candidate([saved], {"ckpt_step": 8}, each) for each in ("a/0", "a/1", "b/0")] == [saved, None, None]
@@ -77,7 +86,7 @@ def test_an_array_element_does_not_take_over_a_siblings_training(element, step, 
     [({}, 6, True), ({"rollback_id": "again"}, 6, True), ({}, 9, False), ({"finetune": True}, 6, False)],
 )
 def test_a_rollback_may_name_a_step_that_only_perdure_has(fields, step, is_chosen):
-    local = ResumeCandidate(step, Origin(attempt="old"))
+    local = ResumeCandidate(step, Origin(attempt="01d"))
     current = Origin(options(ckpt_step=6, **fields), attempt="new")
     assert choose([as_candidate(local, current, rollback_step=6)]).checkpoint == (local if is_chosen else None)
 
