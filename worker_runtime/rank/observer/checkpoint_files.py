@@ -1,8 +1,9 @@
 """Recognizes the checkpoints that an unmodified script has written in the job's earlier rounds.
 
-Such a file was last modified while an earlier round trained, and looks like a checkpoint by its name or its first
-bytes. The time excludes pretrained weights and the caches that a script writes before it trains, and needs no record of
-the files that the earlier rounds wrote.
+Such a file was last modified while an earlier round trained, and begins like a state dict of a module or an optimizer.
+The time excludes pretrained weights and the caches that a script writes before it trains, and needs no record of the
+files that the earlier rounds wrote. A name never takes the protection from such a file. It can only extend it: to other
+contents, and to a save that no step has followed.
 
 Almost any such file may be the source of a resume (`step_of`), but only the loss of a finished checkpoint ends a job
 (`is_finished`).
@@ -26,11 +27,9 @@ TICK_S = 0.01
 
 _CODE = (".py", ".pyc", ".so")
 _LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents")
-_TEXT = re.compile(r"\.(txt|json|ya?ml|md)$")
 _TEMPORARY = re.compile(r"(^|[._-])(te?mp|part|partial|incomplete|cached?)($|[._-])")
-_RESULT = re.compile(r"best|\.(png|jpe?g|svg|pdf|html)$")
+_NO_RESUME = re.compile(rf"{_LOG.pattern}|{_TEMPORARY.pattern}|best|\.(txt|json|ya?ml|md|png|jpe?g|svg|pdf|html)$")
 """Files from which a script does not resume, even if it resumes correctly."""
-_INITIAL = re.compile(r"(^|[._-])(init|initial|pretrained|converted)($|[._-])")
 _WEIGHTS = re.compile(r"\.(pt|pth|ckpt|safetensors|distcp)$")
 _NAMED = re.compile("ckpt|checkpoint|snapshot")
 _DATA = re.compile(r"\.(pkl|pickle|npy|npz|bin|tar|h5|msgpack)$|state\.json$")
@@ -71,13 +70,15 @@ class EarlierCheckpoints:
 
     def is_checkpoint(self, path: str) -> bool:
         """Whether the file at `path` holds an earlier round's training state, or a part of it."""
-        name = _name(path)
-        if name.endswith(_CODE) or any(each.search(name) for each in (_LOG, _TEXT, _TEMPORARY, _RESULT, _INITIAL)):
-            return False
-        if os.path.dirname(path).endswith(".tmp") or self._written(path) is None:
+        if self._written(path) is None:
             return False
         head = _read(path)
-        if name.endswith((".ckpt", ".distcp")) or (_is_serialized(head) and _STATE_KEY.search(head)):
+        if _is_serialized(head) and _STATE_KEY.search(head):
+            return True
+        if not _may_be_resumed(path):
+            return False
+        name = _name(path)
+        if name.endswith((".ckpt", ".distcp")):
             return True
         return bool(_USUAL_NAME.fullmatch(name) and (_NAMED.search(name) or _TENSORS.match(head)))
 
@@ -96,7 +97,7 @@ class EarlierCheckpoints:
         if span.has_steps and modified_at + TICK_S < span.stepped_at:
             return True
         # No step has followed, so other files of this save may be missing, however long the round continued.
-        return bool(_WHOLE.match(_name(path))) and not _NUMBERED.search(_name(directory))
+        return _may_be_resumed(path) and bool(_WHOLE.match(_name(path))) and not _NUMBERED.search(_name(directory))
 
     def is_pretrained(self, path: str) -> bool:
         """Whether the file at `path` holds weights that were written before the job's first step."""
@@ -114,7 +115,9 @@ class EarlierCheckpoints:
         A script that rotates its checkpoints, or removes a damaged one, keeps one from which it can resume.
         """
         lost = list(self._search(path))
-        return [] if not lost or any(self._search(_series_of(path), without=path)) else lost
+        if lost and any(map(_may_be_resumed, self._search(_series_of(path), without=path))):
+            return []
+        return lost
 
     def _search(self, top: str, without: str = "") -> Iterator[str]:
         for path in islice(_files(top, without), FILES_SEARCHED):
@@ -133,6 +136,11 @@ class EarlierCheckpoints:
 def is_search_cut(path: str) -> bool:
     """Whether so many files are beside `path` that `lost_with` may have missed another checkpoint."""
     return any(islice(_files(_series_of(path), path), FILES_SEARCHED, None))
+
+
+def _may_be_resumed(path: str) -> bool:
+    name = _name(path)
+    return not (name.endswith(_CODE) or _NO_RESUME.search(name) or os.path.dirname(path).endswith(".tmp"))
 
 
 def _series_of(path: str) -> str:

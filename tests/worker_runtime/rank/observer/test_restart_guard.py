@@ -77,6 +77,7 @@ ANY_NAME = "torch.save(model.state_dict(), 'tiny_gpt.pt')"
 RESULTS = "; ".join(map(OTHER, ("preds.pt", "model_outputs.pt", "rank0.pt", "memory_snapshot.pickle")))
 WEIGHTS, BASE = "torch.save(layer.state_dict(), 'ckpt.pt')", "torch.save(layer.state_dict(), 'pretrained.pt')"
 LOAD, LOAD_BASE = (f"layer.load_state_dict(torch.load('{name}.pt'))" for name in ("ckpt", "pretrained"))
+NAMED = "torch.save(layer.state_dict(), '{}')".format
 HUB_MODEL = "model.save_pretrained('pretrained')"
 
 CASES = {
@@ -150,7 +151,10 @@ CASES = {
     "after a warm-up": (WEIGHTS, f"train(); {LOAD}; {WEIGHTS}", "resumed"),
     "read by another program": (SAVE, f"os.utime('state', (25, 15)); {SAVE}", "held"),
     "before the first periodic save": (BEST, f"train(); {BEST}", "allowed"),
-    "initial weights": ("torch.save(1, 'model_init.pt')", "torch.save(1, 'model_init.pt')", "allowed"),
+    "initial weights": (f"{NAMED('init.pt')}; times['init'] = 9", NAMED("init.pt"), "allowed"),
+    **{name: (NAMED(name), NAMED(name), "held") for name in ("best.pt", "converted.pt", "net_part_1.pt", "net.out")},
+    "an unfinished rename": (f"{NAMED('ckpt.pt.tmp')}; {AFTER_LAST_STEP}", NAMED("ckpt.pt.tmp"), "warned"),
+    "removing the only file beside the best": (f"{WEIGHTS}; {NAMED('best.pt')}", "os.remove('ckpt.pt')", "held"),
 }
 
 
