@@ -24,7 +24,7 @@ from ..format.commit_files import OnDiffering, ignore
 from ..format.marks import CERTIFIED, KEEP
 from ..format.names import TRACKER
 from ..format.shards import read_manifest, read_sidecar
-from ..format.side_files import CHANGES, INITIAL_RANDOM, mirror_all_changes, names_in, pack_initial_random
+from ..format.side_files import CHANGES, INITIAL_RANDOM, mirror_all_changes, names_in, write_initial_random
 from ..format.sidecar import BadFormat, Manifest
 from ..storage.commits.interface import CommitFailed as CommitFailed  # programs catch it under this path
 from ..storage.commits.interface import CommitRequest
@@ -80,9 +80,7 @@ def _add_initial_random(root: Location, directory: Location) -> None:
     if not names_in(root / INITIAL_RANDOM):
         return
     with suppress(FileNotFoundError, BadFormat):  # it is committed already, or the commit will report the problem
-        function = read_sidecar(directory, 0).sidecar.function
-        for name, content in pack_initial_random(root, function):
-            storage(directory / name).write(content)
+        write_initial_random(root, read_sidecar(directory, 0).sidecar.function, directory)
 
 
 def mark_to_keep(root: Location, save: SaveId) -> None:

@@ -117,14 +117,32 @@ def _archive_name(rank: int) -> str:
 
 def pack_initial_random(root: Location, function: int) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each archive, which depend only on the side files in `root`. Raises OSError."""
-    ranks_by_archive: dict[str, list[int]] = {}
+    with InlineFallbackExecutor(THREADS) as readers:
+        for name, paths in _members_by_archive(root, function).items():
+            yield name, _packed(paths, readers)
+
+
+def write_initial_random(root: Location, function: int, checkpoint: Location) -> None:
+    """Write those archives into a checkpoint. A commit waits for this, so several are made at once. Raises OSError."""
+
+    def write(name: str, paths: list[Location]) -> None:
+        storage(checkpoint / name).write(_packed(paths, readers))
+
+    with InlineFallbackExecutor(THREADS) as readers, InlineFallbackExecutor(THREADS) as writers:
+        members = _members_by_archive(root, function)
+        list(writers.map(write, members, members.values()))
+
+
+def _members_by_archive(root: Location, function: int) -> dict[str, list[Location]]:
+    members: dict[str, list[Location]] = {}
     for rank in _ranks_with_file(root, INITIAL_RANDOM, function):
-        ranks_by_archive.setdefault(_archive_name(rank), []).append(rank)
-    with InlineFallbackExecutor(THREADS) as threads:
-        for name, ranks in ranks_by_archive.items():
-            paths = [rank_file(root, INITIAL_RANDOM, function, rank) for rank in ranks]
-            reads = {path.name: threads.submit(path.read_bytes) for path in paths}
-            yield name, _zipped({member: read.result() for member, read in reads.items()})
+        members.setdefault(_archive_name(rank), []).append(rank_file(root, INITIAL_RANDOM, function, rank))
+    return members
+
+
+def _packed(paths: list[Location], readers: InlineFallbackExecutor) -> bytes:
+    reads = {path.name: readers.submit(path.read_bytes) for path in paths}
+    return _zipped({member: read.result() for member, read in reads.items()})
 
 
 def _zipped(files: Mapping[str, bytes]) -> bytes:

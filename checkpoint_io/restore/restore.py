@@ -446,4 +446,6 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
     if no_key:
         problem += f" ({no_key})"
     fix = "If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
+    if no_key:
+        fix += ". To copy a checkpoint of your own, use `perdure checkpoints copy`, which takes its key along"
     return f"{shown}; {problem}. {fix}"

@@ -124,6 +124,7 @@ def test_the_next_job_restores_what_each_rank_saved(launch: Callable[..., Job], 
     assert fourth.wait_end(LONG_S) == 97
     assert "'meter'" in fourth.reason()
     assert "trust=True: round.checkpointer.restore(state, trust=True)" in fourth.reason()
+    assert "perdure checkpoints copy" in fourth.reason()
     assert fourth.log("struck") == []
 
 
@@ -135,6 +136,8 @@ def train(round):
     state = {"w": torch.ones(2)}
     if "RESTORES" in os.environ:
         round.checkpointer.restore(state)
+    if "STARTS" in os.environ:
+        round.resumed_after(int(os.environ["STARTS"]))
     assert not round.checkpointer.due(1)
     round.checkpointer.save(int(os.environ["STEP"]), state)
 
@@ -156,3 +159,4 @@ def test_a_trainer_that_forgets_to_restore_displaces_no_checkpoint(launch: Calla
     code, there, said = ended(STEP="10", RESTORES="1")
     assert (code, there) == (97, ["iter_0000100"])
     assert "has restored step 100, and now saves the lower step 10" in said
+    assert ended(STEP="10", RESTORES="1", STARTS="0")[:2] == (0, ["iter_0000010"]), "as in Megatron's first load"

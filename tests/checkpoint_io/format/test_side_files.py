@@ -2,6 +2,7 @@
 
 import random
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,15 @@ def test_an_unreadable_side_file_does_not_cost_the_checkpoint(original):
     warnings = []
     assert commit(original, written_save(original, SaveId(4, 7, 0)), created=0.0, warn=warnings.append).step == 4
     assert "a copy of step 4 needs" in warnings[0]
+
+
+def test_a_commit_makes_several_archives_at_once(original, monkeypatch):
+    both = threading.Barrier(2, timeout=60)
+    zipped = side_files._zipped
+    monkeypatch.setattr(side_files, "RANKS_PER_ARCHIVE", 1)
+    monkeypatch.setattr(side_files, "_zipped", lambda files: (both.wait(), zipped(files))[1])
+    commit(original, written_save(original, SaveId(4, 7, 0)), created=0.0, warn=pytest.fail)
+    assert len(list(original.glob("iter_0000004/*.zip"))) == 2
 
 
 def test_format_1_is_read():
