@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
@@ -10,12 +11,14 @@ from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.state.statefuls import map_statefuls
-from ..rescue.snapshot import Live, Saved, Snapshots, read_bytes, small_tree
+from ..rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
 from ..rescue.watching import TensorWatch, hash_whole, referenced, versions
 from .known import is_loader
 from .skipped_changes import WHOLE, Hashes, Kind
 
 _GENERATORS = ".random.generators"
+_CLOCK_S = 6 * 3600
+"""A float that is this close to the Unix time has been read from the clock."""
 
 
 def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[str] = ()) -> Hashes:
@@ -43,8 +46,17 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[
             elif name.removesuffix(".last_epoch") in snapshot.schedules or (snapshot.optimizers and name[-3:] == ".lr"):
                 kind = "schedule"
             if key != "perdure" or kind == "random":
-                found.setdefault(name, (kind, xxh3_64_intdigest(_bytes_of(value))))
+                found.setdefault(name, (kind, _hash_of(value)))
     return found
+
+
+def _hash_of(value: Any) -> int:
+    """All readings of the Unix time have one hash, because no two runs agree on them even without a fault."""
+    if type(value) is ArrayHash:
+        return int(value)
+    if type(value) is float and abs(value - time.time()) < _CLOCK_S:
+        return 0
+    return xxh3_64_intdigest(_bytes_of(value))
 
 
 def _leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:

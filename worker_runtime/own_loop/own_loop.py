@@ -57,7 +57,7 @@ class OwnLoop:
         """That of the latest `Round.update`."""
         self._own_search: BoundarySearch | None = None
         self._hooks = ExitStack()
-        self._snapshots = Snapshots()
+        self._snapshots = Snapshots(hashes_arrays=True)
         self._count = 0
         """The number of updates that have begun."""
         self._due_calls = 0

@@ -15,10 +15,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.saving.copying import is_raw_memory
@@ -46,6 +48,10 @@ class Live(NamedTuple):
 
     number: int
     value: Any
+
+
+class ArrayHash(int):
+    """Stands in for a large NumPy array, as the hash of its bytes."""
 
 
 class ModuleParts(NamedTuple):
@@ -118,7 +124,9 @@ def is_copied(tensor: Tensor) -> bool:
 class Snapshots:
     """Takes the snapshots of one round."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, hashes_arrays: bool = False) -> None:
+        """hashes_arrays: the snapshots are only compared, so an `ArrayHash` stands for each large NumPy array."""
+        self._hashes_arrays = hashes_arrays
         self._modules: dict[int, ModuleParts] = {}
 
     def forget_modules(self) -> None:
@@ -132,7 +140,7 @@ class Snapshots:
         if snapshot.late:
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
         file = io.BytesIO()
-        pickler = _SnapshotWriter(file, snapshot.large)
+        pickler = _SnapshotWriter(file, snapshot.large, hashes_arrays=self._hashes_arrays)
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -264,15 +272,22 @@ def _large(number: int) -> Tensor:
     raise NotImplementedError
 
 
+def _is_large_array(value: Any) -> bool:
+    return value.__class__ is np.ndarray and value.nbytes > SMALL_BYTES and not value.dtype.hasobject
+
+
 class _SnapshotWriter(pickle.Pickler):
     """Leaves tensors out of the pickle: those to copy go to `small`, and the others to `large`."""
 
-    def __init__(self, file: io.BytesIO, large: list[Tensor]) -> None:
+    def __init__(self, file: io.BytesIO, large: list[Tensor], *, hashes_arrays: bool) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.small: list[Tensor] = []
         self._large = large
+        self._hashes_arrays = hashes_arrays
 
     def reducer_override(self, obj: Any, /) -> Any:
+        if self._hashes_arrays and _is_large_array(obj):
+            return ArrayHash, (xxh3_64_intdigest(obj.ravel().view(np.uint8)),)
         if not isinstance(obj, Tensor):
             return NotImplemented
         if is_copied(obj):

@@ -2,10 +2,12 @@
 
 import copy
 import time
+import tracemalloc
 import weakref
 from contextlib import closing
 from unittest.mock import MagicMock, Mock
 
+import numpy as np
 import pytest
 import torch
 
@@ -223,6 +225,30 @@ def test_a_resume_that_skips_a_change_needs_permission(tmp_path, script, what):
 @pytest.mark.parametrize("script", EXACT.values(), ids=EXACT)
 def test_a_resume_that_skips_nothing_continues(tmp_path, script):
     Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script).warn.assert_not_called()
+
+
+def test_the_time_of_the_last_log_line_is_no_change(tmp_path):
+    def script(t):
+        t.state["clock"] = began  # as the checkpoint has it
+        followed_by(lambda t, step: step == 4 and t.state.update(clock=began + 1))(t)
+
+    began = time.time()
+    Trainer(tmp_path, Trainer(tmp_path).run(script).saved).run(script).warn.assert_not_called()
+
+
+def test_a_large_array_is_compared_without_a_copy(tmp_path):
+    def script(t):
+        t.state["array"] = array = np.zeros((2000, 2000))
+        tracemalloc.start()
+        try:
+            followed_by(lambda t, step: step == 4 and array[7].fill(1))(t)
+            assert tracemalloc.get_traced_memory()[1] < array.nbytes
+        finally:
+            tracemalloc.stop()
+
+    saved = Trainer(tmp_path).run(script).saved
+    with pytest.raises(StateMismatch, match="'array'"):
+        Trainer(tmp_path, saved).run(script)
 
 
 def test_a_loader_is_known_by_its_type():
