@@ -25,6 +25,7 @@ from ...checkpoint_io.restore.plan import StateMismatch
 from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.walk.decoding import slots_of
+from ...checkpoint_io.state.walk.graph import Graph
 from ...checkpoint_io.state.walk.losses import Presence, presence_of
 from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
 from ...checkpoint_io.state.walk.process import LocalFields, Locality
@@ -94,6 +95,10 @@ class Changes(LateState):
             self._is_accepted = round.settings.inexact_data == "allow"
             undo(scope_of(cast("Any", round)).kept.pop(_UNDOS, []))
             _of_round(round).append(self)
+
+    @property
+    def graph(self) -> Graph:
+        return self._tracker.graph
 
     def undos(self) -> list[Undo]:
         return undos_of(self._tracker)

@@ -13,7 +13,7 @@ An integer that training has changed is a *position* if
 
 A dict or a namespace is never divided, because it has no code that could apply the rank. Nor is an object that holds a
 model, an optimizer or a loader, which needs the rank for those. These objects, the parts of a loader, and random
-generators are not searched, because they adapt to another world themselves.
+generators do not count, because they adapt to another world themselves.
 
 Rank 0 decides, by comparing its own record with those of the second and the last old rank. If it was the only rank, it
 sends its start values to the new rank 1, which decides instead. So no old rank waits for another.
@@ -21,8 +21,8 @@ sends its start values to the new rank 1, which decides instead. So no old rank 
 
 import json
 from argparse import Namespace
-from collections import deque
 from collections.abc import Collection, Iterator, Mapping
+from itertools import islice
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -32,9 +32,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from ... import Round, current_round
-from ...checkpoint_io.random_state import digest_of, is_generator
+from ...checkpoint_io.random_state import digest_of
 from ...checkpoint_io.random_streams import receive_text, send_text
-from ...checkpoint_io.state.kinds import OptionalState, attributes_of, is_attribute_object, is_stateful
+from ...checkpoint_io.state.kinds import OptionalState
+from ...checkpoint_io.state.walk.graph import Graph
+from ...checkpoint_io.state.walk.nodes import Form, Node, is_a, is_leaf
 from .loader import ResumableLoader
 from .loader_parts import parts_of
 from .resizing import read_entry, refuse_unless_allowed
@@ -45,12 +47,11 @@ READERS = "readers"
 
 _LOADERS = (DataLoader, ResumableLoader)
 _SELF_ADAPTING = (nn.Module, Optimizer, *_LOADERS)
-_DEPTH = 5
-_VALUES = 2000
-"""The most values that are searched, because each step looks at the integers among them."""
-_DICT_ENTRIES = 256
+_HOLDERS = 500
+_INTEGERS = 2000
+"""The most objects and integers that are examined, because each step looks at those integers."""
 _SEQUENCE_ENTRIES = 16
-"""A larger dict or a longer sequence is data."""
+"""A longer sequence is data."""
 _SMALLEST_TIMESTAMP = 10**9
 
 Path = tuple[str | int, ...]
@@ -159,27 +160,38 @@ class _SavedRecord(OptionalState):
 class Readers(_SavedRecord):
     """The record of `entries`, as the entry `READERS` inside the top-level entry `parent` of their state."""
 
-    def __init__(self, entries: Mapping[str, Any], parent: str) -> None:
+    def __init__(self, entries: Mapping[str, Any], parent: str, graph: Graph) -> None:
+        """graph: the entries as the set-up has built them, even if the trainer builds its state anew for each save."""
         super().__init__()
         self._entries = entries
         self._parent = parent
         self._paths: dict[str, Path] = {}
         self._fresh = Record({}, {})
         self._objects: dict[str, list[str]] = {}
-        self._search()
+        for name, entry in entries.items():
+            self._note((name,), entry)
+        for path, node in islice(_holders(entries, graph), _HOLDERS):
+            for key, built in node.built.items():
+                self._note((*path, key), built)
+            if _may_be_divided(node):
+                self._objects[_name_of(path)] = [_name_of((*path, key)) for key in node.built]
         self._start = json.dumps((self._fresh.integers, self._fresh.lengths))
 
-    def _search(self) -> None:
-        loaders = [value for _, value in _reachable(self._entries, ()) if issubclass(type(value), _LOADERS)]
-        for path, value in _reachable(self._entries, set(map(id, parts_of(*loaders)))):
-            name = ".".join(map(str, path))
-            if (integer := _as_integer(value)) is not None:
-                self._fresh.integers[name] = integer
-                self._paths[name] = path
-            elif _is_sequence(value):
-                self._fresh.lengths[name] = len(value)
-            elif _may_be_divided(value):
-                self._objects[name] = [f"{name}.{key}" for key in attributes_of(value)]
+    def _note(self, path: Path, value: Any) -> None:
+        """Record an integer, or a sequence and its integers. value: an entry, or an item of `Node.built`."""
+        if type(value) is Node:
+            value = value.value
+        if type(path[-1]) not in (str, int) or len(self._paths) >= _INTEGERS or _is_numpy_generator_state(value):
+            return
+        if (integer := _as_integer(value)) is not None:
+            self._fresh.integers[_name_of(path)] = integer
+            self._paths[_name_of(path)] = path
+        elif _is_sequence(value):
+            self._fresh.lengths[_name_of(path)] = len(value)
+            has_no_node = value.__class__ is tuple and is_leaf(value)
+            if len(value) <= _SEQUENCE_ENTRIES and (has_no_node or _is_integer_array(value)):
+                for index, item in enumerate(value):
+                    self._note((*path, index), item)
 
     def state_dict(self) -> dict[str, Any]:
         changed = tuple(name for name in self._paths if self._has_changed(name))
@@ -228,38 +240,44 @@ class Readers(_SavedRecord):
         return receiver.saved
 
 
-# ---- searching a state --------------------------------------------------------------------------------------------
+# ---- the values of a state ----------------------------------------------------------------------------------------
 
 
-def _reachable(entries: Mapping[str, Any], skipped: Collection[int]) -> Iterator[tuple[Path, Any]]:
-    """Yield the path of each value in `entries`, the shallowest first. skipped: the IDs of objects to leave out."""
-    pending = deque[tuple[Path, Any]](((name,), entry) for name, entry in entries.items())
-    searched: dict[int, object] = {}
-    for _ in range(_VALUES):
-        if not pending:
-            return
-        path, value = pending.popleft()
-        if id(value) in skipped or id(value) in searched:
+def _holders(entries: Mapping[str, Any], graph: Graph) -> Iterator[tuple[Path, Node]]:
+    """Yield the objects and containers that may hold a position, each with its path in `entries`."""
+    names = {id(entry): name for name, entry in entries.items()}
+    loaders = [node.value for node in graph.nodes.values() if is_a(node.value, _LOADERS)]
+    parts = set(map(id, parts_of(*loaders)))
+    paths: dict[str, Path] = {}
+    for node in graph.nodes.values():
+        if id(node.value) in names:
+            path = (names[id(node.value)],)
+        elif node.parent in paths:
+            path = (*paths[node.parent], node.keys[-1])
+        else:
             continue
-        yield path, value
-        if len(path) < _DEPTH and (keys := _keys_of(value)):
-            searched[id(value)] = value
-            pending.extend(((*path, key), _member(value, key)) for key in keys)
+        if id(node.value) not in parts and _may_hold_position(node):
+            paths[node.path] = path
+            yield path, node
 
 
-def _keys_of(value: Any) -> list[Any]:
+def _may_hold_position(node: Node) -> bool:
+    value = node.value
+    if node.form is Form.ATTRIBUTES:
+        return not is_a(value, _SELF_ADAPTING) and not value.__class__.__module__.startswith("torch.")
     if _is_numpy_generator_state(value):
-        return []
-    if _is_sequence(value):
-        is_searched = value.__class__ in (list, tuple) or _is_integer_array(value)
-        if is_searched and len(value) <= _SEQUENCE_ENTRIES:
-            return list(range(len(value)))
-    elif issubclass(value.__class__, dict):
-        if len(value) <= _DICT_ENTRIES:
-            return [key for key in value if type(key) in (str, int)]
-    elif _is_searched_object(value):
-        return list(attributes_of(value))
-    return []
+        return False
+    return node.form is Form.DICT or (_is_sequence(value) and len(value) <= _SEQUENCE_ENTRIES)
+
+
+def _may_be_divided(node: Node) -> bool:
+    if node.form is not Form.ATTRIBUTES or node.value.__class__ in (Namespace, SimpleNamespace):
+        return False
+    return not any(type(built) is Node and is_a(built.value, _SELF_ADAPTING) for built in node.built.values())
+
+
+def _name_of(path: Path) -> str:
+    return ".".join(map(str, path))
 
 
 def _member(value: Any, key: Any) -> Any:
@@ -298,16 +316,3 @@ def _as_integer(value: Any) -> int | None:
     if _is_integer_array(value) and value.ndim == 0:
         return int(value)
     return None
-
-
-def _is_searched_object(value: Any) -> bool:
-    kind = value.__class__
-    if issubclass(kind, (Tensor, *_SELF_ADAPTING)) or kind.__module__.startswith("torch.") or is_generator(value):
-        return False
-    return is_attribute_object(value) or is_stateful(value)
-
-
-def _may_be_divided(value: Any) -> bool:
-    if not _is_searched_object(value) or value.__class__ in (Namespace, SimpleNamespace):
-        return False
-    return not any(issubclass(member.__class__, _SELF_ADAPTING) for member in attributes_of(value).values())

@@ -61,8 +61,8 @@ def state_with(entries: Mapping[str, Any], changes: Changes | None) -> dict[str,
         "buckets": DdpModels(entries),
         "modules": ReleasedModules(entries),
         "groups": ReleasedGroups(entries),
-        READERS: Readers(entries, ADDED),
     }
     if changes is not None:
+        added[READERS] = Readers(entries, ADDED, changes.graph)
         added["changes"] = changes
     return {**entries, ADDED: added}

@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader, DistributedSampler, Sampler
 
 import perdure
 from perdure.integrations.pytorch import readers
-from perdure.integrations.pytorch.readers import Readers
 from perdure.integrations.pytorch.resizing import WorldSizeMismatch
 from perdure.protocol.settings import Settings
 
@@ -61,6 +60,7 @@ POSITIONS = {
     "contiguous": lambda rank, size: {"it": Stateful(3 * 10**9 * rank // size)},
     "in a dict": lambda rank, size: {"it": {"count": rank}},
     "in a tensor": lambda rank, size: {"it": Holder(torch.tensor([0, rank]))},
+    "in a list": lambda rank, size: {"it": Holder([0, rank])},
     "numpy": lambda rank, size: {"it": Holder(np.int64(rank))},
     "advanced in the set-up": lambda rank, size: {"it": Holder(rank + size)},
     "offset at each read": lambda rank, size: {"it": Stateful(rank=rank, stride=4 * size)},
@@ -82,12 +82,19 @@ HARMLESS = {
 }
 
 
+def readers_of(entries):
+    return perdure.exact_state(**entries)["perdure"]["readers"]
+
+
 def trained(make, rank, size):
     entries = make(rank, size)
-    record = Readers(entries, "perdure")
+    record = readers_of(entries)
     if "it" in entries:
         values = entries["it"] if isinstance(entries["it"], dict) else vars(entries["it"])
-        values["count"] += 5 + rank
+        if isinstance(values["count"], list):
+            values["count"][1] += 5
+        else:
+            values["count"] += 5 + rank
     return record.state_dict()
 
 
@@ -106,7 +113,7 @@ def resume(monkeypatch):
             round.resume = SimpleNamespace(world_size=len(saved))
             round.checkpointer = SimpleNamespace(context=None)
             monkeypatch.setattr(readers, "current_round", lambda round=round: round)
-            Readers(make(rank, size), "perdure").load_state_dict(saved[rank % len(saved)])
+            readers_of(make(rank, size)).load_state_dict(saved[rank % len(saved)])
 
     return restore
 
@@ -132,8 +139,19 @@ def test_a_number_at_the_top_level_is_judged_only_by_its_value_in_the_set_up(res
 
     with pytest.raises(WorldSizeMismatch, match="number is a position"):
         resume(position, [trained(position, rank, 2) for rank in range(2)], 1)
-    built_for_the_save = [Readers({"number": 70 + rank}, "perdure").state_dict() for rank in range(2)]
+    built_for_the_save = [readers_of({"number": 70 + rank}).state_dict() for rank in range(2)]
     resume(lambda rank, size: {"number": 0}, built_for_the_save, 1)
+
+
+def test_a_position_is_found_in_a_state_that_is_built_for_each_save(resume):
+    def saved(rank):
+        reader = Holder(rank)
+        readers_of({"it": reader})
+        reader.count += 2
+        return readers_of({"it": reader}).state_dict()
+
+    with pytest.raises(WorldSizeMismatch, match=r"it\.count is a position"):
+        resume(POSITIONS["strided"], [saved(0), saved(1)], 1)
 
 
 def test_format_1_is_read(resume):
