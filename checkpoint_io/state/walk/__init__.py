@@ -7,4 +7,6 @@ given, in those same objects. What cannot come back is named.
 that walk, and `recording` turns the differences into a `record`. Another process builds the same objects, finds them by
 their paths, applies the record (`restoring`), and checks what it lacks (`losses`). Only differences are saved, so
 constant data costs no storage, and a later job keeps the options that it sets differently.
+
+A framework restores in `stages`, runs some hooks a second time (`repeats`), and loads data again (`earlier_values`).
 """

@@ -12,11 +12,12 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from torch import Generator, Tensor, nn
+from torch.optim import Optimizer
 
 OPTIONAL_INTERNALS = (
     *("_composable", "_dynamo", "_functorch", "_inductor", "_io", "_is_protocol", "_thread", "_C"),
     "_output_capturing_hooks_installed",
-    "_torchdynamo_orig_callable",
+    *("_torchdynamo_orig_callable", "_wrapped_by_lr_sched", "_opt_called"),
 )
 
 LocalFields = Mapping[type, Collection[str] | None]
@@ -40,6 +41,8 @@ _PACKAGES = (
 )
 _MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed"})
 """With this flag, the models of transformers record in any loop that they have the hooks of that package."""
+_WRAPPER_MARKS = ("_torchdynamo_orig_callable", "_wrapped_by_lr_sched")
+"""Those of a compiled function, and of the `step` with which a scheduler notes an optimizer's call for a warning."""
 
 
 class Traits(NamedTuple):
@@ -75,6 +78,8 @@ class Locality:
         fields = frozenset(name for names in listed for name in names or ())
         if issubclass(kind, nn.Module):
             fields |= _MODULE_FIELDS
+        if issubclass(kind, Optimizer):
+            fields |= {"_opt_called"}
         return Traits(is_local, is_manager, fields)
 
     def is_local(self, value: Any) -> bool:
@@ -85,9 +90,9 @@ class Locality:
         if kind is MethodType:
             return self.is_local(value.__self__) or self.is_local(value.__func__)
         if kind is FunctionType:
-            is_compiled = hasattr(value, "_torchdynamo_orig_callable")
+            is_wrapper = any(hasattr(value, mark) for mark in _WRAPPER_MARKS)
             homes = (value.__module__, value.__globals__.get("__name__"))  # `wraps` overwrites the first
-            return is_compiled or any(_is_inside(str(home), _PACKAGES) for home in homes)
+            return is_wrapper or any(_is_inside(str(home), _PACKAGES) for home in homes)
         if issubclass(kind, type):
             return _is_inside(str(value.__module__), _MANAGERS)
         if kind is BuiltinFunctionType:

@@ -111,3 +111,12 @@ def test_an_adapter_lists_what_belongs_to_the_process():
     callback.handle, callback.count = (lambda: None), 1
     _, recorded, _, losses, _ = changes.state_dict()["record"]
     assert ([change[:4] for change in recorded], losses) == ([("callbacks[0]", "set", "count", 1)], [])
+
+
+def test_a_scheduler_that_training_creates_leaves_no_loss_in_its_optimizer():
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+    changes = Changes({"optimizer": optimizer})
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    optimizer.step()
+    _, _, _, losses, _ = changes.state_dict()["record"]
+    assert losses == []
