@@ -129,7 +129,7 @@ class Graph:
         if node.form is Form.SET:
             return dict.fromkeys(value)
         if node.form is Form.HOOKS:
-            return dict(enumerate(hook for hook in list(value.values()) if not self.locality.is_local(hook)))
+            return dict(enumerate(self.locality.effective_hooks(list(value.values()))))
         if class_of(value) is partial:
             return {"func": value.func, "args": value.args, "keywords": value.keywords}
         if class_of(value) is MethodType:

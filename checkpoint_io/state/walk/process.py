@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 OPTIONAL_INTERNALS = (
     *("_composable", "_dynamo", "_functorch", "_inductor", "_io", "_is_protocol", "_thread", "_C"),
-    "_output_capturing_hooks_installed",
+    *("_output_capturing_hooks_installed", "_require_grads_hook", "_require_grads_hooks"),
     *("_torchdynamo_orig_callable", "_wrapped_by_lr_sched", "_opt_called"),
 )
 
@@ -39,8 +39,10 @@ _PACKAGES = (
     "transformers.utils.output_capturing",
     *_MANAGERS,
 )
-_MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed"})
-"""With this flag, the models of transformers record in any loop that they have the hooks of that package."""
+_MODULE_FIELDS = frozenset({"_output_capturing_hooks_installed", "_require_grads_hook", "_require_grads_hooks"})
+"""In these, the models of transformers note in any loop that they have the hooks of that package."""
+_IDEMPOTENT_HOOK = "PreTrainedModel.enable_input_require_grads.<locals>.make_inputs_require_grads"
+"""transformers adds it again whenever gradient checkpointing is turned on, which TRL does after each generation."""
 _WRAPPER_MARKS = ("_torchdynamo_orig_callable", "_wrapped_by_lr_sched")
 """Those of a compiled function, and of the `step` with which a scheduler notes an optimizer's call for a warning."""
 
@@ -81,6 +83,12 @@ class Locality:
         if issubclass(kind, Optimizer):
             fields |= {"_opt_called"}
         return Traits(is_local, is_manager, fields)
+
+    def effective_hooks(self, hooks: list[Any]) -> list[Any]:
+        """Return the hooks that belong to the training, without repetitions that have no effect."""
+        copies = [hook for hook in hooks if type(hook) is FunctionType and hook.__qualname__ == _IDEMPOTENT_HOOK]
+        repeated = set(map(id, copies[1:]))
+        return [hook for hook in hooks if id(hook) not in repeated and not self.is_local(hook)]
 
     def is_local(self, value: Any) -> bool:
         """Return whether `value` belongs to the process. That includes the functions and methods of such objects."""
