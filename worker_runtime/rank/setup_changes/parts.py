@@ -19,6 +19,8 @@ from typing import Any
 from .own_code import OwnCode
 from .values import MAX_ITEMS, Missing, class_of, is_a, is_plain
 
+OPTIONAL_INTERNALS = ("_content", "_val")
+
 CONFIGURATIONS = (
     "argparse.Namespace",
     "collections.UserDict",
