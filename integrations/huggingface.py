@@ -362,6 +362,7 @@ class _TrainerAdapter:
         objects = self._objects()
         self._changes = trainer_changes(self._training.round, self._trainer, objects, self._data.loader)
         self._data.changes = self._changes
+        self._changes.watch_others({"workers": self._data.workers})
         model = objects["model"]
         if getattr(model, "peft_config", None):
             frozen = {name: weight for name, weight in model.named_parameters() if not weight.requires_grad}

@@ -17,7 +17,7 @@ from typing import Any
 from .common.training import FrameworkRound
 from .pytorch.dealing import division_of, length_of
 from .pytorch.framework_changes import FrameworkChanges, Values
-from .pytorch.loader import FrameworkLoader
+from .pytorch.loader import FrameworkLoader, LoaderWorkers
 from .pytorch.replay import END
 from .pytorch.resizing import GlobalBatch, refuse_unless_allowed
 from .pytorch.schedules import StretchedSchedule
@@ -64,6 +64,7 @@ class TrainerData:
             training.patches.replace(self._inner, "__iter__", self._iterate)  # accelerate calls it by name
         if self._position is not None:
             training.patches.callback(self._position.close)
+        self.workers = LoaderWorkers(self._position)
         self._batch = _global_batch(trainer)
 
     def _iterate(self) -> Iterator[Any]:

@@ -424,6 +424,7 @@ class _FitAdapter:
             lookahead = int(None in map(length_of, combined.flattened))
             self._loaders = [FrameworkLoader(each, lookahead=lookahead) for each in combined.flattened]
             self._changes.watch_loaders()
+            self._changes.watch_workers(self._loaders)
             combined = copy.copy(combined)
             combined._flattened = list(self._loaders)
         original(fetcher, combined)

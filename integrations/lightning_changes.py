@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader
 from .. import Round
 from ..protocol.patching.patches import Patches, ignored
 from .pytorch.framework_changes import FrameworkChanges, LocalFields, Values, by_class
+from .pytorch.loader import FrameworkLoader, LoaderWorkers
 
 OPTIONAL_INTERNALS = (
     *("_current_fx_name", "_device_mesh", "_metric_attributes", "_param_requires_grad_state", "_trainer"),
@@ -164,6 +165,11 @@ class FitChanges:
             else:
                 parts[name] = loader
         self.entry.watch_others(parts, is_data=True)
+
+    def watch_workers(self, loaders: list[FrameworkLoader[Any]]) -> None:
+        """Follow what the workers of the training loaders have copied."""
+        if self.entry is not None:
+            self.entry.watch_others({f"workers[{at}]": LoaderWorkers(loader) for at, loader in enumerate(loaders)})
 
     # ---- the loops ------------------------------------------------------------------------------------------------
 

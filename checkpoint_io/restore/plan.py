@@ -30,6 +30,7 @@ from ..format.sidecar import SMALL_BYTES, Item, Sidecar
 from ..state.boxes import Box, intersection, subtract
 from ..state.comparing import overlaps_itself
 from ..state.dtensors import is_dtensor, local_of
+from ..state.kinds import PER_RANK
 from ..state.ownership import Chunk
 from .locate import RestoreError, dtype_of
 
@@ -333,7 +334,7 @@ class Plan:
         Values, counters, generator states and small vectors such as BatchNorm statistics are not among them.
         """
         needs = (self._needs[fqn] for fqn in self.unproven if fqn in self._needs)
-        return sorted(need.fqn for need in needs if _may_be_weights(need))
+        return sorted(need.fqn for need in needs if _may_be_weights(need) and not need.fqn.endswith(PER_RANK))
 
     def refuse_ambiguous(self, world_size: int) -> None:
         """Raise StateMismatch if the ranks saved different data for `unproven_weights`. Add all shards first."""

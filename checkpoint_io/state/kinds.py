@@ -24,6 +24,8 @@ from torch.utils.data import DataLoader, Dataset
 from ...protocol.errors import PerdureError
 
 SCALARS = frozenset({int, float, bool, complex, str, bytes, type(None)})
+PER_RANK = "#per rank"
+"""Ends the name of a tensor that is known to be no shard of the weights, although the ranks may differ in it."""
 _CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, tuple})
 _SEARCH_DEPTH = 4
 """How many levels of attributes `objects_in` searches."""
@@ -49,7 +51,11 @@ class OptionalState:
     """The entry prepares other objects for their state dicts."""
 
 
-class LateState(OptionalState):
+class Bookkeeping:
+    """Base class of perdure's objects that refer to a state's objects only to observe them. No search enters it."""
+
+
+class LateState(OptionalState, Bookkeeping):
     """Base class of an entry that completes all others (`walk/`). It is saved after them, and restored around them."""
 
     RECORD = "record"
@@ -192,7 +198,7 @@ def objects_in(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _objects_in(value: Any, name: str, depth: int, seen: dict[int, object]) -> Iterator[tuple[str, Any]]:
-    if id(value) in seen or depth < 0 or isinstance(value, LateState):
+    if id(value) in seen or depth < 0 or isinstance(value, Bookkeeping):
         return
     seen[id(value)] = value
     inside: Mapping[Any, Any] = {}

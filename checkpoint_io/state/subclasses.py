@@ -140,4 +140,7 @@ def address_of(tensor: Tensor) -> int:
     if is_lazy(tensor) or tensor.is_nested or tensor.layout is not torch.strided:
         return 0
     parts = plain_parts(tensor)
-    return parts[0].data_ptr() if parts else 0
+    try:
+        return parts[0].data_ptr() if parts else 0
+    except RuntimeError:  # it has escaped from `vmap`, or a CUDA graph has taken its memory back
+        return 0

@@ -24,6 +24,7 @@ from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
 from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
+from ...checkpoint_io.state.walk.contents import TensorContents
 from ...checkpoint_io.state.walk.decoding import slots_of
 from ...checkpoint_io.state.walk.graph import Graph
 from ...checkpoint_io.state.walk.losses import Presence, presence_of
@@ -93,7 +94,9 @@ class Changes(LateState):
         round = current_round()
         if round is not None:
             self._is_accepted = round.settings.inexact_data == "allow"
-            undo(scope_of(cast("Any", round)).kept.pop(_UNDOS, []))
+            kept = scope_of(cast("Any", round)).kept
+            undo(kept.get(_UNDOS, []))
+            kept.pop(_UNDOS, None)  # only now, because an interrupt may end the round at any statement
             _of_round(round).append(self)
 
     @property
@@ -101,14 +104,15 @@ class Changes(LateState):
         return self._tracker.graph
 
     def undos(self) -> list[Undo]:
-        return undos_of(self._tracker)
+        return undos_of(self._tracker, self._recorder.lazily_filled())
 
     def watch(self, entries: Mapping[str, Any], keeper: Keeper = Keeper.CHECKPOINT, part: Part = Part.OTHER) -> None:
         """Take further entries as built, or other objects in place of earlier ones."""
         names = len(self._tracker.graph.roots)
         self._tracker.watch(entries, keeper, part)
         if len(self._tracker.graph.roots) > names:
-            self._built = {name: _digest(value) for name, _, _, value in self._built_values()} | self._built
+            values = {name: value for name, _, _, value in self._built_values()} | self._constants()
+            self._built = {name: _digest(value) for name, value in values.items()} | self._built
             self._stored_built = _packed(self._built)
 
     def is_for(self, entries: Mapping[str, Any]) -> bool:
@@ -205,6 +209,7 @@ class Changes(LateState):
         self._await_first_step(round, restoration.losses)
 
     def _await_first_step(self, round: Round | None, losses: list[Loss]) -> None:
+        self._recorder.followers.begin(self._tracker.scan())
         present = self._with_presence(losses, Presence.PRESENT)
         self._inherited = [loss._replace(is_quiet=True) for loss in present if loss.was != loss.now]
         self._pending = [loss for loss in losses if loss not in present and loss.severity != Severity.STRUCTURE]
@@ -258,6 +263,35 @@ class Changes(LateState):
                 leaves = ((key, built) for key, built in node.built.items() if is_leaf(key) and is_leaf(built))
                 yield from ((node.name_of(key), node, key, built) for key, built in leaves if key != "training")
 
+    def _constants(self) -> dict[str, bytes]:
+        """Return a sample of each tensor of a model that neither a state dict nor the record has set, by its path."""
+        samples: dict[str, bytes] = {}
+        for node, contents in self._tracker.contents.items():
+            is_unsaved = node.place.part is Part.MODEL and not node.place.has_saved_weights
+            if is_unsaved and isinstance(contents, TensorContents) and not contents.has_changed:
+                samples[node.path] = contents.sample
+        return samples
+
+    def _other_constants(self, first: Mapping[str, int]) -> list[str]:
+        """They may derive from the device or from new options, or be unused memory, so they cause no refusal."""
+        paths = [
+            path
+            for path in self._constants()
+            if path in self._built and first.get(path) not in (None, self._built[path])
+        ]
+        if not paths:
+            return []
+        fix = "if that is random, seed it, or register it as a persistent buffer"
+        return [f"{named(paths)}: not in the checkpoint, and built with other values than in the saved run; {fix}"]
+
+    def _filled_in_other_world(self, saved_size: int) -> list[str]:
+        slots = ((node, key) for node, key in self._tracker.restored if not node.is_structure)
+        names = sorted(node.name_of(key) for node, key in slots if node.built.get(key) is None)
+        if not names:
+            return []
+        fix = "if one derives from the rank or the world size, compute it in the set-up"
+        return [f"{named(names)}: as training on {saved_size} ranks had first set them; {fix}"]
+
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
         overridden: list[str] = []
         for name, node, key, own in self._built_values():
@@ -269,10 +303,14 @@ class Changes(LateState):
                 overridden.append(override(name, own, restored))
         self._stored_built = _packed(self._built)
         lines: list[str] = []
+        round = current_round()
+        if round is None or round.resume is None or round.resume.world_size == round.world_size:
+            lines += self._other_constants(first)
+        else:
+            lines += self._filled_in_other_world(round.resume.world_size)
         if restoration.unknown:
             unknown = named(list(dict.fromkeys(restoration.unknown)))
-            lines.append(f"{unknown}: changed by training, but not restored, because this set-up does not build them")
-        round = current_round()
+            lines.append(f"{unknown}: changed by training, but not restored, because this set-up builds others")
         if round is not None and round.resume is not None and round.resume.save.epoch < round.attempt_id:
             lines += listed(overridden, APPLY)
             if restoration.flags:
@@ -326,11 +364,12 @@ def _of_round(round: Round) -> deque[Changes]:
     kept = scope.kept
 
     def end_round() -> None:
-        kept[_UNDOS] = [undo for changes in kept.pop(_KNOWN) for undo in changes.undos()]
+        known: Iterable[Changes] = kept.pop(_KNOWN, ())
+        kept[_UNDOS] = [*kept.get(_UNDOS, []), *(undo for changes in known for undo in changes.undos())]
 
     if _KNOWN not in kept:
+        scope.callback(end_round)  # first, so that no interrupt leaves a model in `kept`
         kept[_KNOWN] = deque[Changes](maxlen=_KNOWN_ENTRIES)
-        scope.callback(end_round)
     return kept[_KNOWN]
 
 

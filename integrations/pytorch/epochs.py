@@ -27,6 +27,7 @@ from torch.utils.data import IterableDataset
 from ... import current_round
 from ...checkpoint_io.random_state import launched_world_size
 from ...checkpoint_io.random_streams import reseeded
+from ...checkpoint_io.state.walk.worker_copies import WorkerCopy
 from .dealing import Division, division_of, global_order, length_of, order_rule
 from .loader_parts import LoaderParts, samplers_of
 from .positions import LoaderShape, Method, Position, continuation, decoded, from_format_1
@@ -75,6 +76,14 @@ class EpochReader:
         """Whether a new iterator leaves an older one alone. torch resets the one iterator of persistent workers."""
         return not hasattr(self._loader, "__next__") and not getattr(self._loader, "persistent_workers", False)
 
+    def worker_copy(self, lookahead: int) -> WorkerCopy:
+        """Return what the workers have copied."""
+        at = self.at
+        copied = self._seeking.copied
+        has_batches = at.running and (lookahead > 0 or (not at.exhausted and at.position != at.shape.length))
+        copied.is_in_use = has_batches or getattr(self._loader, "persistent_workers", False)
+        return copied
+
     def fork(self) -> "EpochReader":
         """Return a reader for further epochs. This one keeps the running epoch, until `reinstate` continues it."""
         other = copy.copy(self)
@@ -89,6 +98,7 @@ class EpochReader:
         self.parts.find_generators()
         if not getattr(self._loader, "persistent_workers", False):
             self._seeking.workers = {}
+            self._seeking.copied = WorkerCopy()
         now = self._describe()
         self.at = replace(
             now,
@@ -187,7 +197,8 @@ class EpochReader:
             rule=at.rule or order_rule(self._loader),
             start_workers=_pickled(at.start_workers),
         )
-        self._seeking, self._recorder = SeekingLoader(self._loader), Recorder(self.parts, at.recording)
+        self._seeking = SeekingLoader(self._loader, self._seeking.copied)
+        self._recorder = Recorder(self.parts, at.recording)
         self._seeking.seeding = at.seeding
         is_read_again = at.running and at.method == "batches"
         self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)

@@ -19,9 +19,8 @@ from torch import Tensor
 from ... import Round
 from ...checkpoint_io.state.options import listed, override, shown
 from ...checkpoint_io.state.walk.earlier_values import Values, assigned, changed_values
-from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, is_leaf, is_same
+from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, Slot, is_leaf, is_same
 from ...checkpoint_io.state.walk.record import Aspect, Loss, Record, Severity
-from ...checkpoint_io.state.walk.recording import Slot
 from ...checkpoint_io.state.walk.repeats import RepeatedHooks, Timing
 from ...checkpoint_io.state.walk.stages import StagedRestoration
 from .changes import Changes, LocalFields

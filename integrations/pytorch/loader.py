@@ -20,6 +20,8 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...checkpoint_io.random_state import Streams
+from ...checkpoint_io.state.walk.nodes import HasWorkers
+from ...checkpoint_io.state.walk.worker_copies import WorkerCopy, worker_copy_of
 from .epochs import EpochReader
 from .loader_parts import has_exact_length, samplers_of
 from .positions import Position, encoded
@@ -73,7 +75,7 @@ class _EpochIterator(Iterator[T]):
 _Reference = Callable[[], _EpochIterator[Any] | None]
 
 
-class ResumableLoader(Generic[T]):
+class ResumableLoader(HasWorkers, Generic[T]):
     """Wraps a data loader, so that a restore continues with the next batch of the interrupted epoch.
 
     The order of the samples, and the random numbers that the dataset and the workers draw, are those of an undisturbed
@@ -242,6 +244,9 @@ class ResumableLoader(Generic[T]):
         self._loaded = at
         self._return_to(at)
 
+    def _worker_copy(self) -> WorkerCopy:
+        return self._reader.worker_copy(self._lookahead)
+
     def _return_to(self, at: Position) -> None:
         self._peeked = []
         self._continues = at.running
@@ -320,6 +325,18 @@ class FrameworkLoader(ResumableLoader[T]):
         self._watch = PrefetchWatch(is_declared=True)
         if is_undivided:
             self._reader.readers = 1
+
+
+class LoaderWorkers(HasWorkers):
+    """Stands for a loader's workers among the objects of an adapter, which lists the loader's parts one by one."""
+
+    def __init__(self, loader: ResumableLoader[Any] | None) -> None:
+        self._owner = loader
+
+    def _worker_copy(self) -> WorkerCopy:
+        if self._owner is None:
+            return WorkerCopy()
+        return worker_copy_of(self._owner)
 
 
 def recorded_length(loader: ResumableLoader[Any]) -> int | None:

@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from ...checkpoint_io.host_random import state_bytes, state_tensor
+from ...checkpoint_io.state.walk.worker_copies import Outdated, WorkerCopy, take_back
 from .loader_parts import LoaderParts
 
 OPTIONAL_INTERNALS = ("_get_iterator", "_initial_iter_for_state_dict")
@@ -44,7 +45,8 @@ class _GivenSampler:
 class _WorkerRandom:
     """The `worker_init_fn` and `collate_fn` of a loader whose workers restore and report their generators."""
 
-    def __init__(self, loader: Any, states: Mapping[int, bytes], discarded: int) -> None:
+    def __init__(self, loader: Any, states: Mapping[int, bytes], discarded: int, outdated: list[Outdated]) -> None:
+        self._outdated = outdated
         self._initialize: Callable[[int], object] | None = loader.worker_init_fn
         self._collate: Callable[[Any], Any] = loader.collate_fn
         self._states = dict(states)
@@ -53,6 +55,7 @@ class _WorkerRandom:
         self._keeps_counters = not hasattr(loader.dataset, "state_dict")
 
     def initialize(self, worker: int) -> None:
+        take_back(self._outdated)
         if self._initialize is not None:
             self._initialize(worker)
         self._parts = LoaderParts(getattr(get_worker_info(), "dataset", None), self._collate, orders=False)
@@ -103,10 +106,12 @@ class SeekingLoader:
     Attributes:
         workers: The pickled generators and counters of each worker, after the last batch that was taken from it.
         seeding: The state of the generator from which persistent workers got their seeds.
+        copied: The dataset and the collator as the workers have them.
     """
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, copied: WorkerCopy | None = None) -> None:
         self._loader = loader
+        self.copied = copied or WorkerCopy()
         self._persistent: Any = None
         """The copy of the loader that owns the persistent workers."""
         self._given = _GivenSampler(())
@@ -195,7 +200,8 @@ class SeekingLoader:
             loader.next_iter_state = None
             source._initial_iter_for_state_dict = loader._initial_iter_for_state_dict = False
         if loader.num_workers:
-            random = _WorkerRandom(loader, self.workers, discarded)
+            self.copied.take({"dataset": loader.dataset, "collate_fn": loader.collate_fn})
+            random = _WorkerRandom(loader, self.workers, discarded, self.copied.inherited)
             source.worker_init_fn = random.initialize
             source.collate_fn = random.collate
         if loader.persistent_workers:

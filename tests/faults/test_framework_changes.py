@@ -72,6 +72,18 @@ def test_hooks_that_a_resume_repeats_take_effect_once(script, rescue):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("persistent", [False, True])
+def test_lightnings_workers_keep_their_copy_of_the_dataset(script, persistent):
+    loader = {"num_workers": 1, "persistent_workers": persistent}
+    assert_exact(script("lightning_callbacks", callbacks=["Repeating"], loader=loader), FAULTS, save_interval=2)
+
+
+@pytest.mark.release
+def test_the_workers_of_hugging_face_keep_their_copy_of_the_collator(script):
+    assert_exact(script("stateful_trainer", workers=1), FAULTS, save_interval=2)
+
+
+@pytest.mark.release
 def test_a_hook_that_cannot_come_back_is_refused(script):
     job = script("lightning_callbacks", callbacks=["Hooking"]).run_job({"step 6": "raise 0"}, ExitCode.STATE_MISMATCH)
     assert "model.head has other hooks" in job.reason()

@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
+from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
 from ..rescue.watching import TensorWatch, hash_whole, referenced, versions
@@ -31,7 +32,7 @@ def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[
     the rest, such as training modes, again.
     """
     found: dict[str, tuple[Kind, int]] = {}
-    for key, entry in map_statefuls(state, lambda _, each: None if is_loader(each) else each).items():
+    for key, entry in map_statefuls(state, _if_hashed).items():
         snapshot = snapshots.take({key: entry})
         if key != "perdure" and referenced(snapshot):
             found[str(key)] = "tensor", TensorWatch(snapshot).fingerprint
@@ -57,6 +58,13 @@ def _hash_of(value: Any) -> int:
     if type(value) is float and abs(value - time.time()) < _CLOCK_S:
         return 0
     return xxh3_64_intdigest(_bytes_of(value))
+
+
+def _if_hashed(name: str, stateful: Any) -> Any:
+    """Without the other entries beside it, a `LateState` would report their tensors as unsaved."""
+    if is_loader(stateful) or isinstance(stateful, LateState):
+        return None
+    return stateful
 
 
 def _leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:

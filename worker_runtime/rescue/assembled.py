@@ -57,7 +57,13 @@ class AssembledStates:
         except (TypeError, ValueError, AttributeError, LookupError) as error:
             self._refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
-        self._count, self._cheapest_s = self._count + 1, min(self._cheapest_s, thread_time() - began)
+        self.note_cost(thread_time() - began)
+        return snapshot
+
+    def note_cost(self, cost_s: float) -> None:
+        """Count the CPU time of a snapshot, or of the part that the user has not asked for."""
+        self._count += 1
+        self._cheapest_s = min(self._cheapest_s, cost_s)
         if self._count % JUDGED_SNAPSHOTS == 0:
             cost_s = self._cheapest_s
             step_s = (monotonic() - self._began) / JUDGED_SNAPSHOTS
@@ -65,4 +71,3 @@ class AssembledStates:
                 self._refuse(f"has a state that takes {cost_s:.3f} s to record in each step of {step_s:.3f} s")
             self._began = monotonic()
             self._cheapest_s = inf
-        return snapshot

@@ -13,6 +13,7 @@ import io
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from time import thread_time
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -79,7 +80,7 @@ class Snapshot:
     copied: the addresses of the tensors in `data`.
     wrappers: the other objects with a state dict, by name. They may hold parameters.
     schedules: each learning rate scheduler with its `last_epoch`, by name.
-    late: the entries that record what the others leave out.
+    late: the entries that record what the others leave out, and `late_s` the CPU time that they have taken.
     """
 
     data: bytes = b""
@@ -91,6 +92,7 @@ class Snapshot:
     wrappers: dict[str, Any] = field(default_factory=dict[str, Any])
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict[str, tuple[Any, int]])
     late: list[LateState] = field(default_factory=list[LateState])
+    late_s: float = 0.0
 
     def changed_schedule(self) -> str:
         """Return the name of a scheduler that has stepped since this snapshot, or an empty string."""
@@ -138,7 +140,9 @@ class Snapshots:
         snapshot = Snapshot()
         tree = dict(map_statefuls(state, lambda name, each: self._stateful(each, name, snapshot)))
         if snapshot.late:
+            began = thread_time()
             with_late_entries(state, tree, lambda late: Saved(late.state_dict_beside(tree, is_quick=True)))
+            snapshot.late_s = thread_time() - began
         file = io.BytesIO()
         pickler = _SnapshotWriter(file, snapshot.large, hashes_arrays=self._hashes_arrays)
         try:
@@ -181,13 +185,16 @@ class Snapshots:
 
 def _parts(module: nn.Module) -> ModuleParts:
     inside: dict[str, Any] = dict(cast("Any", module).named_modules())
+    # TorchScript keeps its buffers in C++, so only the state dict reaches them.
+    scripted = {prefix for prefix, owner in inside.items() if isinstance(owner, torch.jit.ScriptModule)}
     buffers = {
         f"{prefix}.{name}".removeprefix("."): (owner, name)
         for prefix, owner in inside.items()
+        if prefix not in scripted
         for name in owner._buffers
         if name not in owner._non_persistent_buffers_set
     }
-    is_deferred = is_ordinary(module) or has_fsdp1(inside.values())
+    is_deferred = (is_ordinary(module) and not scripted) or has_fsdp1(inside.values())
     return ModuleParts(module, list(inside.values()), list(module.parameters()), buffers, not is_deferred)
 
 

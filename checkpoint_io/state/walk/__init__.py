@@ -3,10 +3,27 @@
 State dicts come back as they always do. So does whatever else training has changed in the objects that perdure was
 given, in those same objects. What cannot come back is named.
 
-`graph` walks the objects once, as the set-up has built them, and gives each a path. `tracker` finds what differs from
-that walk, and `recording` turns the differences into a `record`. Another process builds the same objects, finds them by
-their paths, applies the record (`restoring`), and checks what it lacks (`losses`). Only differences are saved, so
-constant data costs no storage, and a later job keeps the options that it sets differently.
+The objects are walked once, as the set-up has built them, and each gets a path. A checkpoint records what differs from
+that walk. Another process builds the same objects, finds them by their paths, and applies the record. Only differences
+are saved, so constant data costs no storage, and a later job keeps the options that it sets differently.
 
-A framework restores in `stages`, runs some hooks a second time (`repeats`), and loads data again (`earlier_values`).
+| Stage | Module | Its helpers |
+|---|---|---|
+| Walk the built objects | `graph` | `nodes`, `classifying`, `process` |
+| Find the differences | `tracker` | `contents` |
+| Decide what is saved | `recording` | `encoding`, `record`, `caches`, `severities`, `worker_copies` |
+| Apply the record | `restoring` | `decoding` |
+| The same in a framework's order | `stages` | `repeats`, `earlier_values` |
+| Check what a resume lacks | `losses` | |
+| Reset what outlives a round | `survivors` | |
+
+`integrations/pytorch/changes.py` connects the stages to a round. The terms are:
+
+- *Built*: as the set-up has left it, before the restore and the first step.
+- *Slot*: an attribute of an object, or an entry of a container.
+- *Leaf*: an immutable value, which is compared by equality. Everything else is a *node*, and is compared by identity.
+- *Bulk*: a container that is too long for its items to be nodes.
+- *Local*: belonging to the process, like a logger, and so neither saved nor reported.
+- *Loss*: a change that cannot come back.
+- *Quick*: made in every step, for a rescue. *Thorough*: made for a checkpoint, and reading contents.
 """

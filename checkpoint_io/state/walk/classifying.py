@@ -7,8 +7,8 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
+from torch.jit import ScriptModule
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -71,7 +71,9 @@ def _classify_object(node: Node, locality: Locality) -> None:
     node.ignored = traits.local_fields
     if is_a(value, nn.Module):
         node.ignored = traits.local_fields | _TORCH_FIELDS
-    if is_a(value, LazyModuleMixin):  # its first call turns it into another class, also after a restore
+    if is_a(
+        value, LazyModuleMixin | ScriptModule
+    ):  # a lazy module's first call changes its class, also after a restore
         node.only = ("training",)
     elif is_a(value, nn.Module) and traits.is_local:
         node.only = ("training", NOT_PERSISTENT, *REGISTRIES)
@@ -106,7 +108,7 @@ def _container_form(node: Node) -> Form:
 
 
 def _has_attributes(value: object) -> bool:
-    if is_a(value, (type, FunctionType, MethodType, partial, ModuleType, torch.jit.ScriptModule)):
+    if is_a(value, (type, FunctionType, MethodType, partial, ModuleType)):
         return False
     return bool(type(value).__dictoffset__) or has_slots(type(value))
 

@@ -1,7 +1,7 @@
 """Notices that the contents of a tensor, an array, a random generator or a bulk container have changed.
 
 A *quick* look is for every step. It waits for no device, and takes a time that does not depend on the size of the data.
-A *thorough* look is for a checkpoint. It reads everything up to a limit, and a sample of anything larger.
+A *thorough* look is for a checkpoint. It reads everything up to a `_Budget`, and a sample of the rest.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,13 +19,33 @@ from ...random_state import digest_of, get_state
 from ..comparing import blocks_of, bytes_of, sample_of
 from ..dtensors import local_of
 from ..subclasses import address_of, plain_parts
-from .nodes import Form, Node, is_a, is_same, items_of
+from .nodes import Form, Node, Part, builtin_of, class_of, is_a, is_same, items_in, items_of
 
 ITEMS = 200_000
 """Of a longer container, only the length and a sample are compared, and a change cannot be saved."""
 _SAMPLE = 64
-_HASHED_BYTES = 64 << 20
+_ARRAY_SAMPLE = 4096
 _QUICK_BYTES = 4096
+_QUICK_DATA = 128
+"""A quick look covers this many of a dataset's tensors, arrays and containers."""
+
+
+class _Budget:
+    """Limits what a thorough look reads in the CPU's memory, because a dataset may have thousands of large parts."""
+
+    def __init__(self) -> None:
+        self._bytes = 256 << 20
+        self._items = 5 * ITEMS
+
+    def spend_bytes(self, count: int) -> bool:
+        is_granted = count <= min(self._bytes, 64 << 20)
+        self._bytes -= count * is_granted
+        return is_granted
+
+    def spend_items(self, count: int) -> bool:
+        is_granted = count <= min(self._items, ITEMS)
+        self._items -= count * is_granted
+        return is_granted
 
 
 class Contents:
@@ -33,10 +53,12 @@ class Contents:
 
     Attributes:
         has_changed: Stays true once a look has found a change.
+        is_quick: Quick looks cover it.
     """
 
     def __init__(self, node: Node) -> None:
         self.node = node
+        self.is_quick = True
         self.has_changed = False
 
     def look(self, *, is_thorough: bool) -> None:
@@ -51,7 +73,7 @@ class Contents:
 class TensorContents(Contents):
     """A write is not yet a change, because DDP broadcasts every buffer in every step."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, budget: _Budget) -> None:
         super().__init__(node)
         self._signs = _signs(node.value)
         self._is_rewritten = False
@@ -59,12 +81,17 @@ class TensorContents(Contents):
         self.sample = b""
         """All bytes of a small tensor, or a sample of a large one. `read_samples` sets it."""
         self.present_sample = b""
-        self._sum = _sum_of(node.value)
+        self._sum: int | None = None
+        """The checksum of a large constant. Without one, any write counts as a change."""
+        if _is_large_constant(node.value) and (not node.value.is_cpu or budget.spend_bytes(node.value.nbytes)):
+            self._sum = _sum_of(node.value)
 
     def _differs(self, *, is_thorough: bool) -> bool:
         tensor = self.node.value
         signs = _signs(tensor)
         was_written = signs != self._signs
+        if was_written and signs[1] == self._signs[1] and has_data(tensor) and _is_in_shared_memory(tensor):
+            was_written = False  # torch has moved it there for a spawned worker
         if not is_thorough:
             if not was_written or self._is_rewritten:
                 return False
@@ -73,9 +100,13 @@ class TensorContents(Contents):
         self._is_rewritten = self._is_rewritten or was_written
         if self.present_sample != self.sample:
             return True
-        if not was_written or (has_data(tensor) and local_of(tensor).nbytes <= SMALL_BYTES):
-            return False
-        return self._sum is None or _sum_of(tensor) != self._sum
+        if self._sum is not None:
+            return has_data(tensor) and _sum_of(tensor) != self._sum
+        return was_written and not (has_data(tensor) and local_of(tensor).nbytes <= SMALL_BYTES)
+
+
+def _is_in_shared_memory(tensor: Any) -> bool:
+    return class_of(tensor) is Tensor and tensor.is_cpu and tensor.is_shared()
 
 
 def _signs(tensor: Any) -> tuple[int, int]:
@@ -85,12 +116,11 @@ def _signs(tensor: Any) -> tuple[int, int]:
     return address_of(tensor), tensor._version
 
 
-def _sum_of(tensor: Tensor) -> int | None:
-    """Return a checksum of a large constant. Parameters have none, because any write to one is taken for a change."""
-    if is_a(tensor, torch.nn.Parameter) or not has_data(tensor) or local_of(tensor).nbytes <= SMALL_BYTES:
-        return None
-    if tensor.is_cpu and local_of(tensor).nbytes > _HASHED_BYTES:
-        return None
+def _is_large_constant(tensor: Tensor) -> bool:
+    return not is_a(tensor, torch.nn.Parameter) and has_data(tensor) and local_of(tensor).nbytes > SMALL_BYTES
+
+
+def _sum_of(tensor: Tensor) -> int:
     total = 0
     for block in (bytes_of(block) for part in plain_parts(local_of(tensor)) for block in blocks_of(part)):
         if block.is_cpu:
@@ -130,22 +160,24 @@ def read_samples(tensors: Sequence[Tensor]) -> list[bytes]:
 
 
 class ArrayContents(Contents):
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, budget: _Budget) -> None:
         super().__init__(node)
-        self._digest = array_digest(node.value)
+        array = node.value
+        self._is_read = array.flags.writeable and not is_a(array, np.memmap)
+        """A mapped file keeps its own contents."""
+        self._is_sampled = self._is_read and not budget.spend_bytes(array.nbytes)
+        self._digest = self._present_digest()
 
     def _differs(self, *, is_thorough: bool) -> bool:
+        return (is_thorough or self.node.value.nbytes <= _QUICK_BYTES) and self._present_digest() != self._digest
+
+    def _present_digest(self) -> int:
         array = self.node.value
-        return (is_thorough or array.nbytes <= _QUICK_BYTES) and array_digest(array) != self._digest
-
-
-def array_digest(array: Any) -> int:
-    """A mapped file is not read, because it keeps its own contents."""
-    if is_a(array, np.memmap) or not array.flags.writeable:
-        return 0
-    if array.nbytes > _HASHED_BYTES:
-        array = array.flat[:: array.size // _SAMPLE | 1]
-    return xxh3_64_intdigest(array.tobytes())
+        if not self._is_read:
+            return 0
+        if self._is_sampled:
+            array = array.flat[:: array.size // _ARRAY_SAMPLE | 1]
+        return xxh3_64_intdigest(array.tobytes())
 
 
 class GeneratorContents(Contents):
@@ -164,15 +196,17 @@ class BulkContents(Contents):
         was_empty: Whether its items were None, as those of a cache are.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, budget: _Budget) -> None:
         super().__init__(node)
         self._sample = sample_items(node.value)
-        self._items = _all_items(node.value)
+        self._items: list[Any] = []
+        if budget.spend_items(len(node.value)):
+            self._items = _all_items(node.value)
         self.was_empty = all(item is None for item in self._sample[1:])
 
     def _differs(self, *, is_thorough: bool) -> bool:
         differs = not are_same(self._sample, sample_items(self.node.value))
-        if is_thorough and not differs:
+        if is_thorough and self._items and not differs:
             differs = not are_same(self._items, _all_items(self.node.value))
         if differs:
             self._sample = []
@@ -182,45 +216,39 @@ class BulkContents(Contents):
 
 def sample_items(container: Any) -> list[Any]:
     """Return the length of a container and a few of its items."""
-    items: Iterable[Any]
+    kind = builtin_of(container)
+    count = kind.__len__(container)
     if is_a(container, list | tuple):
-        items = container[:: len(container) // _SAMPLE + 1]
-    elif is_a(container, dict):
-        items = islice(dict.values(container), _SAMPLE)  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType, reportUnknownArgumentType]
-    else:
-        items = islice(container, _SAMPLE)
-    return [len(container), *items]
+        return [count, *kind.__getitem__(container, slice(None, None, count // _SAMPLE + 1))]
+    if is_a(container, dict):
+        return [count, *islice(kind.values(container), _SAMPLE)]
+    return [count, *islice(kind.__iter__(container), _SAMPLE)]
 
 
 def _all_items(container: Any) -> list[Any]:
-    if len(container) > ITEMS:
-        return []
     if is_a(container, dict):
         entries = items_of(container)
         return [*entries, *entries.values()]
-    return list(container)
+    return items_in(container)
 
 
 def are_same(old: Sequence[Any], new: Sequence[Any]) -> bool:
     return len(old) == len(new) and (all(map(is_, old, new)) or all(map(is_same, old, new)))
 
 
-def contents_of(node: Node) -> Contents | None:
-    """Begin to watch a node's contents. Return None if it has only attributes or entries."""
-    kinds = {
-        Form.TENSOR: TensorContents,
-        Form.ARRAY: ArrayContents,
-        Form.GENERATOR: GeneratorContents,
-        Form.BULK: BulkContents,
-    }
-    if node.form not in kinds:
-        return None
-    return kinds[node.form](node)
-
-
 def watch_all(nodes: Iterable[Node]) -> list[Contents]:
     """Begin to watch the contents of those nodes that have any."""
-    watched = [contents for contents in map(contents_of, nodes) if contents is not None]
+    budget = _Budget()
+    kinds = {Form.TENSOR: TensorContents, Form.ARRAY: ArrayContents, Form.BULK: BulkContents}
+    watched: list[Contents] = []
+    for node in nodes:
+        if node.form is Form.GENERATOR:
+            watched.append(GeneratorContents(node))
+        elif node.form in kinds:
+            watched.append(kinds[node.form](node, budget))
+    data = (contents for contents in watched if contents.node.place.part is Part.DATA)
+    for contents in islice(data, _QUICK_DATA, None):
+        contents.is_quick = False
     tensors = [contents for contents in watched if isinstance(contents, TensorContents)]
     for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
         contents.sample = sample
@@ -229,7 +257,7 @@ def watch_all(nodes: Iterable[Node]) -> list[Contents]:
 
 def look_at_all(watched: Iterable[Contents], *, is_thorough: bool) -> None:
     """Update `has_changed` of each."""
-    unchanged = [contents for contents in watched if not contents.has_changed]
+    unchanged = [contents for contents in watched if not contents.has_changed and (is_thorough or contents.is_quick)]
     if is_thorough:
         tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
         for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):

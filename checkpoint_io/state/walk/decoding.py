@@ -5,6 +5,7 @@ import pickle
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from types import MethodType
 from typing import Any, NoReturn
 
 import numpy as np
@@ -15,8 +16,9 @@ from ...random_state import generator_like, is_generator, set_state
 from ..comparing import overlaps_itself
 from ..dtensors import local_of
 from ..kinds import attributes_of, entries_of
+from ..values import dump
 from .graph import Graph
-from .nodes import MISSING, class_of, has_slots, is_a, items_of, own_dict
+from .nodes import MISSING, Form, class_of, has_slots, is_a, items_of, own_dict
 from .record import Shape, Tag, TensorForm, is_tagged
 
 
@@ -40,6 +42,7 @@ class Decoder:
         self._tensors: Mapping[str, Tensor] | None = None
         self._unfilled: list[tuple[Tensor, str]] = []
         self._is_repeated = False
+        self._devices: dict[str, torch.device] = {}
 
     def receive(self, tensors: Mapping[str, Tensor]) -> None:
         """Take the tensors that were saved beside the record, and fill those that were decoded without them."""
@@ -95,7 +98,7 @@ class Decoder:
         if tag == Tag.DEFINITION:
             return rest[0]
         if tag == Tag.DEVICE:
-            return torch.empty(0, device=_device(rest[0])).device
+            return self._device(rest[0])
         if tag == Tag.LOCAL_CLASS and rest[0] in self._graph.local_classes:
             return self._graph.local_classes[rest[0]]
         node = self._graph.nodes.get(rest[0])
@@ -156,16 +159,14 @@ class Decoder:
         shape, definition, data, *_ = entry
         if shape == Shape.TENSOR:
             return self._tensor(data, TensorForm(*entry[3]), present)
+        if shape == Shape.VIEW:
+            base = self._value(data)
+            size, strides, offset = entry[3]
+            return base.as_strided(size, strides, base.storage_offset() + offset)
         if shape == Shape.ARRAY:
             return self._array(entry)
-        if shape == Shape.METHOD:
-            owner = self._value(data[0])
-            if not hasattr(class_of(owner), data[1]) or data[1].startswith("__"):
-                raise Undecodable(data[1])
-            return getattr(owner, data[1])
-        if shape == Shape.PARTIAL:
-            function, arguments, keywords = map(self._value, data)
-            return partial(function, *arguments, **keywords)
+        if shape in (Shape.METHOD, Shape.PARTIAL):
+            return self._function(entry)
         if shape == Shape.TUPLE:
             kind = self._value(definition)
             if kind is frozenset:
@@ -179,6 +180,19 @@ class Decoder:
         generator = generator_like(data)
         set_state(generator, data)
         return generator
+
+    def _function(self, entry: list[Any]) -> Any:
+        shape, definition, data = entry
+        if shape == Shape.PARTIAL:
+            if not any(map(_needs_trust, (definition, data[0]))):  # it could call any method with any arguments
+                raise Undecodable("a partial")
+            function, arguments, keywords = map(self._value, data)
+            return partial(function, *arguments, **keywords)
+        owner = self._value(data[0])
+        name = data[1]
+        if name.startswith("__") or not hasattr(class_of(owner), name) or type(getattr(owner, name)) is not MethodType:
+            raise Undecodable(name)
+        return getattr(owner, name)
 
     def _fill(self, target: Any, entry: list[Any]) -> None:
         shape, _, data, *_ = entry
@@ -200,6 +214,14 @@ class Decoder:
             values = [self._value(inner, own.get(key, MISSING)) for key, (_, inner) in zip(keys, data, strict=True)]
             refill(target, dict(zip(keys, values, strict=True)))
 
+    def _device(self, kind: str) -> torch.device:
+        """Return the set-up's device of this type. A script need not make that the current one."""
+        if kind not in self._devices:
+            tensors = (node.value for node in self._graph.nodes.values() if node.form is Form.TENSOR)
+            built = next((tensor.device for tensor in tensors if tensor.device.type == kind), None)
+            self._devices[kind] = built or _current_device(kind)
+        return self._devices[kind]
+
     def _data(self, data: Any) -> Tensor:
         if isinstance(data, str):
             assert self._tensors is not None
@@ -215,7 +237,7 @@ class Decoder:
         return data.copy()
 
     def _tensor(self, data: Any, form: TensorForm, present: Any) -> Tensor:
-        device = _device(form.device)
+        device = self._device(form.device)
         if present is not MISSING and present.device.type == form.device:
             device = present.device
         is_unread = data is None or (isinstance(data, str) and self._tensors is None)
@@ -224,7 +246,7 @@ class Decoder:
         elif is_unread:
             tensor = torch.zeros(form.shape, dtype=form.dtype, device=device)
         elif isinstance(data, str):
-            tensor = self._data(data).detach()
+            tensor = self._data(data).detach().to(device)
         else:
             tensor = self._data(data).detach().to(device, copy=True)
         if is_unread and data is not None:
@@ -237,6 +259,14 @@ class Decoder:
         return tensor.requires_grad_(form.requires_grad)
 
 
+def _needs_trust(encoded: Any) -> bool:
+    """Return whether an encoded value is a class or function that only a trusted checkpoint can name."""
+    if not is_tagged(encoded) or encoded[0] != Tag.DEFINITION:
+        return False
+    _, foreign = dump(encoded[1])
+    return bool(foreign)
+
+
 def _encoded_slots(entry: list[Any]) -> list[Any]:
     if entry[0] == Shape.SEQUENCE:
         items: list[Any] = entry[2]
@@ -246,10 +276,10 @@ def _encoded_slots(entry: list[Any]) -> list[Any]:
     return []
 
 
-def _device(kind: str) -> torch.device:
+def _current_device(kind: str) -> torch.device:
     if kind == "cuda" and not torch.cuda.is_available():
         return torch.device("cpu")
-    return torch.device(kind)
+    return torch.empty(0, device=kind).device
 
 
 class _DataUnpickler(pickle.Unpickler):
@@ -279,6 +309,9 @@ def put(owner: Any, key: Any, value: Any) -> None:
     """Set an entry or attribute, or remove it if `value` is MISSING."""
     if is_a(owner, list | deque):
         owner[key] = value
+        return
+    if is_a(owner, torch.jit.ScriptModule) and key == "training":
+        owner.training = value
         return
     if not is_a(owner, dict) and has_slots(class_of(owner)) and hasattr(class_of(owner), key):
         if value is not MISSING:

@@ -11,8 +11,7 @@ from typing import Any
 from ..kinds import SCALARS
 from .decoding import put, slots_of
 from .graph import Graph
-from .nodes import MISSING, Form, Node, is_same
-from .recording import Slot
+from .nodes import MISSING, Form, Node, Slot, is_same
 
 Values = dict[tuple[str, str], Any]
 """The values of changed attributes, by the path of their object and their name."""

@@ -19,11 +19,23 @@ from ...format.sidecar import SMALL_BYTES
 from ...random_state import get_state, is_generator
 from ..dtensors import is_dtensor, local_of
 from ..flatten import UNSAVED
-from ..kinds import SCALARS, attributes_of, has_plain_attributes, nested_entries
+from ..kinds import PER_RANK, SCALARS, attributes_of, has_plain_attributes, nested_entries
 from ..subclasses import address_of, is_wrapper
 from .contents import ITEMS, has_data
 from .graph import Graph
-from .nodes import MISSING, NOT_PERSISTENT, REGISTRIES, Part, class_of, description, is_a, is_bulk, is_leaf, items_of
+from .nodes import (
+    MISSING,
+    NOT_PERSISTENT,
+    REGISTRIES,
+    Part,
+    class_of,
+    description,
+    is_a,
+    is_bulk,
+    is_leaf,
+    items_in,
+    items_of,
+)
 from .process import is_importable
 from .record import Shape, Tag, TensorForm
 
@@ -237,7 +249,11 @@ class Encoder:
         if type(value) is MethodType and getattr(value.__self__, value.__name__, None) == value:
             return [Shape.METHOD, None, [self._value(value.__self__), value.__name__]]
         if type(value) is partial:
-            return [Shape.PARTIAL, None, self._values((value.func, list(value.args), value.keywords))]
+            return [
+                Shape.PARTIAL,
+                [Tag.DEFINITION, partial],
+                self._values((value.func, list(value.args), value.keywords)),
+            ]
         if not has_plain_attributes(class_of(value)) or type(value) is MethodType:
             raise Unencodable(Obstacle.UNKNOWN, value)
         attributes = attributes_of(value)
@@ -277,7 +293,7 @@ class Encoder:
             definition = self._definition(kind)
         if is_a(value, dict):
             return [Shape.DICT, definition, self._pairs(items_of(value), is_weight=is_weight), self._factory(value)]
-        items = self._values(list(value), is_weight=is_weight)
+        items = self._values(items_in(value), is_weight=is_weight)
         if is_a(value, tuple | frozenset):
             return [Shape.TUPLE, definition, items]
         return [Shape.SEQUENCE, definition, items, getattr(value, "maxlen", None)]
@@ -307,6 +323,8 @@ class Encoder:
         form = tuple(TensorForm(tuple(tensor.shape), tensor.dtype, tensor.device.type, is_parameter, requires_grad))
         if is_weight and (self._purpose.has_saved_weights or self._coverage.holds(tensor)):
             return [Shape.TENSOR, None, None, form]
+        if not is_weight and not is_built and (view := self._view(tensor)):
+            return view
         size = local_of(tensor).nbytes
         if size > SMALL_BYTES and not is_weight and self._seems_saved(tensor):
             raise Unencodable(Obstacle.SAVED, tensor)
@@ -317,13 +335,32 @@ class Encoder:
                 data = data.clone()  # a pickle would hold the whole storage of a view
             return [Shape.TENSOR, None, data, form]
         is_scratch = is_plain and not is_built and not is_parameter and self._purpose.part is not Part.OPTIMIZER
-        if is_scratch and size == data.untyped_storage().nbytes() and self._inline_bytes + size <= _INLINE_BYTES:
-            self._inline_bytes += size
-            return [Shape.TENSOR, None, data, form]
+        if is_scratch:
+            return [Shape.TENSOR, None, self._scratch(data), form]
         return [Shape.TENSOR, None, self._staged(data), form]
 
+    def _scratch(self, tensor: Tensor) -> Tensor | str:
+        """Store a tensor that a step has computed, such as an activation that a layer keeps."""
+        size = tensor.nbytes
+        if size < tensor.untyped_storage().nbytes() or self._inline_bytes + size > _INLINE_BYTES:
+            return self._staged(tensor, PER_RANK)
+        self._inline_bytes += size
+        return tensor
+
+    def _view(self, tensor: Any) -> list[Any]:
+        """Encode a view of a model's built tensor, whose writes it must follow. Return an empty list for others."""
+        base = self._graph.node_of(tensor._base)
+        if base is None or base.place.part is not Part.MODEL or type(base.value) is not Tensor or tensor.requires_grad:
+            return []
+        if base.value.dtype != tensor.dtype or base.value.untyped_storage() is not tensor.untyped_storage():
+            return []
+        place = tuple(tensor.shape), tensor.stride(), tensor.storage_offset() - base.value.storage_offset()
+        return [Shape.VIEW, None, [Tag.BUILT, base.path], place]
+
     def _seems_saved(self, tensor: Tensor) -> bool:
-        return self._coverage.holds(tensor) or self._coverage.may_hold_copy(tensor)
+        """A state dict may copy all weights, which are too large to be saved twice. A layer's own tensors are not."""
+        is_of_layer = self._purpose.part in (Part.MODEL, Part.DATA) and not isinstance(tensor, nn.Parameter)
+        return self._coverage.holds(tensor) or (not is_of_layer and self._coverage.may_hold_copy(tensor))
 
     def _array(self, array: Any) -> list[Any]:
         if array.dtype.hasobject or type(array) is not np.ndarray:
@@ -342,13 +379,13 @@ class Encoder:
         if self._purpose.part is Part.DATA and self._purpose.is_filling and self._bytes > _CACHE_BYTES:
             raise Unencodable(Obstacle.TOO_LARGE, value)
 
-    def _staged(self, tensor: Tensor) -> str:
+    def _staged(self, tensor: Tensor, suffix: str = "") -> str:
         """The name contains the path, because the ranks of a pipeline have different tensors."""
         name = f"{self._purpose.name}#{len(self.objects) - self._first}"
-        while name in self.tensors:
+        while name + suffix in self.tensors:
             name += "'"
-        self.tensors[name] = tensor
-        return name
+        self.tensors[name + suffix] = tensor
+        return name + suffix
 
 
 class _DataPickler(pickle.Pickler):

@@ -33,6 +33,7 @@ from .nodes import (
     has_state_dict,
     is_a,
     is_leaf,
+    items_in,
     items_of,
     own_dict,
 )
@@ -40,6 +41,9 @@ from .process import Locality
 
 _DATA_NODES = 5_000
 """How many objects are entered in the data, and in the entries that a checkpoint holds whole."""
+_DATA_ITEMS = 5_000
+"""How many items are entered in their containers that are longer than `_SHORT`. Further such containers are bulk."""
+_SHORT = 16
 _NODES = 1_000_000
 _OWN_CONTAINERS = {
     **dict.fromkeys(REGISTRIES, Form.DICT),
@@ -66,6 +70,7 @@ class Graph:
         self._by_id: dict[int, Node] = {}
         self._is_shallow = is_shallow
         self._counts = Counter[object]()
+        self._data_items = 0
         self._whole = deque[Node]()
         """Nodes to enter first, so that an object that is also an entry gets the path and the keeper of that."""
         self._others = deque[Node]()
@@ -135,8 +140,7 @@ class Graph:
         if class_of(value) is MethodType:
             return {"self": value.__self__}
         if node.form in (Form.SEQUENCE, Form.FIXED):
-            items: list[Any] = list(node.value)
-            return dict(enumerate(items))
+            return dict(enumerate(items_in(value)))
         return {}
 
     # ---- walking --------------------------------------------------------------------------------------------------
@@ -180,6 +184,8 @@ class Graph:
         """Reach a module's layers and tensors at once, so that their paths lead through it and not its optimizer."""
         if node.is_registry:
             self._enter(node)
+        elif is_a(node.value, torch.jit.ScriptModule):
+            self._others.append(node)
         elif node.form is Form.ATTRIBUTES:
             for name, form in _OWN_CONTAINERS.items():
                 self._reach_own_container(node, name, form)
@@ -226,6 +232,9 @@ class Graph:
         limit = _NODES
         if is_data:
             limit = _DATA_NODES
+        if node.place.part is Part.DATA and self._has_too_many_items(node):
+            node.form = Form.BULK
+            return True
         if self._counts[group] < limit:
             self._counts[group] += 1
             return False
@@ -233,6 +242,12 @@ class Graph:
             node.form = Form.OPAQUE
             return True
         return False
+
+    def _has_too_many_items(self, node: Node) -> bool:
+        if node.form not in (Form.DICT, Form.SEQUENCE) or len(node.value) <= _SHORT:
+            return False
+        self._data_items += len(node.value)
+        return self._data_items > _DATA_ITEMS
 
     def _path_inside(self, node: Node, key: Any, position: int) -> str:
         if node.is_registry and node.keys[-1] == "_modules" and node.parent.endswith("(wrapper)"):
@@ -257,6 +272,8 @@ class Graph:
 
 
 def _attributes(node: Node) -> dict[str, Any]:
+    if is_a(node.value, torch.jit.ScriptModule):  # its attributes are in C++
+        return {"training": node.value.training, **dict(node.value.named_children())}
     if has_slots(class_of(node.value)):
         found = attributes_of(node.value)
     else:

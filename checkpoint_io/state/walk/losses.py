@@ -1,8 +1,9 @@
 """Checks whether a resumed script has itself made a change that the checkpoint could not hold."""
 
 import enum
+from typing import Any
 
-from .nodes import MISSING, Form, Node, description, is_a, is_same
+from .nodes import MISSING, Form, Node, Part, description, is_a, is_leaf, is_same
 from .record import Aspect, Loss, Severity, is_tagged
 from .tracker import Tracker, describe_hooks, hooks_of
 
@@ -20,15 +21,45 @@ class Presence(enum.Enum):
 
 
 def presence_of(tracker: Tracker, loss: Loss) -> Presence:
-    if loss.aspect == Aspect.VARIABLE:
+    if loss.aspect in (Aspect.VARIABLE, Aspect.WORKERS):
         return Presence.MISSING
     node = tracker.graph.nodes.get(loss.path)
     if node is None or _is_repeated(tracker, node, loss):  # without a node, this set-up has no use for the change
         return Presence.PRESENT
+    if loss.leaders and not any(_is_renewed(tracker, node, name) for name in loss.leaders):
+        return Presence.BEGUN
     may_be_cache = is_a(node.value, dict | set) or loss.was == loss.now
     if loss.aspect == Aspect.CONTENTS and may_be_cache and _has_changed(tracker, node):
         return Presence.BEGUN
+    if node.place.part is Part.DATA and _is_filled_elsewhere(tracker, node, loss):
+        return Presence.BEGUN
     return Presence.MISSING
+
+
+def _is_filled_elsewhere(tracker: Tracker, node: Node, loss: Loss) -> bool:
+    """Return whether another object of the same class has filled the same empty attribute since the restore.
+
+    The shards of a dataset each open their file or fill their cache on first use, and one step reads few of them.
+    """
+    owner = node
+    name = loss.key
+    if loss.aspect == Aspect.CONTENTS and node.form is Form.DICT and not node.built:
+        owner = tracker.graph.nodes.get(node.parent, node)
+        name = node.keys[-1]
+    elif loss.aspect != Aspect.SLOT or loss.was not in _EMPTY:
+        return False
+    if owner.form is not Form.ATTRIBUTES:
+        return False
+    others = (other for other in tracker.graph.nodes.values() if type(other.value) is type(owner.value))
+    return any(_is_renewed(tracker, other, name) for other in others if (other, name) not in tracker.restored)
+
+
+def _is_renewed(tracker: Tracker, owner: Node, name: Any) -> bool:
+    """Return whether an attribute, or the container in it, differs from the set-up."""
+    built = owner.built.get(name, MISSING)
+    if type(built) is Node and _has_changed(tracker, built):
+        return True
+    return not is_same(built, tracker.graph.entries(owner).get(name, MISSING))
 
 
 def _is_repeated(tracker: Tracker, node: Node, loss: Loss) -> bool:
@@ -40,13 +71,16 @@ def _is_repeated(tracker: Tracker, node: Node, loss: Loss) -> bool:
     if loss.aspect != Aspect.SLOT or is_tagged(loss.key):
         return False
     value = graph.entries(node).get(loss.key, MISSING)
-    if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:
-        return description(value) not in _EMPTY
     has_changed = not is_same(node.built.get(loss.key, MISSING), value)
+    if loss.was in _EMPTY and loss.severity < Severity.STRUCTURE:
+        is_built_leaf = is_leaf(value) and not has_changed and description(value) != loss.now
+        return description(value) not in _EMPTY and not is_built_leaf
     return description(value) == loss.now and (has_changed or loss.was != loss.now)
 
 
 def _has_changed(tracker: Tracker, node: Node) -> bool:
+    if node.value is MISSING:  # it has been replaced
+        return True
     if node.form not in _CONTAINERS:
         return False
     if node in tracker.contents:

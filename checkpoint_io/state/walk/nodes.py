@@ -5,11 +5,10 @@ import decimal
 import enum
 import fractions
 import uuid
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -100,6 +99,14 @@ class Place(NamedTuple):
     is_managed: bool = False
 
 
+class HasWorkers:
+    """Base class of a loader that starts worker processes."""
+
+    def _worker_copy(self) -> Any:
+        """Return their `worker_copies.WorkerCopy`."""
+        raise NotImplementedError
+
+
 @dataclass(slots=True, eq=False)
 class Node:
     """One object as the set-up has built it.
@@ -144,6 +151,10 @@ class Node:
         return self.is_structure and self.keys[-1] in REGISTRIES
 
 
+Slot = tuple[Node, Any]
+"""An attribute or entry: the node of its owner, and its name or key."""
+
+
 def class_of(value: object) -> Any:
     return type(value)
 
@@ -181,6 +192,13 @@ def is_same(built: Any, value: Any) -> bool:
     return (type(value) is MethodType or (is_leaf(value) and is_leaf(built))) and bool(built == value)
 
 
+def mark_of(value: Any) -> Any:
+    """Return what recognizes `value` later without keeping it alive."""
+    if is_leaf(value):
+        return value
+    return id(value)
+
+
 def description(value: Any) -> str:
     """Return a short text about a value, or an item of `Node.built`, that is the same in every process."""
     if type(value) is Node:
@@ -193,6 +211,8 @@ def description(value: Any) -> str:
         return f"{_with_article(class_of(value).__name__)} of {len(value)}"
     if is_a(value, Tensor) and not is_lazy(value) and not value.is_nested:
         return f"a tensor of shape {list(value.shape)}"
+    if type(value) is np.ndarray:
+        return f"an array of shape {list(value.shape)}"
     if type(value) is MethodType:
         return description(value.__func__)
     if type(value) is FunctionType and value.__name__ == "<lambda>":
@@ -221,6 +241,16 @@ def items_of(mapping: Any) -> dict[Any, Any]:
     return dict(base.items(mapping))
 
 
+def builtin_of(container: object) -> Any:
+    """Return the built-in class of a container. Its methods are safe, whereas those of a subclass may load samples."""
+    return next(kind for kind in (list, tuple, dict, set, frozenset, deque) if is_a(container, kind))
+
+
+def items_in(container: Any) -> list[Any]:
+    """Return the items of a sequence or set without running methods of a subclass."""
+    return list(builtin_of(container).__iter__(container))
+
+
 @lru_cache(maxsize=256)
 def has_slots(kind: type) -> bool:
     return any(vars(base).get("__slots__") for base in kind.__mro__)
@@ -235,7 +265,7 @@ def is_bulk(container: Any, part: Part) -> bool:
         return False
     if part is Part.DATA or len(container) > _TENSOR_WIDTH:
         return True
-    items: Any = container
+    items = items_in(container)
     if is_a(container, dict):
-        items = items_of(container).values()
-    return not any(is_a(item, Tensor | nn.Module) for item in islice(items, 8))
+        items = list(items_of(container).values())
+    return not any(is_a(item, Tensor | nn.Module) for item in items[:8])

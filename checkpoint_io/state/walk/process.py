@@ -11,6 +11,7 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Generator, Tensor, nn
 from torch.optim import Optimizer
 
@@ -103,6 +104,8 @@ class Locality:
             return is_wrapper or any(_is_inside(str(home), _PACKAGES) for home in homes)
         if issubclass(kind, type):
             return _is_inside(str(value.__module__), _MANAGERS)
+        if issubclass(kind, np.memmap):  # the file keeps the contents
+            return True
         if kind is BuiltinFunctionType:
             return not isinstance(value.__self__, ModuleType | None)
         is_cache = kind.__module__ == "functools"

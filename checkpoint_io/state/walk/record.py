@@ -48,6 +48,8 @@ class Shape:
     """A long container of built-in data, as pickled bytes or a tensor of them."""
     TENSOR = "tensor"
     """The tensor, its name among the entry's tensors, or None if a state dict holds it. Its `TensorForm` follows."""
+    VIEW = "view"
+    """A built tensor. The shape, the strides and the offset of a view of it follow."""
     ARRAY = "array"
     """The array, or the name of the tensor with its bytes. Its dtype and shape follow."""
     GENERATOR = "generator"
@@ -55,7 +57,7 @@ class Shape:
     METHOD = "method"
     """The object and the method's name."""
     PARTIAL = "partial"
-    """The function, the arguments and the keywords."""
+    """The function, the arguments and the keywords. Its class is stored so that reading it needs `trust`."""
 
 
 class TensorForm(NamedTuple):
@@ -82,6 +84,8 @@ class Action:
     REQUIRES_GRAD = "requires_grad"
     HOOKS = "hooks"
     """Keep these hooks, and add those that are new."""
+    WORKERS = "workers"
+    """Let this loader's workers start with an earlier state of an object; see `worker_copies.Outdated`."""
 
 
 class Change(NamedTuple):
@@ -122,6 +126,8 @@ class Aspect:
     HOOKS = "hooks"
     VARIABLE = "variable"
     """A variable of the script, which the graph does not have."""
+    WORKERS = "workers"
+    """An earlier state of an object, which a loader's workers still have."""
 
 
 class Loss(NamedTuple):
@@ -130,6 +136,7 @@ class Loss(NamedTuple):
     name, why, fix: for the message, in which `why` continues a sentence that starts with `name`.
     was, now: see `Change`.
     is_quiet: a save does not report it, because a state dict or lazy set-up will probably bring it back.
+    leaders: the attributes of the same object together with which it is expected to change again (`caches.py`).
     """
 
     path: str
@@ -142,6 +149,7 @@ class Loss(NamedTuple):
     was: str = ""
     now: str = ""
     is_quiet: bool = False
+    leaders: tuple[Any, ...] = ()
 
 
 class Record(NamedTuple):

@@ -3,13 +3,14 @@
 - The contents of an entry that a checkpoint holds whole are left to it, and so are the tensors in a state dict.
 - The position of a sampler or stream is left to its loader, which reads it again and checks the result.
 - What belongs to the process is left to the next process. So are the flags that were set together with it, as in
-  `if not self.is_open:`, because the next process would otherwise skip that set-up.
+  `if not self.is_open:`, because the next process would otherwise skip that set-up. See also `caches.py`.
 - A hook is never added, because scripts add theirs again. torch's own for pruning and weight normalization are the
   exception, because they belong to the parameters that they compute.
 - Everything else is saved if it can be encoded, and is otherwise a `Loss`.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -17,19 +18,31 @@ from torch import Tensor, nn
 from ..comparing import is_same_view
 from ..dtensors import is_dtensor
 from ..subclasses import address_of
+from .caches import Followers
 from .classifying import is_structure_slot
 from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
-from .nodes import MISSING, NOT_PERSISTENT, Form, Keeper, Node, Part, class_of, description, is_a, is_leaf, is_same
+from .nodes import (
+    MISSING,
+    NOT_PERSISTENT,
+    Form,
+    Keeper,
+    Node,
+    Part,
+    Slot,
+    class_of,
+    description,
+    has_state_dict,
+    is_a,
+    is_leaf,
+    is_same,
+)
 from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
+from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_slot
 from .tracker import Difference, Tracker, describe_hooks, hooks_of
+from .worker_copies import Outdated, worker_copy_of
 
 OPTIONAL_INTERNALS = ("_tensor_name",)
-
-REPEAT = "repeat the change before the restore if round.resume.step is past it"
-SAVE_IT = "give its owner state_dict and load_state_dict, and pass that owner as an entry of the state"
-
-Slot = tuple[Node, Any]
 
 
 class Recorded(NamedTuple):
@@ -58,6 +71,7 @@ class Recorder:
         """The slots that had changed in the previous record."""
         self.lazy: dict[Slot, Any] = {}
         """The flags that were set together with something that cannot be saved, and their values at that time."""
+        self.followers = Followers(tracker.graph)
         self.positions: set[Slot] | None = None
         """The slots of samplers and streams that the first step has changed. Their iteration owns them."""
         self.pickles: dict[Node, tuple[list[Any], Any]] = {}
@@ -87,6 +101,14 @@ class Recorder:
         found = slots - self.tracker.restored
         if found:
             self.positions = found
+
+    def lazily_filled(self) -> set[Slot]:
+        """Return the flags in `lazy`, and the empty slots beside them that have received an object."""
+        found = set(self.lazy)
+        for node in {node for node, _ in self.lazy if node.value is not MISSING}:
+            objects = (key for key, value in self.tracker.graph.entries(node).items() if not is_leaf(value))
+            found.update((node, key) for key in objects if node.built.get(key) is None)
+        return found
 
     def _built_addresses(self) -> dict[int, bool]:
         """Return whether each built tensor, or tensor of an optimizer, is a parameter, by its address."""
@@ -172,6 +194,8 @@ class _Recording:
         self._flags: dict[Slot, Any] = {}
         """The changed attributes that may be flags of a lazy set-up."""
         self._lazy_owners = set[Node]()
+        self._unsaved = set[Slot]()
+        """The attributes whose new value or contents cannot be saved."""
         self._slots = set[Slot]()
         self._evaluating: dict[Node, bool] = {}
 
@@ -179,6 +203,7 @@ class _Recording:
         tracker = self._tracker
         differences = tracker.scan()
         self._recorder.note_first_step(differences)
+        self._recorder.followers.observe(differences)
         for node, difference in differences.items():
             self._record_difference(node, difference)
         self._record_flags()
@@ -192,6 +217,9 @@ class _Recording:
         self._record_contents()
         for node in tracker.optimizer_states:
             self._record_optimizer_state(node)
+        self._leave_out_followers()
+        for node in tracker.loaders:
+            self._record_workers(node)
         record = Record(self._changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
         return Recorded(record, self._encoder.tensors)
 
@@ -233,6 +261,8 @@ class _Recording:
             return is_reference or _is_new_weight(built, value) or _is_closure(value)
         if place.keeper is Keeper.ITERATION:
             is_switch = type(value) in (bool, float, str) or callable(value)
+            if type(value) is int:  # a loader saves the counters of a stream without a state dict
+                is_switch = has_state_dict(node.value)
             return is_switch and (node, key) not in (self._recorder.positions or ())
         if node.is_registry and node.keys[-1] == "_parameters":  # FSDP2 swaps its shards with gathered parameters
             return not place.is_managed and not _is_sharded(value) and not _is_sharded(getattr(built, "value", None))
@@ -272,10 +302,31 @@ class _Recording:
             if slot not in lazy or not is_same(lazy[slot], value):
                 lazy.pop(slot, None)
                 self._set(node, key, value)
-            elif type(value) is bool:  # other values, such as a process ID, are expected to differ
-                why = f"was set to {value} together with something that cannot be saved"
-                loss = Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, REPEAT, Severity.WARNING.value)
-                self._losses.append(loss._replace(now=description(value), is_quiet=True))
+            else:
+                self._losses.append(self._left_out(node, key))
+
+    def _leave_out_followers(self) -> None:
+        followers = self._recorder.followers
+        leaders = followers.of(self._unsaved)
+        if not leaders:
+            return
+        kept: list[Change] = []
+        for change in self._changes:
+            node = self._graph.nodes[change.path]
+            slot = followers.slot_of(node, change.key)
+            if slot not in leaders:
+                kept.append(change)
+            elif node.form is Form.ATTRIBUTES:
+                loss = self._left_out(node, change.key)
+                self._losses.append(loss._replace(severity=Severity.COMPUTATION.value, leaders=leaders[slot]))
+        self._changes = kept
+
+    def _left_out(self, node: Node, key: Any) -> Loss:
+        """Any value that the first step of a resume gives the attribute counts as a repetition."""
+        now = description(self._graph.entries(node).get(key, MISSING))
+        why = f"was set to {now} together with something that cannot be saved"
+        loss = Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, REPEAT, Severity.WARNING.value)
+        return loss._replace(was=description(None), now=now, is_quiet=True)
 
     def _set(self, node: Node, key: Any, value: Any) -> None:
         built = node.built.get(key, MISSING)
@@ -303,6 +354,7 @@ class _Recording:
         self._changes.append(change)
 
     def _lose_slot(self, node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
+        self._unsaved.add(self._recorder.followers.slot_of(node, key))
         is_new = (node, key) not in self._recorder.known_slots
         if is_new and error.obstacle is not Obstacle.SAVED and (purpose.is_filling or callable(value)):
             self._lazy_owners.add(node)
@@ -312,13 +364,7 @@ class _Recording:
         if node.form is Form.DICT and (is_cache or not is_leaf(key)) and not purpose.is_structure:
             self._lose_contents(node, error)  # the first step of a resume adds other keys
             return
-        severity = _severity(value, purpose, error.obstacle)
-        why, fix = _explanation(f"is now {description(value)}", value, error)
-        was = description(node.built.get(key, MISSING))
-        is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
-        name = node.name_of(key)
-        loss = Loss(node.path, Aspect.SLOT, key, name, why, fix, severity.value, was, description(value), is_quiet)
-        self._losses.append(loss)
+        self._losses.append(lost_slot(node, key, value, purpose, error))
 
     # ---- contents -------------------------------------------------------------------------------------------------
 
@@ -382,27 +428,51 @@ class _Recording:
         _, data = pickles[node]
         return data is not None and self._encoder.pickled(data)
 
+    def _is_cache(self, node: Node) -> bool:
+        contents = self._tracker.contents.get(node)
+        return isinstance(contents, BulkContents) and contents.was_empty
+
     def _lose_contents(self, node: Node, error: Unencodable) -> None:
+        self._unsaved.add(self._recorder.followers.slot_of(node, MISSING))
         if self._losses and self._losses[-1].name == node.path:
             return
-        contents = self._tracker.contents.get(node)
-        is_cache = isinstance(contents, BulkContents) and contents.was_empty
-        is_weight = node.form is Form.TENSOR or error.obstacle is Obstacle.SAVED
-        severity = Severity.WARNING
-        if node.is_structure:
-            severity = Severity.STRUCTURE
-        elif error.obstacle is Obstacle.LOCAL or is_cache:
-            severity = Severity.WARNING
-        elif is_weight or node.place.part in (Part.DATA, Part.OPTIMIZER):
-            severity = Severity.COMPUTATION
-        why, fix = _explanation("has other contents", node.value, error)
-        is_quiet = error.obstacle in (Obstacle.SAVED, Obstacle.LOCAL)
-        now = description(node.value)
-        aspect = Aspect.CONTENTS
-        if error.obstacle is Obstacle.SAVED:
-            aspect = Aspect.LEFT_TO_LOAD
-        loss = Loss(node.path, aspect, None, node.path, why, fix, severity.value, node.description, now)
-        self._losses.append(loss._replace(is_quiet=is_quiet))
+        self._losses.append(lost_contents(node, error, is_cache=self._is_cache(node)))
+
+    # ---- what a loader's workers have not seen ---------------------------------------------------------------------
+
+    def _record_workers(self, loader: Node) -> None:
+        copy = worker_copy_of(loader.value)
+        if not copy.is_in_use:
+            return
+        contents = copy.outdated_contents(self._may_be_changed_data, is_thorough=self._is_thorough)
+        for outdated in (*copy.outdated_slots(), *contents, *copy.inherited):
+            self._record_outdated(loader, outdated)
+
+    def _may_be_changed_data(self, value: object) -> bool:
+        node = self._graph.node_of(value)
+        if node is None:
+            return True
+        if node.place.part is not Part.DATA or self._is_cache(node):
+            return False
+        if node in self._tracker.contents:
+            return self._tracker.contents[node].has_changed
+        return node.place.keeper is Keeper.CHECKPOINT
+
+    def _record_outdated(self, loader: Node, outdated: Outdated) -> None:
+        owner, contents, _ = outdated
+        node = self._graph.node_of(owner)
+        name = f"{description(owner)} in {loader.path}"
+        if node is not None:
+            name = node.path
+            if node.place.part in (Part.MODEL, Part.OPTIMIZER):  # the dataset refers to the trainer
+                return
+        if contents is not None:
+            with suppress(Unencodable):
+                encoded = self._encoder.encoded(outdated, Purpose(f"{name} in {loader.path}", Part.DATA))
+                self._changes.append(Change(loader.path, Action.WORKERS, None, encoded))
+                return
+        why = f"has changed since the workers of {loader.path} copied it, and their copy cannot be saved"
+        self._losses.append(Loss(name, Aspect.WORKERS, None, name, why, RESTART_WORKERS, Severity.STRUCTURE.value))
 
     # ---- tensors, hooks and classes -------------------------------------------------------------------------------
 
@@ -459,30 +529,6 @@ class _Recording:
         self._losses.append(
             Loss(node.path, Aspect.CLASS, None, node.path, why, REPEAT, severity, node.description, now)
         )
-
-
-def _severity(value: Any, purpose: Purpose, obstacle: Obstacle) -> Severity:
-    """Judge a slot that cannot be saved. What a model puts into an empty place is taken for a cache or a statistic."""
-    if obstacle is Obstacle.LOCAL and purpose.is_filling:
-        return Severity.WARNING
-    if purpose.is_structure and obstacle is not Obstacle.LOCAL:
-        return Severity.STRUCTURE
-    if purpose.part in (Part.DATA, Part.OPTIMIZER) or obstacle is Obstacle.SAVED:
-        return Severity.COMPUTATION
-    if purpose.part is Part.MODEL and (callable(value) or not purpose.is_filling):
-        return Severity.COMPUTATION
-    return Severity.WARNING
-
-
-def _explanation(subject: str, value: Any, error: Unencodable) -> tuple[str, str]:
-    """Return the `why` and the `fix` of a loss."""
-    if error.obstacle is Obstacle.SAVED:
-        return f"{subject}, and no load_state_dict restores it", SAVE_IT
-    if error.obstacle is Obstacle.TOO_LARGE:
-        return f"{subject}, and is too large to be saved without a state dict", SAVE_IT
-    if str(error) == description(value):
-        return f"{subject}, which cannot be saved", REPEAT
-    return f"{subject}, with {error} inside, which cannot be saved", REPEAT
 
 
 def _is_new_weight(built: Any, value: Any) -> bool:

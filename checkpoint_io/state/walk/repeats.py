@@ -22,9 +22,8 @@ from ..dtensors import local_of
 from .contents import has_data, look_at_all, read_samples
 from .decoding import copy_into, refill
 from .graph import Graph
-from .nodes import MISSING, NOT_PERSISTENT, Form, Node, is_leaf, is_same
+from .nodes import MISSING, NOT_PERSISTENT, Form, Node, Slot, is_leaf, is_same
 from .record import Action, Record
-from .recording import Slot
 from .tracker import Difference, Tracker, is_clock_reading
 
 _DEADLINE_S = 30 * 24 * 3600

@@ -22,10 +22,24 @@ from ..comparing import overlaps_itself, same_value
 from ..kinds import has_plain_attributes
 from .contents import look_at_all
 from .decoding import Decoder, Undecodable, copy_into, put, refill, replace_data, slots_of
-from .nodes import MISSING, Form, Keeper, Node, class_of, description, has_state_dict, is_a, is_leaf, is_same
+from .nodes import (
+    MISSING,
+    Form,
+    HasWorkers,
+    Keeper,
+    Node,
+    Part,
+    class_of,
+    description,
+    has_state_dict,
+    is_a,
+    is_leaf,
+    is_same,
+)
 from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
-from .recording import REPEAT
+from .severities import REPEAT
 from .tracker import Tracker, describe_hooks, hooks_of
+from .worker_copies import worker_copy_of
 
 _REPAIRED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE)
 
@@ -128,6 +142,8 @@ class Restoration:
         elif change.action == Action.REQUIRES_GRAD:
             value.requires_grad_(change.value)
             self.flags.append(node.path)
+        elif change.action == Action.WORKERS:
+            worker_copy_of(value).inherited.append(self._decoder.decoded(change.value))
         elif describe_hooks(hooks_of(self._graph, node)) != change.now:
             self._set_hooks(node, [self._decoder.decoded(hook) for hook in change.value])
 
@@ -296,12 +312,27 @@ def _reshape(tensor: Tensor, shape: tuple[int, ...], dtype: torch.dtype) -> None
 
 def _suits(node: Node, change: Change) -> bool:
     """Return whether the object at the change's path is of the kind that it was in the saving process."""
+    if node.place.part is Part.DATA and _is_other_data(node, change):
+        return False
     if change.action == Action.SET:
         return node.form is Form.DICT or (node.form is Form.ATTRIBUTES and type(change.key) is str)
     if change.action == Action.FILL:
         return description(node.value).split()[:2] == change.now.split()[:2]
+    if change.action == Action.WORKERS:
+        return is_a(node.value, HasWorkers)
     forms = {Action.ORDER: Form.DICT, Action.HOOKS: Form.HOOKS}
     return node.form is forms.get(change.action, Form.TENSOR)
+
+
+def _is_other_data(node: Node, change: Change) -> bool:
+    """Return whether this set-up has built a container of another size, such as a rank's share in another world."""
+    built: Any = node
+    if change.action == Action.SET and is_leaf(change.key):
+        built = node.built.get(change.key)
+    elif change.action != Action.FILL:
+        return False
+    is_sized = type(built) is Node and built.form in (Form.SEQUENCE, Form.BULK, Form.TENSOR, Form.ARRAY)
+    return is_sized and bool(change.was) and built.description not in (change.was, change.now)
 
 
 class _Free:

@@ -12,9 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from .contents import look_at_all
-from .nodes import MISSING, description
+from .nodes import MISSING, Slot, description
 from .record import Action, Change, Record, Shape, Tag, is_tagged
-from .recording import Slot
 from .repeats import LoadedWeights
 from .restoring import Restoration
 from .tracker import Tracker

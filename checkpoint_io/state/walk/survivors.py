@@ -4,16 +4,19 @@ The next round may resume from a step before a change, and must take the object'
 weak references to the objects are kept between the rounds, so that everything else is freed.
 
 A model keeps the layers and parameters that it has gained, because the new set-up builds its optimizer from them. Data
-keeps the objects that its dicts have gained, because that is how a cache is meant to survive.
+keeps the objects that its dicts have gained, because that is how a cache is meant to survive. Hooks stay too, and so
+does the rest of a lazy set-up that has added a hook or opened a file.
 """
 
 import weakref
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
+from .contents import are_same
 from .decoding import put, refill, slots_of
 from .graph import Graph
-from .nodes import MISSING, Form, Keeper, Node, Part, is_leaf, is_same
+from .nodes import MISSING, Form, Keeper, Node, Part, Slot, is_a, is_leaf, is_same, items_in, mark_of
 from .tracker import Difference, Tracker
 
 _WHOLE: Any = object()
@@ -26,7 +29,8 @@ class Undo(NamedTuple):
     anchor, keys: lead to the changed object.
     key: the changed slot, or a mark for all items or for `requires_grad`.
     built: the first value.
-    left: the leaf that training has left in the slot, or the `id` of the object. A set-up may assign another.
+    left: the leaf that training has left in the slot, or the `id` of the object, or a list of these for all items.
+        The next set-up may assign another value, which then stays.
     """
 
     anchor: "weakref.ref[Any]"
@@ -36,13 +40,16 @@ class Undo(NamedTuple):
     left: Any = None
 
 
-def undos_of(tracker: Tracker) -> list[Undo]:
-    """Return what undoes the present changes. This reads no tensor, so it works on a broken device."""
+def undos_of(tracker: Tracker, lazy: Collection[Slot]) -> list[Undo]:
+    """Return what undoes the present changes. This reads no tensor, so it works on a broken device.
+
+    lazy: the slots that a lazy set-up has filled.
+    """
     found: list[Undo] = []
     for node, difference in tracker.scan().items():
         start = _start(tracker.graph, node)
         if start is not None and node.place.keeper is Keeper.STATE_DICT and not node.is_structure:
-            found += (Undo(*start, *change) for change in _changes(node, difference))
+            found += (Undo(*start, *change) for change in _changes(node, difference) if (node, change[0]) not in lazy)
     for node in tracker.changed_tensors(is_thorough=False):
         start = _start(tracker.graph, node)
         if start is not None and node.value.is_leaf:
@@ -65,7 +72,7 @@ def _changes(node: Node, difference: Difference) -> Iterator[tuple[Any, Any, Any
         if node.form is Form.SEQUENCE:
             items = [_kept(node, built) for built in node.built.values()]
         if not any(item is _WHOLE for item in items):
-            yield _WHOLE, items, None
+            yield _WHOLE, items, _marks(node.value)
         return
     if node.form is Form.HOOKS or difference.entries is None or node.only is not None:
         return
@@ -74,7 +81,7 @@ def _changes(node: Node, difference: Difference) -> Iterator[tuple[Any, Any, Any
         value = difference.entries.get(key, MISSING)
         is_cache = node.form is Form.DICT and node.place.part is Part.DATA and built is MISSING and not is_leaf(value)
         if built is not _WHOLE and not is_cache:
-            yield key, built, _mark(value)
+            yield key, built, mark_of(value)
 
 
 def _kept(node: Node, built: Any) -> Any:
@@ -86,10 +93,8 @@ def _kept(node: Node, built: Any) -> Any:
     return _WHOLE
 
 
-def _mark(value: Any) -> Any:
-    if is_leaf(value):
-        return value
-    return id(value)
+def _marks(container: Any) -> list[Any]:
+    return list(map(mark_of, items_in(container)))
 
 
 def undo(undos: list[Undo]) -> None:
@@ -104,6 +109,7 @@ def undo(undos: list[Undo]) -> None:
         if key is _FLAG:
             owner.requires_grad_(built)
         elif key is _WHOLE:
-            refill(owner, built)
-        elif is_same(_mark(slots_of(owner).get(key, MISSING)), left):
+            if is_a(owner, list | set | deque) and are_same(_marks(owner), left):
+                refill(owner, built)
+        elif is_same(mark_of(slots_of(owner).get(key, MISSING)), left):
             put(owner, key, built)

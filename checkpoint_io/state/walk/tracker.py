@@ -7,7 +7,7 @@ Python loop. Only the containers that have differed before are compared entry by
 import sys
 import time
 from collections import OrderedDict
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain, compress
 from operator import attrgetter, is_, itemgetter, ne
@@ -21,6 +21,7 @@ from .graph import Graph
 from .nodes import (
     MISSING,
     Form,
+    HasWorkers,
     Keeper,
     Node,
     Part,
@@ -144,7 +145,9 @@ class Tracker:
         dropped: The paths of the objects to which the trainer has no reference any more.
     """
 
-    def __init__(self, locality: Locality) -> None:
+    def __init__(self, locality: Locality, *, is_watched: Callable[[Node], bool] | None = None) -> None:
+        """is_watched: selects the nodes for `contents`. By default, these are the ones that no state dict holds."""
+        self._is_watched = is_watched or _has_unsaved_contents
         self.graph = Graph(locality)
         self.contents: dict[Node, Contents] = {}
         self.pinned: dict[Node, set[Any]] = {}
@@ -161,6 +164,7 @@ class Tracker:
         """The `state` of each optimizer that is not known to be saved."""
         self.classes: dict[Node, type] = {}
         """The class of each module."""
+        self.loaders: dict[Node, None] = {}
         self._table = _Table([])
         self._apart: dict[Node, None] = {}
         """The nodes that are compared entry by entry."""
@@ -189,7 +193,7 @@ class Tracker:
         self.dropped.difference_update(node.path for node in nodes)
         for node in nodes:
             self._note_built(node)
-        self.watch_contents(filter(_has_unsaved_contents, nodes))
+        self.watch_contents(filter(self._is_watched, nodes))
 
     def watch_contents(self, nodes: Iterable[Node]) -> None:
         """Take the present contents of these nodes as built."""
@@ -230,6 +234,8 @@ class Tracker:
 
     def _note_built(self, node: Node) -> None:
         value = node.value
+        if is_a(value, HasWorkers):
+            self.loaders[node] = None
         if node.form is Form.TENSOR and not is_lazy(value) and not value.is_nested:
             self.tensors[node] = TensorFacts(*_TENSOR_FACTS(node))
             if _TENSOR_HOOKS(node):
@@ -259,6 +265,7 @@ class Tracker:
             known.pop(node, None)
         self.optimizer_states.pop(node, None)
         self.altered.pop(node, None)
+        self.loaders.pop(node, None)
         self.pinned_flags.discard(node)
         self._restless.discard(node)
         self._detached.discard(node)

@@ -36,7 +36,8 @@ class Data(pl.LightningDataModule):
     def train_dataloader(self):
         self.loaders += 1
         factor = self.loaders
-        return DataLoader(self.rows, self.batch_size, shuffle=True, collate_fn=lambda rows: factor * torch.stack(rows))
+        options = {"collate_fn": lambda rows: factor * torch.stack(rows)} | OPTIONS.get("loader", {})
+        return DataLoader(self.rows, self.batch_size, shuffle=True, **options)
 
     def val_dataloader(self):
         return DataLoader(self.rows.rows[:4], 2)

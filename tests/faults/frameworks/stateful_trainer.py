@@ -27,7 +27,7 @@ class Collator:
         self.calls = 0
 
     def __call__(self, rows):
-        self.calls += 1
+        self.calls += not OPTIONS.get("workers")
         return {"x": torch.stack([row["x"] for row in rows]) * self.scale + self.calls / 100}
 
 
@@ -95,6 +95,7 @@ def main():
     rows = [{"x": x} for x in torch.randn(8 * int(os.environ["WORLD_SIZE"]), 4)]
     options = {"per_device_train_batch_size": 2, "learning_rate": 0.01, "lr_scheduler_type": "constant"}
     options |= {"max_steps": OPTIONS.get("steps", 14), "save_steps": 5, "ddp_find_unused_parameters": True}
+    options["dataloader_num_workers"] = OPTIONS.get("workers", 0)
     args = transformers.TrainingArguments("out", use_cpu=True, ddp_backend="gloo", disable_tqdm=True, **options)
     schedule = Schedule()
     schedule.trainer = Distilling(model, args, Collator(), rows, callbacks=[schedule])

@@ -40,6 +40,7 @@ def test_changes_are_restored(saved):
     assert (new[0].weight.requires_grad, new[0].training, new[1].training, new.length) == (False, True, False, 5)
 
 
+@pytest.mark.filterwarnings("ignore:.*model.mask.*built with other values")
 @pytest.mark.parametrize("is_old_checkpoint", [False, True])
 def test_a_later_job_keeps_its_own_choices(saved, is_old_checkpoint):
     state, new = perdure.exact_state(model=build()), build().requires_grad_(False)

@@ -4,18 +4,26 @@ import re
 import time
 import warnings
 from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader, Subset
 
 import perdure
 from perdure import checkpoint_io
 from perdure.checkpoint_io.restore.restore import StateMismatch
 from perdure.checkpoint_io.state.statefuls import unwrapped
+from perdure.checkpoint_io.state.values import dump
+from perdure.checkpoint_io.state.walk.decoding import Decoder
+from perdure.checkpoint_io.state.walk.graph import Graph
+from perdure.checkpoint_io.state.walk.record import Tag
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
-from .trainers import CHANGE, EXACT, REFUSED
+from .trainers import CHANGE, EXACT, REFUSED, OpenShard, loading
 
 # ruff: noqa: F811
 
@@ -67,6 +75,12 @@ def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(save
     with pytest.raises(StateMismatch, match=f"{reason}.*repeat the change.*inexact_data=allow"):
         run(REFUSED[reason], saved, [CHANGE + 1])
     assert re.search(f"{reason}.*will be refused", log())
+
+
+def test_a_switch_that_seemed_to_belong_to_a_cache_is_refused(saved, log):
+    trainer = loading(lambda data: setattr(data, "scale", 2), OpenShard, shuffle=False)
+    with pytest.raises(StateMismatch, match=r"dataset\.scale was set to 2 together with"):
+        run(trainer, saved, [CHANGE + 1])
 
 
 QUIET = (
@@ -139,3 +153,41 @@ def test_compiled_code_profilers_and_the_hooks_of_transformers_belong_to_the_pro
         model(tokens, labels=tokens, output_hidden_states=True).loss.backward()
         _, changes, _, losses, _ = state["perdure"]["changes"].state_dict()["record"]
     assert (changes, losses, log()) == ([], [], "")
+
+
+def test_a_constant_that_the_set_up_draws_at_random_is_named(saved, log):
+    def state_of(seed):
+        model = torch.nn.Linear(1, 1)
+        model.mask, model.features = torch.ones(2), torch.full((2,), seed)
+        return perdure.exact_state(model=model)
+
+    checkpoint_io.load(saved(state_of(1)), state_of(2))
+    assert 'restore: "model.features": not in the checkpoint, and built with other values' in log()
+
+
+def test_a_record_that_would_call_a_function_is_not_data():
+    state = perdure.exact_state(model=(model := torch.nn.Linear(1, 1)))
+    model.forward = partial(model.train, mode=True)
+    assert dump(state["perdure"]["changes"].state_dict()["record"])[1] == {"functools.partial"}
+
+
+def test_a_new_tensor_goes_to_the_device_of_the_set_up():
+    weight = torch.zeros(1)
+    graph = Graph()
+    graph.add({"weight": weight})
+    graph.node_of(weight).value = SimpleNamespace(device=torch.device("cuda", 3))
+    assert Decoder(graph, [], bool).decoded([Tag.DEVICE, "cuda"]) == torch.device("cuda", 3)
+
+
+def test_a_share_of_the_data_of_another_size_is_not_overwritten(saved, log):
+    def state_of(ranks):
+        share = Subset(range(12), list(range(0, 12, ranks)))
+        share.weights = np.ones(len(share))
+        return share, perdure.exact_state(loader=perdure.ResumableLoader(DataLoader(share, sampler=[0])))
+
+    (old, state), (new, fresh) = state_of(2), state_of(3)
+    old.indices.reverse()
+    old.weights = old.weights * 2
+    checkpoint_io.load(saved(state), fresh)
+    assert (new.indices, len(new.weights)) == ([0, 3, 6, 9], 4)
+    assert "not restored, because this set-up builds others" in log()

@@ -2,6 +2,8 @@
 
 import sys
 import weakref
+from contextlib import closing
+from itertools import count
 from unittest.mock import patch
 
 import numpy as np
@@ -10,9 +12,14 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+import perdure
 from perdure import ResumableLoader
+from perdure.checkpoint_io.state.walk import contents
 from perdure.checkpoint_io.state.walk.nodes import Keeper
 from perdure.integrations.pytorch.changes import THOROUGH_SNAPSHOTS, Changes
+from perdure.worker_runtime.rescue.assembled import JUDGED_SNAPSHOTS
+
+from ....worker_runtime.own_loop.test_inferred_steps import Trainer
 
 
 def settled(**entries):
@@ -37,8 +44,8 @@ def python_calls(changes):
 
 
 class Items(Dataset):
-    def __init__(self, count):
-        self.names, self.rows, self.labels = [""] * min(count, 10**6), torch.empty(count, 0), np.zeros(10_000)
+    def __init__(self, length):
+        self.names, self.rows, self.labels = [""] * min(length, 10**6), torch.empty(length, 0), np.zeros(10_000)
 
     def __len__(self):
         return len(self.rows)
@@ -111,6 +118,55 @@ def test_an_adapter_lists_what_belongs_to_the_process():
     callback.handle, callback.count = (lambda: None), 1
     _, recorded, _, losses, _ = changes.state_dict()["record"]
     assert ([change[:4] for change in recorded], losses) == ([("callbacks[0]", "set", "count", 1)], [])
+
+
+def test_a_step_does_not_look_at_each_tensor_of_a_dataset():
+    def calls(classes):
+        items = Items(1)
+        items.by_class = [[torch.zeros(1) for _ in range(200)] for _ in range(classes)]
+        return python_calls(settled(loader=ResumableLoader(DataLoader(items))))
+
+    assert calls(60) < 20 * calls(1)
+
+
+def test_a_checkpoint_reads_a_bounded_amount_of_a_dataset():
+    items = Items(1)
+    items.shards = [np.zeros(60 << 20, np.uint8) for _ in range(10)]
+    with patch.object(contents, "xxh3_64_intdigest", side_effect=len) as hashed:
+        Changes({"loader": ResumableLoader(DataLoader(items))})
+        assert sum(len(call.args[0]) for call in hashed.call_args_list) < 300 << 20
+
+
+def test_a_dataset_that_moves_to_shared_memory_is_not_saved():
+    items = Items(1)
+    items.rows = torch.zeros(20_000)
+    with patch.object(contents, "_sum_of", return_value=None):  # as for a tensor that is too large to be read
+        changes = settled(loader=ResumableLoader(DataLoader(items)))
+        items.rows.share_memory_()
+        assert changes.state_dict()["tensors"] == {}
+
+
+def test_a_mapped_file_that_is_opened_later_is_no_loss(tmp_path):
+    items = Items(1)
+    changes = settled(loader=ResumableLoader(DataLoader(items)))
+    items.tokens = np.memmap(tmp_path / "tokens", mode="w+", shape=8)
+    assert changes.state_dict()["record"][3] == []
+
+
+def test_a_tensor_that_cannot_be_read_does_not_end_the_job():
+    changes = settled(model=(model := nn.Linear(1, 1)))
+    torch.vmap(lambda row: setattr(model, "latest", row) or row)(torch.ones(2, 1))
+    with pytest.warns(RuntimeWarning, match="model.latest"):
+        snapshot(changes)
+
+
+def test_changes_that_are_too_slow_to_record_end_the_rescues():
+    trainer = Trainer()
+    state = perdure.exact_state(model=trainer.model)
+    with closing(trainer.updates), patch("perdure.worker_runtime.rescue.snapshot.thread_time", count(0, 60).__next__):
+        for _ in range(JUDGED_SNAPSHOTS):
+            trainer.updates.take_snapshot(state)
+    assert "to record in each step" in trainer.refusal
 
 
 def test_a_scheduler_that_training_creates_leaves_no_loss_in_its_optimizer():

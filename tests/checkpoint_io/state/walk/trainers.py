@@ -1,6 +1,7 @@
 """Small trainers whose state dicts leave something out. Each returns its entries, and a function that runs a step."""
 
 import copy
+import io
 import logging
 import random
 import tempfile
@@ -13,7 +14,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.utils import parametrizations, parametrize, prune
 from torch.optim import SGD, Adam, lr_scheduler, swa_utils
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 from perdure import ResumableLoader
 
@@ -199,6 +200,56 @@ class Transposed(nn.Linear):
         return inputs @ self.cache + self.bias
 
 
+class Window(nn.Module):
+    """Keeps a view of its buffer."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("sums", torch.zeros(6))
+        self.view = None
+
+    def forward(self, inputs):
+        if self.view is None:
+            self.view = self.sums[1:5]
+        self.sums += 1
+        return inputs + self.view
+
+
+class Bank(nn.Module):
+    """Writes single elements through `.data`, which leaves no sign."""
+
+    def __init__(self):
+        super().__init__()
+        self.bank = torch.zeros(200, 200)
+
+    def forward(self, inputs):
+        self.bank.data[0, 1] += 1
+        return inputs + self.bank.sum()
+
+
+class Copying:
+    """Its state dict has a copy of the shape of `Bank.bank`."""
+
+    def state_dict(self):
+        return {"copy": torch.ones(200, 200)}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def beside_a_copy(resumed=0):
+    entries, train = changing(lambda model, _: model[1].bank.add_(1e-3), Bank())()
+    return entries | {"other": Copying()}, train
+
+
+def scripted(resumed=0):
+    model, optimizer = base(torch.jit.script(nn.Sequential(nn.BatchNorm1d(4), nn.Dropout())))
+    return {"model": model, "optimizer": optimizer}, lambda step: (
+        update(model, optimizer),
+        step == CHANGE and model[1].eval(),
+    )
+
+
 def averaged(resumed=0):
     model, optimizer = base(nn.BatchNorm1d(4))
     average = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.5))
@@ -307,14 +358,14 @@ class Stream(IterableDataset):
     """Owns its position, which it resets when it begins again."""
 
     def __init__(self):
-        self.at, self.has_begun, self.scale = 0, False, 1.0
+        self.at, self.has_begun, self.scale, self.shift = 0, False, 1.0, 0
 
     def __iter__(self):
         self.at = self.at * (not self.has_begun)
         self.has_begun = True
         while self.at < 100:
             self.at += 1
-            yield torch.full((4,), self.at * self.scale / 10)
+            yield torch.full((4,), self.at * self.scale / 10 + self.shift)
 
     def state_dict(self):
         return {"at": self.at}
@@ -323,10 +374,62 @@ class Stream(IterableDataset):
         self.at = state["at"]
 
 
-def loading(change):
+class Shard(Dataset):
+    """Opens its file on first use."""
+
+    def __init__(self, open_file):
+        self.open_file, self.file, self.cache = open_file, None, {}
+
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, index):
+        if self.file is None:
+            self.file = self.open_file()
+        self.cache.setdefault(index, torch.zeros(300_000))
+        return torch.ones(4)
+
+
+def sharded(resumed=0):
+    model, optimizer = base()
+    loader = ResumableLoader(DataLoader(ConcatDataset([Shard(lambda: np.zeros(200_000)) for _ in range(9)])))
+    batches = loader.cycle()
+    return {"model": model, "optimizer": optimizer, "loader": loader}, lambda _: update(model, optimizer, next(batches))
+
+
+class OpenShard(Dataset):
+    """Keeps one shard open, and an evicting cache that is too large to be saved."""
+
+    def __init__(self):
+        self.number, self.file, self.scale = 0, io.BytesIO(bytes(1)), 1
+        self.cache, self.recent, self.size, self.factor = {}, deque(), 0, 1.0
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        if self.number != index // 3:
+            self.number, self.file = index // 3, io.BytesIO(bytes([index // 3]))
+        self.cache[index] = torch.zeros(200_000)
+        self.recent.append(index)
+        self.size += 1
+        if self.size > 3:
+            del self.cache[self.recent.popleft()]
+            self.size -= 1
+        return torch.full((4,), float(self.file.getvalue()[0] * self.scale * self.factor))
+
+
+class Files(list):
+    """A list that loads its samples."""
+
+    def __getitem__(self, index):
+        return torch.full((4,), super().__getitem__(index) / 300)
+
+
+def loading(change, dataset=Images, *, shuffle=True):
     def trainer(resumed=0):
         model, optimizer = base()
-        loader = ResumableLoader(DataLoader(Images(), 2, shuffle=True))
+        loader = ResumableLoader(DataLoader(dataset(), 1 + shuffle, shuffle=shuffle))
         batches = loader.cycle()
 
         def train(step):
@@ -354,7 +457,7 @@ def streaming(resumed=0):
     def train(step):
         update(model, optimizer, next(batches))
         if step == CHANGE:
-            stream.scale = 2.0
+            stream.scale, stream.shift = 2.0, 1
 
     return {"model": model, "optimizer": optimizer, "stream": stream}, train
 
@@ -407,6 +510,13 @@ EXACT = {
     "an object that pickles its arguments": environment,
     "a dataset": loading(change_images),
     "a stream": streaming,
+    "a list that is a dataset": loading(lambda _: None, lambda: Files(range(300))),
+    "shards that are opened on first use": sharded,
+    "the bookkeeping of a cache": loading(lambda data: setattr(data, "factor", 2), OpenShard, shuffle=False),
+    "TorchScript": scripted,
+    "a view of a buffer": plain(Window()),
+    "a tensor with the shape of another's copy": beside_a_copy,
+    "writes that leave no sign": plain(Bank()),
     "a hook that the script adds again": changing(add_hook, repeats=True),
     "a gradient hook that the script adds again": changing(mask_gradient, repeats=True),
     "a parametrization that the script adds again": changing(make_orthogonal, repeats=True),
