@@ -161,7 +161,9 @@ class FitChanges:
         for number, loader in enumerate(loaders):
             name = f"train_dataloaders[{number}]"
             if issubclass(loader.__class__, DataLoader):
-                parts |= {f"{name}.{part}": vars(loader).get(part) for part in ("dataset", "collate_fn", "sampler")}
+                parts |= {
+                    f"{name}.{part}": getattr(loader, part, None) for part in ("dataset", "collate_fn", "sampler")
+                }
             else:
                 parts[name] = loader
         self.entry.watch_others(parts, is_data=True)
