@@ -97,7 +97,7 @@ def test_data_that_set_up_changes_in_place_needs_a_new_process(launch, respawn):
     """
     job = launch(source, nproc=1, respawn=respawn)
     code = job.wait_end()
-    assert "its set-up changes data in every round, and the first value cannot be put back" in job.output()
+    assert "its set-up changes data, and the first value cannot be put back" in job.output()
     values = [event.more["values"] for event in job.events("trains")]
     if respawn:
         assert "set-up has changed data, seed a second time" in job.output()

@@ -367,7 +367,8 @@ class RoundRun:
         torch = _imported_torch()
         if torch is not None:
             self._had_gradients = torch.is_grad_enabled()
-        os.environ.update(round_variables(enter))
+        variables = round_variables(enter)
+        os.environ.update(variables)
         os.environ.pop(SPARE, None)
         runtime.stop_signal.take(enter.settings)
         runtime.loader_workers.protects = enter.settings.exit_signal_handler_for_dataloader
@@ -376,7 +377,7 @@ class RoundRun:
         runtime.torch.store_port = enter.master_port
         runtime.torch.nccl_backend = ""
         runtime.caches.enter(enter.round, enter.rank, enter.world_size)
-        runtime.setup.begin_round(enter.rank, enter.world_size, is_replaceable=self._is_replaceable)
+        runtime.setup.begin_round((enter.rank, enter.world_size), variables, is_replaceable=self._is_replaceable)
         runtime.torch.hosts_store = False
         runtime.torch.on_distributed_import = None
         if enter.rank == 0:

@@ -59,8 +59,8 @@ def train(round):
     engines = {name: build(name, *each) for name, each in CONFIGURATIONS.items()}
     gc.collect()
     gc.collect()  # the first one frees autograd's nodes, which hold further cycles
-    assert not any(each() is not None for each in earlier), "an engine has leaked"
-    earlier.extend(weakref.ref(each.module[0].weight) for each in engines.values())
+    assert not any(weight() is not None for weights in earlier for weight in weights), "an engine has leaked"
+    earlier.append([weakref.ref(engine.module[0].weight) for engine in engines.values()])
     entries = {**engines, "optimizers": [each.optimizer for each in engines.values()], "model": engines["zero3"].module}
     if OPTIONS["loop"] == "steps":
         for step, _ in round.steps(ACCUMULATE * STEPS, **entries):

@@ -72,7 +72,8 @@ COMPILED_AND_KEPT = """
     from torch.distributed.tensor import Replicate, Shard, distribute_tensor
     @torch.compile(backend="eager")
     def save_id_in(x): return x + dist.get_rank()
-    kept = {}
+    import weakref
+    kept = weakref.WeakKeyDictionary()  # perdure would empty a dict for another rank
     @perdure.resilient
     def train(round):
         dist.init_process_group("gloo")
@@ -82,9 +83,8 @@ COMPILED_AND_KEPT = """
         assert local == [1.0 + 2 * round.rank, 2.0 + 2 * round.rank], local
         assert float(save_id_in(torch.zeros(1))) == round.rank
         assert torch.compiler.config.cache_key_tag.endswith(f"rank {round.rank} of 2")
-        old = kept.get("tensor") if round.index >= 2 else None
-        if round.index == 0: kept["tensor"] = tensor
-        if round.index == 1: kept["tensor"] = tensor
+        old = kept.get(train) if round.index >= 2 else None
+        if round.index < 2: kept[train] = tensor
         round.ping(1)
         if round.index < 2: time.sleep(1000)
         return old.redistribute(placements=[Shard(0)])

@@ -22,7 +22,7 @@ class OwnCode:
 
     def __init__(self, functions: Iterable[object]) -> None:
         """functions: the training function, and what a framework's decorator has wrapped in it."""
-        self._packages: dict[str, bool] = {}
+        self._packages: dict[str, bool] = {"__mp_main__": False}  # multiprocessing's alias of the script
         self._judged: set[str] = set()
         """The names of the modules that `modules` has seen. There are thousands, so each is judged once."""
         self._own: list[str] = []

@@ -17,7 +17,7 @@ from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 from .own_code import OwnCode
-from .values import MAX_ITEMS, Missing, class_of, is_a, is_plain
+from .values import Digest, Missing, class_of, is_a, is_data, is_plain
 
 OPTIONAL_INTERNALS = ("_content", "_val")
 
@@ -32,8 +32,10 @@ CONFIGURATIONS = (
 """The base classes of configurations, besides dataclasses, attrs classes and OmegaConf's nodes."""
 FIELD_LISTS = ("__dataclass_fields__", "__attrs_attrs__")
 OMEGACONF_NODE = "omegaconf.base.Node"
-OMEGACONF_VALUES = frozenset({"_content", "_val"})
-"""The attributes that hold a node's value. The others are caches and links to the parent."""
+OPTIONAL_INTERNALS = ("_content", "_val")
+"""The attributes that hold an OmegaConf node's value. The others are caches and links to the parent."""
+PYDANTIC_EXTRA = "__pydantic_extra__"
+"""The attribute that holds the entries of a pydantic model which its class does not declare."""
 SELF_RESTORING = frozenset({"perdure", "megatron"})
 """Objects of these packages are never opened. The adapter for Megatron restores its configuration."""
 STATELESS_BASES = frozenset({"abc", "builtins", "collections", "typing"})
@@ -63,7 +65,7 @@ class _Attributes(Part):
     """The attributes of an instance, a class, a function or a module, without Python's own."""
 
     def _includes(self, name: str) -> bool:
-        return not name.endswith("__")
+        return not name.endswith("__") or name == PYDANTIC_EXTRA
 
     def _names(self, owner: Any) -> Any:
         if is_a(owner, type):
@@ -110,12 +112,12 @@ class _PublicAttributes(_Attributes):
     """The attributes of an instance of the user's class, without the internals of a library's base class."""
 
     def _includes(self, name: str) -> bool:
-        return not name.startswith("_")
+        return not name.startswith("_") or name == PYDANTIC_EXTRA
 
 
 class _NodeValue(_Attributes):
     def _includes(self, name: str) -> bool:
-        return name in OMEGACONF_VALUES
+        return name in OPTIONAL_INTERNALS
 
     def name(self, owner: str, key: Any) -> str:
         return owner
@@ -163,7 +165,8 @@ class _Entries(Part):
 
 class _Environment(_Entries):
     def read(self, owner: Any) -> dict[Any, Any]:
-        return owner.copy()
+        values = {name: owner.get(name) for name in owner}  # `copy` fails if a thread removes a variable meanwhile
+        return {name: value for name, value in values.items() if value is not None}
 
     def write(self, owner: Any, key: Any, value: Any) -> None:
         if value is Missing.ABSENT:
@@ -173,18 +176,22 @@ class _Environment(_Entries):
 
 
 class _Contents(Part):
-    """All items of a list, a deque or a set, as one variable."""
+    """All items of a container as one list, or the `Digest` of data."""
 
     def read(self, owner: Any) -> dict[Any, Any]:
-        kind = self._base_of(owner)
-        if kind.__len__(owner) > MAX_ITEMS:  # it has grown since the snapshot
-            return {"": [Missing.LOST]}
-        return {"": list(kind.__iter__(owner))}
+        if is_data(owner):
+            return {"": Digest(owner)}
+        if is_a(owner, dict):
+            return {"": list(dict[Any, Any].items(owner))}
+        return {"": list(self._base_of(owner).__iter__(owner))}
 
     def write(self, owner: Any, key: Any, value: Any) -> None:
+        if isinstance(value, Digest):
+            owner[...] = 0
+            return
         kind = self._base_of(owner)
         kind.clear(owner)
-        if is_a(owner, set):
+        if is_a(owner, (set, dict)):
             kind.update(owner, value)
         else:
             kind.extend(owner, value)
@@ -193,7 +200,7 @@ class _Contents(Part):
         return owner
 
     def _base_of(self, owner: Any) -> Any:
-        return next(kind for kind in (list, deque, set) if is_a(owner, kind))
+        return next(kind for kind in (list, deque, set, OrderedDict, dict) if is_a(owner, kind))
 
 
 class _Closure(Part):
@@ -255,11 +262,17 @@ class _Links(Part):
             return {"": owner.func, **_named_arguments(owner)}
         if is_a(owner, MethodType):
             return {"self": owner.__self__, "": owner.__func__}
+        if is_a(owner, (staticmethod, classmethod)):
+            return {"": owner.__func__}
         if is_a(owner, FunctionType):
             defaults = zip(reversed(_positional_names(owner)), reversed(owner.__defaults__ or ()), strict=False)
             return {"": _variables_of(owner).get("__wrapped__"), **dict(defaults), **(owner.__kwdefaults__ or {})}
         if is_a(owner, type):
-            return {base.__name__: base for base in owner.__bases__}
+            names = _variables_of(owner).copy()
+            special = {
+                name: value for name, value in names.items() if is_a(value, FunctionType) and name.endswith("__")
+            }
+            return {**special, **{base.__name__: base for base in owner.__bases__}}
         return {type(owner).__name__: type(owner)}
 
     def name(self, owner: str, key: Any) -> str:
@@ -283,9 +296,11 @@ LINKS = _Links()
 
 def parts_of(value: Any, own: OwnCode) -> list[Part]:
     """Return the parts in which `value` has variables. The list is empty for an object that is not opened."""
+    if is_data(value):
+        return [CONTENTS]
     if is_a(value, FunctionType):
         return _parts_of_function(value, own)
-    if is_a(value, (tuple, functools.partial, MethodType)):
+    if is_a(value, (tuple, functools.partial, MethodType, staticmethod, classmethod)):
         return [LINKS]
     if is_a(value, type):
         if own.has(_variables_of(value).get("__module__")):

@@ -8,18 +8,20 @@ or global has a limit on the variables below it.
 import os
 import sys
 from collections.abc import Iterator
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from .own_code import OwnCode
 from .parts import (
     ATTRIBUTES,
+    CLOSURE,
     COMMAND_LINE,
     CONTENTS,
     ENTRIES,
     ENVIRONMENT,
     GLOBALS,
     LINKS,
+    NODE_VALUE,
     PUBLIC_ATTRIBUTES,
     Part,
     parts_of,
@@ -27,18 +29,17 @@ from .parts import (
 from .values import (
     SAMPLES,
     Address,
+    Digest,
     Items,
     KeptObject,
     KeptValue,
     Missing,
     Reference,
     Remembered,
-    Sample,
     is_a,
     is_data,
     is_kept,
     is_plain,
-    remember,
 )
 
 MAX_VARIABLES = 10_000
@@ -66,6 +67,9 @@ class Owner:
         self.remembered: Remembered = self.reference
         """Keeps the object alive if it is light, until the snapshot is released."""
         self.parts: dict[Part, dict[Any, Remembered]] = {}
+        self.is_module = is_a(value, ModuleType)
+        self.has_other_entries = False
+        """Whether it is a dict with keys that are not plain. Those entries are not recorded."""
 
     def find(self) -> Any:
         """Return the object, or `Missing.LOST`."""
@@ -97,6 +101,11 @@ class Variable(NamedTuple):
     def name(self) -> str:
         return self.part.name(self.owner.name, self.key)
 
+    @property
+    def is_global(self) -> bool:
+        """Whether the code refers to it by its bare name, as a global or a variable of a closure."""
+        return self.part in (CLOSURE, GLOBALS) or (self.part is ATTRIBUTES and self.owner.is_module)
+
     def read(self) -> Any:
         """Return the present value, `Missing.ABSENT`, or `Missing.LOST` if the owner no longer exists."""
         owner = self.owner.find()
@@ -104,12 +113,14 @@ class Variable(NamedTuple):
             return owner
         return self.part.read(owner).get(self.key, Missing.ABSENT)
 
-    def write(self, remembered: Remembered) -> None:
-        """Assign a value, unless it or the owner no longer exists."""
+    def write(self, remembered: Remembered) -> bool:
+        """Assign a value, unless it or the owner no longer exists. Return whether the variable has changed."""
         owner = self.owner.find()
         value = remembered.recall()
-        if owner is not Missing.LOST and value is not Missing.LOST and not remembered.matches(self.read()):
-            self.part.write(owner, self.key, value)
+        if owner is Missing.LOST or value is Missing.LOST or remembered.matches(self.read()):
+            return False
+        self.part.write(owner, self.key, value)
+        return True
 
     def ancestors(self) -> Iterator["Variable"]:
         """Yield the variables that lead to the owner, the nearest first."""
@@ -125,13 +136,15 @@ class Difference(NamedTuple):
     Attributes:
         remembered: What the snapshot has recorded.
         before: The value that the script would have read then, or `Missing.LOST`.
-        after: The present value.
+        after: The present value. If only one item of a list has changed, both values are those of that item.
+        key: The name, key or index by which code would assign the value, or None if it has changed in place.
     """
 
     variable: Variable
     remembered: Remembered
     before: Any
     after: Any
+    key: Any
 
 
 class Snapshot:
@@ -150,6 +163,8 @@ class Snapshot:
         """The addresses of the globals that have been recorded through a function."""
         self._count = 0
         """How many variables have been recorded."""
+        self.codes: set[CodeType] = set()
+        """The code of the user's functions."""
         self._add_root(call, LINKS, "")
         self._add_root(sys, COMMAND_LINE, "sys")
         self._add_root(os.environ, ENVIRONMENT, "os.environ")
@@ -188,6 +203,9 @@ class Snapshot:
             if value is Missing.LOST:
                 continue
             for part in owner.parts:
+                if part is ENTRIES and is_data(value):
+                    yield _outgrown(owner, value)
+                    continue
                 present[owner, part] = part.read(value)
                 if part is not LINKS:
                     yield from _differences(owner, value, part, present[owner, part])
@@ -209,7 +227,10 @@ class Snapshot:
         self._count += len(entries)
         records: dict[Any, Remembered] = {}
         for key, entry in entries.items():
-            if part is CONTENTS:
+            if isinstance(entry, Digest):
+                self._count += SAMPLES
+                records[key] = entry
+            elif part is CONTENTS:
                 records[key] = self._record_items(entry, Variable(owner, part, key), limit)
             elif is_plain(entry):
                 records[key] = KeptValue(entry)
@@ -217,6 +238,8 @@ class Snapshot:
                 variable = Variable(owner, part, key)
                 records[key] = self._visit(entry, variable.name, variable, limit)
         owner.parts[part] = records
+        if part is ENTRIES:
+            owner.has_other_entries = len(records) < dict[Any, Any].__len__(value)
 
     def _record_items(self, items: list[Any], variable: Variable, limit: float | None) -> Items:
         self._count += len(items)
@@ -240,12 +263,11 @@ class Snapshot:
             allowance = (limit - self._count) * SHARE
         if allowance < 1:
             return Address(value)
-        if is_data(value):
-            self._count += SAMPLES
-            return remember(value)
+        if is_a(value, FunctionType) and self._own.has(value.__globals__.get("__name__")):
+            self.codes.add(value.__code__)
         parts = parts_of(value, self._own)
         if not parts and not is_a(value, FunctionType):
-            return remember(value)
+            return Reference(value)
         owner = Owner(value, name, parent)
         self._owners[owner.address] = owner
         own_limit = self._count + allowance
@@ -263,10 +285,8 @@ class Snapshot:
 def _is_light(owner: Owner, value: Any) -> bool:
     if is_a(value, FunctionType):
         return value.__closure__ is None
-    if callable(value) or PUBLIC_ATTRIBUTES in owner.parts:
+    if callable(value) or PUBLIC_ATTRIBUTES in owner.parts or owner.has_other_entries:
         return False  # it refers to more than the snapshot has recorded
-    if ENTRIES in owner.parts and len(owner.parts[ENTRIES]) < dict[Any, Any].__len__(value):
-        return False  # some keys are objects
     parts = dict(owner.parts)
     if not is_a(value, tuple):
         parts.pop(LINKS, None)  # its class
@@ -289,8 +309,33 @@ def _differences(owner: Owner, value: Any, part: Part, present: dict[Any, Any]) 
         if remembered.matches(after):
             continue
         before = remembered.recall()
-        if isinstance(remembered, Sample) and remembered.is_blank:
-            before = Missing.ABSENT
-        elif before is Missing.ABSENT:
+        if before is Missing.ABSENT:
             before = part.default(value, key)
-        yield Difference(Variable(owner, part, key), remembered, before, after)
+        difference = Difference(Variable(owner, part, key), remembered, before, after, key)
+        if part is CONTENTS:
+            difference = _of_contents(difference, value)
+        elif part is NODE_VALUE and owner.parent is not None:
+            difference = difference._replace(key=owner.parent.key)
+        yield difference
+
+
+def _of_contents(difference: Difference, container: Any) -> Difference:
+    """Narrow the change of a list to its only changed item, as in `attempts[0] += 1`."""
+    remembered = difference.remembered
+    after = difference.after
+    is_list = isinstance(remembered, Items) and is_a(container, list) and is_a(after, list)
+    if isinstance(remembered, Items) and is_list and len(remembered.items) == len(after):
+        changed = [index for index, item in enumerate(remembered.items) if not item.matches(after[index])]
+        if len(changed) == 1:
+            (index,) = changed
+            return difference._replace(before=remembered.items[index].recall(), after=after[index], key=index)
+    return difference._replace(key=None)
+
+
+def _outgrown(owner: Owner, entries: Any) -> Difference:
+    """Return one difference for all entries of a dict that has become data, such as a cache that has been filled."""
+    pairs = [(key, record.recall()) for key, record in owner.parts[ENTRIES].items()]
+    remembered: Remembered = Address(entries)
+    if not owner.has_other_entries and all(type(record) is KeptValue for record in owner.parts[ENTRIES].values()):
+        remembered = Items([KeptValue(pair) for pair in pairs])
+    return Difference(Variable(owner, CONTENTS, ""), remembered, remembered.recall(), Digest(entries), None)

@@ -1,11 +1,13 @@
 """Remembers the value of a variable, to notice a change and to put the value back, and keeps nothing large alive.
 
 Plain values are kept. Any other object is referenced weakly, or by its address if it supports no weak reference. Of a
-tensor, an array or a large container only a sample is kept, so a change may be noticed but never undone. This module
+tensor, an array or a large container only a digest is kept, so a change may be noticed but not undone. This module
 imports neither torch nor NumPy.
 """
 
+import ctypes
 import enum
+import math
 import sys
 import weakref
 from collections import deque
@@ -21,6 +23,8 @@ MAX_ITEMS = 1000
 """A container with more items is data, and is only sampled."""
 MAX_TEXT = 1 << 20
 """The same for the length of a string."""
+MAX_ELEMENTS = 1 << 14
+"""A tensor or an array with more elements is only sampled."""
 SAMPLES = 61
 """A prime, so that the samples of a matrix fall into different columns."""
 
@@ -63,10 +67,23 @@ def is_plain(value: Any) -> bool:
     """Whether `value` is small and immutable."""
     if type(value) in _SCALARS:
         return True
+    pending = [value]
+    for item in pending:  # the list grows meanwhile
+        if not is_a(item, (tuple, frozenset)):
+            if not _is_scalar(item):
+                return False
+        elif len(pending) + _length(item) > MAX_ITEMS + 1:
+            return False
+        elif not _SCALARS.issuperset(map(type, _base_of(item).__iter__(item))):
+            pending.extend(_base_of(item).__iter__(item))
+    return True
+
+
+def _is_scalar(value: Any) -> bool:
+    if type(value) in _SCALARS:
+        return True
     if is_a(value, (str, bytes)):
         return len(value) <= MAX_TEXT
-    if is_a(value, (tuple, frozenset)):
-        return _length(value) <= MAX_ITEMS and all(map(is_plain, value))
     if is_a(value, (enum.Enum, PurePath, range, Number, date, timedelta)):
         return True
     return is_a(value, (_library_class("torch", "device"), _library_class("torch", "dtype")))
@@ -81,22 +98,15 @@ def is_data(value: Any) -> bool:
     return is_a(value, (_library_class("torch", "Tensor"), _library_class("numpy", "ndarray")))
 
 
-def is_empty(value: Any) -> bool:
-    """Whether `value` is a placeholder, as which a cache or a record begins."""
+def is_blank(value: Any) -> bool:
+    """Whether `value` is a placeholder, as which a cache, a counter or a record begins."""
     if value is None or value is Missing.ABSENT:
         return True
-    if type(value) is int:
-        return value == -1
+    if type(value) in (int, float):
+        return value in (0, -1)
+    if isinstance(value, Digest):
+        return value.is_zero
     return is_a(value, (*_CONTAINERS, str)) and _length(value) == 0
-
-
-def remember(value: Any) -> Remembered:
-    """Return a record of `value` that keeps it alive only if it is plain."""
-    if is_plain(value):
-        return KeptValue(value)
-    if is_data(value):
-        return Sample(value)
-    return Reference(value)
 
 
 class KeptValue:
@@ -134,12 +144,9 @@ class Items:
         self.items = items
 
     def matches(self, value: Any) -> bool:
-        return len(value) == len(self.items) and self.begins(value)
-
-    def begins(self, value: Any) -> bool:
-        """Return whether the list `value` begins with these items."""
-        pairs = zip(self.items, value, strict=False)
-        return len(value) >= len(self.items) and all(item.matches(present) for item, present in pairs)
+        if not is_a(value, list) or len(value) != len(self.items):
+            return False
+        return all(item.matches(present) for item, present in zip(self.items, value, strict=True))
 
     def recall(self) -> Any:
         values = [item.recall() for item in self.items]
@@ -179,6 +186,8 @@ class Reference(Address):
     def __init__(self, value: object) -> None:
         super().__init__(value)
         self._reference: weakref.ref[Any] | None = None
+        if is_data(value):
+            return  # torch refuses to swap a tensor that has a weak reference, and NumPy to resize an array
         with suppress(TypeError):
             self._reference = weakref.ref(value)
 
@@ -196,34 +205,47 @@ class Reference(Address):
         return value
 
 
-class Sample:
-    """Data. It is not referenced even weakly, because torch then refuses to swap a tensor, and NumPy to resize."""
+class Digest:
+    """The contents of data. They can be put back only if they are known to be all zeros."""
 
-    __slots__ = ("_digest", "is_blank")
+    __slots__ = ("_digest", "is_zero")
 
-    def __init__(self, data: object) -> None:
-        size, elements = _sample(data)
-        self._digest = hash(repr((size, elements)))  # as text, so that NaN equals itself
-        self.is_blank = not any(elements)
-        """Whether the data is a buffer of zeros that has yet to be filled."""
+    def __init__(self, data: Any) -> None:
+        self.is_zero = False
+        self._digest: object = None
+        if is_a(data, (*_CONTAINERS, str, bytes)):
+            items = [_plain_or_address(item) for item in _sample_items(data)]
+            self._digest = (_length(data), hash(repr(items)))  # as text, so that NaN equals itself
+            return
+        with suppress(Exception):  # a sparse, quantized or lazy tensor, or one of those that are not read
+            elements = _elements_of(data)
+            self._digest = (tuple(data.shape), hash(elements))
+            self.is_zero = math.prod(data.shape) <= MAX_ELEMENTS and not elements.strip(b"\0")
 
     def matches(self, value: Any) -> bool:
-        return is_data(value) and Sample(value)._digest == self._digest
+        return isinstance(value, Digest) and value._digest == self._digest
 
     def recall(self) -> Any:
+        if self.is_zero:
+            return self
         return Missing.LOST
 
 
-def _sample(data: Any) -> tuple[Any, list[Any]]:
-    """Return the size of `data` and some of its elements, or its address if those cannot be read cheaply."""
-    if is_a(data, (*_CONTAINERS, str, bytes)):
-        return _length(data), [_plain_or_address(item) for item in _sample_items(data)]
-    with suppress(Exception):  # a sparse, quantized or lazy tensor
-        if is_a(data, _library_class("torch", "Tensor")):
-            return _sample_tensor(data)
-        if data.flags.writeable:  # otherwise it may be a large file, which a sample would read
-            return data.shape, list(data.flat[:: max(data.size // SAMPLES, 1)].tobytes())
-    return None, [id(data)]
+def _elements_of(data: Any) -> bytes:
+    """Return the elements of a tensor or an array, or a sample of them. Raises ValueError if they must not be read."""
+    count = math.prod(data.shape)
+    stride = 1
+    if count > MAX_ELEMENTS:
+        stride = count // SAMPLES
+    if is_a(data, _library_class("numpy", "ndarray")):
+        if not data.flags.writeable:
+            raise ValueError("it may be a large file")
+        return data.flat[::stride].tobytes()
+    torch: Any = sys.modules["torch"]
+    if type(data) is not torch.Tensor or not data.is_cpu or data.requires_grad:
+        raise ValueError("a GPU may have failed, and weights are left to the checkpoints")
+    sample = data.take(torch.arange(0, count, stride, device="cpu"))
+    return ctypes.string_at(sample.data_ptr(), sample.nbytes)
 
 
 def _sample_items(data: Any) -> list[Any]:
@@ -239,16 +261,6 @@ def _plain_or_address(item: Any) -> Any:
     if is_plain(item):
         return item
     return id(item)
-
-
-def _sample_tensor(tensor: Any) -> tuple[Any, list[Any]]:
-    """Run no operation on a GPU, which may have failed. Weights are left to the checkpoints."""
-    torch: Any = sys.modules["torch"]
-    if type(tensor) is not torch.Tensor or not tensor.is_cpu or tensor.requires_grad:
-        return None, [id(tensor)]
-    count = tensor.numel()
-    places = torch.arange(0, count, max(count // SAMPLES, 1), device="cpu")
-    return tuple(tensor.shape), tensor.take(places).tolist()
 
 
 def _base_of(container: Any) -> Any:

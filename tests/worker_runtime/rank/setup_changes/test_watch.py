@@ -1,5 +1,6 @@
 """Runs scripts in simulated rounds: what set-up overwrites is applied once, and caches, counters and flags last."""
 
+import contextlib
 import functools
 import gc
 import importlib
@@ -7,7 +8,7 @@ import itertools
 import sys
 import textwrap
 import weakref
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -38,7 +39,7 @@ class Process:
         self.watch = SetupWatch(call, self.lines.append, self.refusals.append)
 
     def attempt(self, world=2):
-        self.watch.begin_round(0, world, is_replaceable=self._is_replaceable)
+        self.watch.begin_round((0, world), ["RANK"], is_replaceable=self._is_replaceable)
         try:
             value = self.script.setup(world, *self._arguments)
             self.watch.on_loop()
@@ -61,7 +62,7 @@ class Process:
 def start(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["train.py", "--fast"])
     monkeypatch.setenv("BATCH", "8")
-    monkeypatch.setattr(SetupWatch, "_kept", set())
+    monkeypatch.setattr(SetupWatch, "_counters", set())
     monkeypatch.syspath_prepend(tmp_path)
     is_source = own_code._is_source  # the modules of the test suite would count as the user's
     monkeypatch.setattr(
@@ -120,6 +121,12 @@ OPTIONS = {
     "argv": ("", "sys.argv = [*sys.argv, str(world)]; return tuple(sys.argv)"),
     "generator": ("rng = random.Random(3)", "return rng.random()"),
     "trained too": ("lr = 0.1\ndef train():\n    global lr; lr *= 0.9", "global lr; lr *= world; return lr"),
+    "rank 1's seed": ("ARGS = [argparse.Namespace(seed=0)]", "given[0].seed += world - 1; return given[0].seed"),
+    "attrs": ("import attrs\n@attrs.define\nclass C:\n    n: int = 8\nc = C()", "c.n //= world; return c.n"),
+    "pydantic": (
+        "import pydantic\nclass C(pydantic.BaseModel, extra='allow'):\n    n: int = 8\nc = C(lr=0.1)",
+        "c.n //= world; c.lr *= world; return c.n, c.lr",
+    ),
     "with others": (
         "lr, attempts, data = 0.1, 0, None",
         "global lr, attempts, data; lr *= world; attempts += 1; data = data or Model(); return lr",
@@ -137,6 +144,26 @@ NEEDS_A_RESTART = {
         "global size, tokens\nif tokens is None:\n    tokens, size = Model(), 7\nreturn size",
     ),
     "in a cache": ("c = None", "global c; c = c or {'n': 8}; c['n'] //= world; return c['n']"),
+    "shifted default": (
+        "ARGS = [argparse.Namespace()]",
+        "n = getattr(given[0], 'n', 7)\ngiven[0].n = n + world; return n",
+    ),
+    "sharded cache": (
+        "rows = None",
+        "global rows\nif rows is None:\n    rows = list(range(64))\nrows = rows[::world]\nreturn len(rows)",
+    ),
+    "wrapped cache": (
+        "class T:\n    data = None\n    def load(self):\n        self.data = self.data or Model()\n"
+        "    @classmethod\n    def wrap(cls, t):\n        t.data = Model(t.data)\nt = T()",
+        "t.load(); t.wrap(t); return t.data.inner.inner",
+    ),
+    "through a helper": (
+        "rows = None\ndef shard(world):\n    return (rows or list(range(64)))[::world]",
+        "global rows; part = shard(world)\nrows = part; return len(rows)",
+    ),
+    "extended": ("files = []", "files.extend(['a', 'b']); return len(files)"),
+    "extended by much": ("files = []", "files.extend(range(5000)); return len(files)"),
+    "summed": ("import numpy; counts = numpy.zeros(200)", "counts[7] += world; return counts.sum()"),
     "scaled default": ("lr = None", "global lr; lr = (lr or 0.1) * world; return lr"),
 }
 CASES = OPTIONS | NEEDS_A_RESTART
@@ -175,7 +202,7 @@ def test_a_computed_default_follows_the_world(start):
 def test_caches_counters_flags_and_records_last(start):
     top = """
         attempts, loads, tokens, left, data, started, is_first = 0, [0], 0, 5, None, None, True
-        cache, worlds, faults, counts, lr = {}, [], [3, 7, 9], collections.Counter(), 0.1
+        cache, worlds, faults, counts, lr = {}, [], [1, 3, 7, 9], collections.Counter(), 0.1
         def train():
             global tokens, left
             tokens += 10
@@ -199,14 +226,164 @@ def test_caches_counters_flags_and_records_last(start):
         return data, cache["tokenizer"]
     """
     process = start(top, body)
-    assert process.round(2) == process.round(2) == process.round(3)
+    assert process.round() == process.round() == process.round()
     script = process.script
-    assert (script.attempts, script.counts["rounds"], script.loads, script.worlds) == (3, 3, [1], [2, 2, 3])
-    assert (script.tokens, script.left, script.faults, script.is_first) == (60, 2, [], False)
-    assert (script.lr, process.restarts) == (0.1 * 3, 0)
+    assert (script.attempts, script.counts["rounds"], script.loads, script.worlds) == (3, 3, [1], [2, 2, 2])
+    assert (script.tokens, script.left, script.faults, script.is_first) == (60, 2, [1], False)
+    assert (script.lr, process.restarts) == (0.1 * 2, 0)
     assert [line.replace("script.", "").split(";")[0] for line in process.lines] == [
-        "set-up has changed arguments or globals: attempts, loads, lr, tokens, worlds"
+        "set-up has changed arguments or globals: attempts, counts['rounds'], loads, lr, tokens, worlds"
     ]
+    process.round(3)
+    assert (script.attempts, script.loads, script.worlds, script.tokens) == (4, [2], [2, 2, 2, 3], 80)
+    assert process.restarts == 0
+
+
+@pytest.mark.parametrize(
+    "fill", ["shard = Model(world)", "shard.update(a=world)", "shard.update(dict.fromkeys(range(5000), world))"]
+)
+def test_a_cache_is_filled_again_in_another_world(start, fill):
+    read = "return getattr(shard, 'inner', None) or set(shard.values()).pop()"
+    process = start("shard, fills = {}, 0", f"global shard, fills\nif not shard:\n    {fill}\n    fills += 1\n{read}")
+    assert [process.round(world) for world in (2, 2, 4, 4)] == [2, 2, 4, 4]
+    assert (process.script.fills, process.restarts) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("top", "body"),
+    [
+        ("size = 5\n@functools.cache\ndef load():\n    global size; size = 7", "load()"),
+        ("shard = []", "shard or shard.append(world)"),
+    ],
+)
+def test_a_change_that_may_be_cached_needs_a_new_process_in_another_world(start, top, body):
+    process = start(top, body)
+    process.round(2)
+    with pytest.raises(SetupRepeated, match="only a new process"):
+        process.attempt(4)
+    assert process.watch.why_replace()
+
+
+def test_a_guarded_option_that_the_training_changes_is_not_lost(start):
+    top = "lr, done = 1, False\ndef train():\n    global lr; lr *= 3"
+    process = start(top, "global lr, done\nif not done:\n    lr *= 8\n    done = True\nreturn lr")
+    assert [process.round(), process.round()] == [8, 24]
+
+
+def test_an_option_that_only_a_later_set_up_changes_loses_the_training_s_change(start):
+    process = start("lr = 1.0\ndef train():\n    global lr; lr /= 2", "global lr; lr *= world; return lr")
+    assert [process.round(1), process.round(4)] == [1, 4]
+
+
+def test_an_option_is_verified_in_every_round(start):
+    process = start("n, is_done = 8, False", "global n\nif not is_done:\n    n //= world\nreturn n")
+    assert [process.round(), process.round()] == [4, 4]
+    process.script.is_done = True
+    with pytest.raises(SetupRepeated, match="only a new process"):
+        process.attempt()
+
+
+def test_what_an_import_has_registered_stays_in_another_world(start, tmp_path):
+    (tmp_path / "late_config.py").write_text("import script\nscript.MODELS['small'] = script.Model\n")
+    importlib.invalidate_caches()
+    process = start("MODELS = {}", "import late_config; return MODELS['small']")
+    assert process.attempt(2) is process.attempt(4)
+
+
+def test_a_deeply_nested_tuple_ends_no_round(start):
+    start("chain = functools.reduce(lambda tail, item: (item, tail), range(2000))", "pass").attempt()
+
+
+def test_state_that_set_up_restores_costs_no_restart(start):
+    top = """
+        state, rng, saved = {"scale": 64.0}, random.Random(1), collections.deque([{}], maxlen=1)
+        def train():
+            saved.append({"scale": state["scale"] / 2})
+            rng.random()
+            state["scale"] /= 4
+    """
+    process = start(top, "state.update(saved[0])\nif saved[0]: rng.seed(state['scale'])\nreturn state['scale']")
+    assert [process.round(), process.round(), process.round(), process.restarts] == [64, 32, 16, 0]
+
+
+def test_a_record_of_large_objects_lasts(start):
+    process = start("kept = []", "kept.append(bytearray(8)); return len(kept)")
+    assert [process.round(), process.round(), process.round(), process.restarts] == [1, 2, 3, 0]
+
+
+def test_countdowns_and_progress_last(start):
+    top = """
+        lives, attempt, state, worlds = 2, 1, None, {}
+        def train():
+            state["tokens"] += 7
+    """
+    body = """
+        global lives, attempt, state
+        lives -= 1
+        attempt += 1
+        worlds[len(worlds)] = world
+        state = state or {"rounds": 0, "tokens": 0}
+        state["rounds"] += 1
+        state["tokens"] += 7
+        return lives > 0, attempt == 3
+    """
+    process = start(top, body)
+    assert [process.round() for _ in range(3)] == [(True, False), (False, True), (False, False)]
+    assert process.script.state == {"rounds": 3, "tokens": 42}
+    process.round(3)
+    assert (process.script.worlds, process.restarts) == ({0: 2, 1: 2, 2: 2, 3: 3}, 0)
+
+
+@pytest.mark.parametrize("sign", ["ping", "update"])
+def test_a_set_up_may_ping_or_update_before_its_change(start, sign):
+    process = start("n = 8", "global n; SIGN(); n //= world; return n")
+    optimizer = SimpleNamespace(param_groups=[{"lr": 0.1}])
+    signs = {"ping": process.watch.on_early_ping, "update": lambda: process.watch._before_update(optimizer)}
+    process.script.SIGN = signs[sign]
+    assert [process.round(), process.round(), process.restarts] == [4, 4, 0]
+
+
+def test_a_fault_between_a_ping_in_set_up_and_the_training(start):
+    process = start("n, error = 8, [OSError]", "global n; PING(); n //= world\nif error: raise error.pop()\nreturn n")
+    process.script.PING = process.watch.on_early_ping
+    with pytest.raises(OSError):
+        process.attempt()
+    assert process.round() == 4
+
+
+def test_the_variables_of_the_round_are_never_put_back(start, monkeypatch):
+    process = start("", "given = os.environ['RANK']; os.environ['RANK'] = '0'; return given")
+    for rank, world in (("1", 2), ("0", 1)):
+        monkeypatch.setenv("RANK", rank)
+        assert process.round(world) == rank
+
+
+def test_an_interrupt_at_any_line_of_the_review(start):
+    def run(line):
+        process = start(*OPTIONS["with others"])
+        lines = itertools.count()
+
+        def trace(frame, event, _):
+            if frame.f_code.co_filename.endswith(("watch.py", "history.py")) and next(lines) == line:
+                raise InterruptedError
+            return trace
+
+        def on_loop(original=process.watch.on_loop):
+            sys.settrace(trace)
+            try:
+                original()
+            finally:
+                sys.settrace(None)
+
+        process.watch.on_loop = on_loop
+        with contextlib.suppress(InterruptedError):
+            process.attempt()
+        has_interrupted = next(lines) > line
+        del process.watch.on_loop
+        assert [process.round(), process.round(), process.script.attempts] == [0.2, 0.2, 3]
+        return has_interrupted
+
+    assert len(list(itertools.takewhile(run, itertools.count(step=7)))) > 5
 
 
 @pytest.mark.parametrize(
@@ -246,17 +423,29 @@ def test_a_scaled_default_in_the_environment(start, monkeypatch):
 
 def test_values_that_set_up_assigns_anew_cost_no_restart(start):
     top = """
-        import numpy, time
-        began, step, buffer = None, 0, numpy.zeros(4)
+        import time
+        began, step, last, model, box = None, 0, None, Model(), [None]
+        state = types.SimpleNamespace(model=None)
         steps = iter([1, 100, 200, 300])
         def hook(): pass
+        class Latest:
+            def __init__(self):
+                Latest.instance = self
     """
     body = """
-        global began, step, hook
+        global began, step, hook, last, model
         began = time.time()
         step = next(steps)
-        buffer[:] = step
         hook = lambda: world
+        assert step == 1 or last is not None
+        last = step
+        model = Model()
+        if world > 1:
+            model = Model(model)
+        options = types.SimpleNamespace(model="small")
+        state.model = Model(options.model)
+        box[0] = Model()
+        Latest()
     """
     process = start(top, body)
     for _ in range(4):
@@ -307,7 +496,8 @@ def test_an_omegaconf_configuration(start, monkeypatch):
         ("data = list(range(5000))", "data.reverse()"),
         ("data = list(range(5000))", "data = data[::world]"),
         ("import numpy; data = numpy.ones((100, 100))", "data /= 255"),
-        ("data = Model()", "data = Model()"),
+        ("import numpy; data = numpy.ones(1000)", "data[5] *= 2"),
+        ("import numpy; ARGS = [numpy.ones(10)]", "given[0][:] *= 2"),
     ],
 )
 def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, change):
@@ -315,7 +505,7 @@ def test_data_that_cannot_be_put_back_needs_a_new_process(start, top, change):
         process = start(top, f"global data; {change}", is_replaceable=is_replaceable)
         process.attempt()
         assert not process.watch.why_replace()
-        with pytest.raises(SetupRepeated, match="data"):
+        with pytest.raises(SetupRepeated, match=r"data|args"):
             process.attempt()
         assert bool(process.watch.why_replace()) is is_replaceable
         assert bool(process.refusals) is not is_replaceable
@@ -347,7 +537,8 @@ def test_nothing_large_is_kept_alive(start):
 
 def test_the_work_does_not_depend_on_the_size_of_the_data(start):
     def count_calls(size):
-        process = start(f"data = [0] * {size}; rows = [[{{}}] * 900] * 900; text = 'x' * {size}", "pass")
+        top = f"data = [0] * {size}; rows = [[{{}}] * 900] * 900; text = 'x' * {size}; cache = {{}}"
+        process = start(top, f"cache.update(dict.fromkeys(range({size} // 100)))")
         events = itertools.count()
         sys.setprofile(lambda *_: next(events))
         try:
@@ -356,4 +547,4 @@ def test_the_work_does_not_depend_on_the_size_of_the_data(start):
             sys.setprofile(None)
         return next(events)
 
-    assert count_calls(4_000_000) < count_calls(2_000_000) * 1.2 < 200_000
+    assert count_calls(4_000_000) < count_calls(2_000_000) * 1.2 < 300_000
