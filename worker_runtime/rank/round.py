@@ -742,8 +742,7 @@ class Round:
         """
         with suppress(TypeError):  # a trainer without a checkpoint may pass None
             self._stop.began_after = _number(step, "resumed_after(step)")
-
-        self._checkpoints.start_at(step)
+            self._checkpoints.start_at(step)
         interval = self.settings.exit_interval
         if interval:
             self._stop.limit = (step // interval + 1) * interval
