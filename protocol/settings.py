@@ -74,9 +74,8 @@ class Settings(msgspec.Struct, frozen=True):
     inexact_data: Annotated[
         Literal["refuse", "resize", "allow"],
         Knob(
-            "Refuse a resume that would skip or repeat samples or lack a change that training had made, allow the "
-            "former in a world of another size, or always allow both. With --nnodes=MIN:MAX or a min_world_size below "
-            "the full size, the default is resize."
+            "Refuse a resume that skips or repeats samples or lacks a change, allow other samples after a resize, or "
+            "allow all. With --nnodes=MIN:MAX or a min_world_size below the full size, the default is resize."
         ),
     ] = "refuse"
     relay_min_agents: Annotated[
