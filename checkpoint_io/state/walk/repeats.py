@@ -169,9 +169,11 @@ class LoadedWeights:
     def put_back(self) -> list[Node]:
         """Undo the hook's changes. Return the changed tensors that were too large to be copied."""
         for node, entries in self._entries.items():
+            if node.value is MISSING:  # the hook has replaced it
+                continue
             if node.form is Form.SEQUENCE:
                 refill(node.value, entries.values())
-            elif node.value is not MISSING:
+            else:
                 refill(node.value, entries)
         weights = [node for node in self._samples if node.value is not MISSING]
         samples = read_samples([node.value for node in weights])
