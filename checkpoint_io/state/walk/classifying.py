@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ...random_state import is_generator
 from ..kinds import attributes_of, is_attribute_object, is_ordinary
+from .iterators import is_iterator
 from .nodes import (
     HOOKS,
     NOT_PERSISTENT,
@@ -51,6 +52,8 @@ def classify(node: Node, parent: Node | None, key: Any, locality: Locality) -> N
         node.form = Form.ARRAY
     elif is_generator(value):
         node.form = Form.GENERATOR
+    elif is_iterator(value):
+        node.form = Form.ITERATOR
     elif is_a(owner, nn.Module | Optimizer) and key in HOOKS and is_a(value, dict):
         node.form = Form.HOOKS
     elif is_a(owner, Optimizer) and key == "state" and is_a(value, dict):

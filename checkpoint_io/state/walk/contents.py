@@ -1,4 +1,4 @@
-"""Notices that the contents of a tensor, an array, a random generator or a bulk container have changed.
+"""Notices that the contents of a tensor, an array, a random generator, an iterator or a bulk container have changed.
 
 A *quick* look is for every step. It waits for no device, and takes a time that does not depend on the size of the data.
 A *thorough* look is for a checkpoint. It reads everything up to a `_Budget`, and a sample of the rest.
@@ -19,6 +19,7 @@ from ...random_state import digest_of, get_state
 from ..comparing import blocks_of, bytes_of, sample_of
 from ..dtensors import local_of
 from ..subclasses import address_of, plain_parts
+from .iterators import position_of
 from .nodes import Form, Node, Part, builtin_of, class_of, is_a, is_same, items_in, items_of
 
 ITEMS = 200_000
@@ -189,6 +190,15 @@ class GeneratorContents(Contents):
         return digest_of(get_state(self.node.value)) != self._digest
 
 
+class IteratorContents(Contents):
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._position = position_of(node.value)
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        return position_of(self.node.value) != self._position
+
+
 class BulkContents(Contents):
     """Compares the items by identity. A change inside an item goes unnoticed.
 
@@ -244,6 +254,8 @@ def watch_all(nodes: Iterable[Node]) -> list[Contents]:
     for node in nodes:
         if node.form is Form.GENERATOR:
             watched.append(GeneratorContents(node))
+        elif node.form is Form.ITERATOR:
+            watched.append(IteratorContents(node))
         elif node.form in kinds:
             watched.append(kinds[node.form](node, budget))
     data = (contents for contents in watched if contents.node.place.part is Part.DATA)

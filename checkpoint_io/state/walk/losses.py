@@ -21,7 +21,7 @@ class Presence(enum.Enum):
 
 
 def presence_of(tracker: Tracker, loss: Loss) -> Presence:
-    if loss.aspect in (Aspect.VARIABLE, Aspect.WORKERS):
+    if loss.aspect in (Aspect.VARIABLE, Aspect.WORKERS, Aspect.POSITION):
         return Presence.MISSING
     node = tracker.graph.nodes.get(loss.path)
     if node is None or _is_repeated(tracker, node, loss):  # without a node, this set-up has no use for the change

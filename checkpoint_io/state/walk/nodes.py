@@ -60,6 +60,8 @@ class Form(enum.Enum):
     TENSOR = enum.auto()
     ARRAY = enum.auto()
     GENERATOR = enum.auto()
+    """A random number generator."""
+    ITERATOR = enum.auto()
     OPAQUE = enum.auto()
     """Only its identity is known."""
 

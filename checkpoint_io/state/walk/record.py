@@ -122,6 +122,8 @@ class Aspect:
     CONTENTS = "contents"
     LEFT_TO_LOAD = "left to load"
     """Contents of which a state dict seemed to hold a copy. Only loading that can bring them back."""
+    POSITION = "position"
+    """That of an iterator, which no first step brings back."""
     CLASS = "class"
     HOOKS = "hooks"
     VARIABLE = "variable"

@@ -22,6 +22,7 @@ from .caches import Followers
 from .classifying import is_structure_slot
 from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
+from .iterators import has_own_position, is_iterator
 from .nodes import (
     MISSING,
     NOT_PERSISTENT,
@@ -38,7 +39,7 @@ from .nodes import (
     is_same,
 )
 from .record import Action, Aspect, Change, Loss, Record, Severity, Tag, is_tagged
-from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_slot
+from .severities import REPEAT, RESTART_WORKERS, lost_contents, lost_position, lost_slot
 from .tracker import Difference, Tracker, describe_hooks, hooks_of
 from .worker_copies import Outdated, worker_copy_of
 
@@ -354,6 +355,9 @@ class _Recording:
         self._changes.append(change)
 
     def _lose_slot(self, node: Node, key: Any, value: Any, purpose: Purpose, error: Unencodable) -> None:
+        if is_iterator(value) and self._is_lost_position(node, value):
+            self._losses.append(lost_position(node.name_of(key), node.place.part))
+            return
         self._unsaved.add(self._recorder.followers.slot_of(node, key))
         is_new = (node, key) not in self._recorder.known_slots
         if is_new and error.obstacle is not Obstacle.SAVED and (purpose.is_filling or callable(value)):
@@ -379,8 +383,24 @@ class _Recording:
         look_at_all((contents for contents in watched if contents.node not in covered), is_thorough=self._is_thorough)
         for contents in watched:
             node = contents.node
-            if contents.has_changed and node not in covered and not self._is_covered(node):
+            if not contents.has_changed or node in covered:
+                continue
+            if node.form is Form.ITERATOR:
+                self._record_position(node)
+            elif not self._is_covered(node):
                 self._record_filling(node)
+
+    def _record_position(self, node: Node) -> None:
+        holder = self._graph.nodes.get(node.parent)
+        if holder is not None and self._is_lost_position(holder, node.value):
+            self._losses.append(lost_position(node.path, node.place.part))
+
+    def _is_lost_position(self, holder: Node, iterator: object) -> bool:
+        """An owner with a state dict of its own is trusted to continue its iterator."""
+        owners = (outer.value for outer in self._graph.ancestors(holder) if outer.form is Form.ATTRIBUTES)
+        owner = next(owners, None)
+        is_trusted = has_state_dict(owner) and not is_a(owner, nn.Module)
+        return not is_trusted and has_own_position(iterator)
 
     def _record_sharing(self) -> None:
         for node, owner in self._recorder.sharing.items():

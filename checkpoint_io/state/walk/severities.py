@@ -33,6 +33,15 @@ def lost_contents(node: Node, error: Unencodable, *, is_cache: bool) -> Loss:
     return Loss(node.path, aspect, None, node.path, why, fix, severity.value, node.description, now, is_quiet)
 
 
+def lost_position(name: str, part: Part) -> Loss:
+    severity = Severity.STRUCTURE
+    if part is Part.OTHER:
+        severity = Severity.WARNING
+    why = "is an iterator, whose position cannot be saved"
+    fix = "select the item by a counter in an attribute, or pass the data as a further loader"
+    return Loss(name, Aspect.POSITION, None, name, why, fix, severity.value)
+
+
 def _contents_severity(node: Node, obstacle: Obstacle, *, is_cache: bool) -> Severity:
     if node.is_structure:
         return Severity.STRUCTURE

@@ -23,7 +23,7 @@ from perdure.checkpoint_io.state.walk.record import Tag
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
-from .trainers import CHANGE, EXACT, REFUSED, OpenShard, loading
+from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, loading, mixing, plain
 
 # ruff: noqa: F811
 
@@ -75,6 +75,25 @@ def test_a_change_that_cannot_come_back_is_reported_by_the_save_and_refused(save
     with pytest.raises(StateMismatch, match=f"{reason}.*repeat the change.*inexact_data=allow"):
         run(REFUSED[reason], saved, [CHANGE + 1])
     assert re.search(f"{reason}.*will be refused", log())
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("name", ITERATORS)
+def test_the_position_of_an_iterator_is_refused(saved, log, name, is_lazy):
+    with pytest.raises(StateMismatch, match=r"model\.1\.items is an iterator.*a counter in an attribute"):
+        run(mixing(ITERATORS[name], is_lazy=is_lazy), saved, [CHANGE])
+    assert re.search(r"model\.1\.items is an iterator.*will be refused", log())
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+def test_an_iterator_that_training_does_not_advance_is_no_change(saved, log, name):
+    def trainer(resumed):
+        entries, train = plain()()
+        entries["model"].items = ITERATORS[name]()
+        return entries, train
+
+    run(trainer, saved, [CHANGE])
+    assert log() == ""
 
 
 def test_a_switch_that_seemed_to_belong_to_a_cache_is_refused(saved, log):

@@ -2,6 +2,7 @@
 
 import copy
 import io
+import itertools
 import logging
 import random
 import tempfile
@@ -462,6 +463,49 @@ def streaming(resumed=0):
     return {"model": model, "optimizer": optimizer, "stream": stream}, train
 
 
+def forever(loader):
+    while True:
+        yield from loader
+
+
+class Mixing(nn.Module):
+    """Adds an item of an iterator, which it creates at once or in its first call."""
+
+    def __init__(self, make, *, is_lazy):
+        super().__init__()
+        self.make = make
+        self.items = None
+        if not is_lazy:
+            self.items = make()
+
+    def forward(self, inputs):
+        self.items = self.items or self.make()
+        return inputs + next(self.items)
+
+
+def mixing(make, *, is_lazy=False):
+    def trainer(resumed=0):
+        model, optimizer = base(Mixing(make, is_lazy=is_lazy))
+        return {"model": model, "optimizer": optimizer}, lambda _: update(model, optimizer)
+
+    return trainer
+
+
+def mixing_a_saved_loader(resumed=0):
+    loader = ResumableLoader(DataLoader(torch.arange(5.0)))
+    entries, train = mixing(lambda: forever(loader))()
+    return entries | {"loader": loader}, train
+
+
+ITERATORS = {
+    "a loader's": lambda: iter(DataLoader(torch.arange(9.0))),
+    "a generator over a loader": lambda: forever(DataLoader(torch.arange(3.0))),
+    "cycle": lambda: itertools.cycle([1, 2, 3]),
+    "count": itertools.count,
+    "map": lambda: map(float, range(9)),
+}
+
+
 def double(module, inputs, output):
     return 2 * output
 
@@ -513,6 +557,7 @@ EXACT = {
     "a list that is a dataset": loading(lambda _: None, lambda: Files(range(300))),
     "shards that are opened on first use": sharded,
     "the bookkeeping of a cache": loading(lambda data: setattr(data, "factor", 2), OpenShard, shuffle=False),
+    "an iterator over a saved loader": mixing_a_saved_loader,
     "TorchScript": scripted,
     "a view of a buffer": plain(Window()),
     "a tensor with the shape of another's copy": beside_a_copy,
