@@ -179,6 +179,8 @@ class Encoder:
                 return encode()
             except RecursionError:
                 raise Unencodable(Obstacle.TOO_LARGE, value) from None
+            except (TypeError, ValueError, LookupError, AttributeError):  # code of a proxy or a lazy container
+                raise Unencodable(Obstacle.UNKNOWN, value) from None
         except Unencodable:
             del self.objects[self._first :]
             while self._numbers and next(reversed(self._numbers.values()))[0] >= self._first:

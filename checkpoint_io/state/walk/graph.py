@@ -5,7 +5,8 @@ of the trainer. A long container is one node whose items are not entered, so the
 """
 
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from types import MethodType
@@ -164,7 +165,8 @@ class Graph:
             node.keys = (*parent.keys, key)
         self.nodes[path] = node
         self._by_id[id(value)] = node
-        classify(node, parent, key, self.locality)
+        with _opaque_if_unreadable(node):
+            classify(node, parent, key, self.locality)
         if self._is_shallow:
             node.place = place
         if is_a(value, nn.Module) or node.is_registry:
@@ -208,7 +210,9 @@ class Graph:
     def _enter(self, node: Node) -> None:
         if node.form is Form.OPTIMIZER_STATE or (not node.is_structure and self._is_exhausted(node)):
             return
-        entries = self.entries(node)
+        entries: dict[Any, Any] = {}
+        with _opaque_if_unreadable(node):
+            entries = self.entries(node)
         if node.form is Form.SET:
             node.built = entries
             return
@@ -269,6 +273,15 @@ class Graph:
         else:
             is_saved = node.only is not None
         return place._replace(has_saved_weights=is_saved)
+
+
+@contextmanager
+def _opaque_if_unreadable(node: Node) -> Generator[None]:
+    """A proxy or a lazy container may raise any error when it is examined. That must not end a job."""
+    try:
+        yield
+    except Exception:
+        node.form = Form.OPAQUE
 
 
 def _attributes(node: Node) -> dict[str, Any]:

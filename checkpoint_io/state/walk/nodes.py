@@ -35,6 +35,7 @@ OPTIONAL_INTERNALS = (*REGISTRIES, *HOOKS, NOT_PERSISTENT, "_loader")
 WIDTH = 256
 """A container with more items is *bulk*, unless it holds tensors outside of a dataset."""
 _TENSOR_WIDTH = 20_000
+_TUPLE_DEPTH = 16
 _SHOWN = 80
 
 _CONTAINERS = frozenset({dict, OrderedDict, list, set, Tensor, nn.Parameter})
@@ -166,13 +167,13 @@ def is_a(value: object, kinds: Any) -> bool:
     return issubclass(type(value), kinds)
 
 
-def is_leaf(value: Any) -> bool:
+def is_leaf(value: Any, depth: int = _TUPLE_DEPTH) -> bool:
     """Return whether `value` is immutable data, whose identity does not matter."""
     kind = class_of(value)
     if kind in SCALARS:
         return True
     if kind is tuple or kind is frozenset:
-        return len(value) <= WIDTH and all(map(is_leaf, value))
+        return depth > 0 and len(value) <= WIDTH and all(is_leaf(item, depth - 1) for item in value)
     return kind not in _CONTAINERS and _is_immutable(kind)
 
 
@@ -210,7 +211,7 @@ def description(value: Any) -> str:
     if is_leaf(value):
         return repr(value)[:_SHOWN]
     if is_a(value, (list, tuple, dict, set)):
-        return f"{_with_article(class_of(value).__name__)} of {len(value)}"
+        return f"{_with_article(class_of(value).__name__)} of {builtin_of(value).__len__(value)}"
     if is_a(value, Tensor) and not is_lazy(value) and not value.is_nested:
         return f"a tensor of shape {list(value.shape)}"
     if type(value) is np.ndarray:

@@ -73,7 +73,7 @@ class TensorFacts(NamedTuple):
 
 def is_clock_reading(value: object) -> bool:
     """Return whether `value` is the present time as an integer, which scripts use as a seed."""
-    if type(value) is not int or value < 10**9:
+    if type(value) is not int or not 10**9 <= value < 10**20:
         return False
     return any(abs(value - time.time() * unit) < _CLOCK_S * unit for unit in (1, 10**3, 10**6, 10**9))
 

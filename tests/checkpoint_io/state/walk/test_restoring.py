@@ -4,7 +4,7 @@ import re
 import time
 import warnings
 from contextlib import nullcontext
-from functools import partial
+from functools import partial, reduce
 from types import SimpleNamespace
 
 import numpy as np
@@ -23,7 +23,7 @@ from perdure.checkpoint_io.state.walk.record import Tag
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
-from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, loading, mixing, plain
+from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, changing, loading, mixing, plain
 
 # ruff: noqa: F811
 
@@ -94,6 +94,42 @@ def test_an_iterator_that_training_does_not_advance_is_no_change(saved, log, nam
 
     run(trainer, saved, [CHANGE])
     assert log() == ""
+
+
+class Unsized(list):
+    def __len__(self):
+        raise TypeError("the length is unknown")
+
+
+class Forwarding:
+    __slots__ = ("target",)
+
+    def __getattr__(self, name):
+        raise KeyError(name)
+
+
+UNREADABLE = {
+    "no length": Unsized,
+    "a proxy": Forwarding,
+    "a deep tuple": lambda: reduce(lambda tail, item: (item, tail), range(3000)),
+    "a huge number": lambda: 10**400,
+}
+
+
+@pytest.mark.parametrize("is_built", [True, False])
+@pytest.mark.parametrize("name", UNREADABLE)
+def test_an_object_that_cannot_be_examined_ends_no_job(saved, log, name, is_built):
+    def trainer(resumed):
+        entries, train = changing(lambda model, _: setattr(model, "odd", UNREADABLE[name]()))()
+        if is_built:
+            entries["model"].odd = UNREADABLE[name]()
+        return entries, train
+
+    equal(run(trainer, saved, [CHANGE - 1]), run(plain(), saved, []))
+    entries, train = trainer(0)
+    state = perdure.exact_state(**entries)
+    train(CHANGE)
+    assert saved(state).exists()
 
 
 def test_a_switch_that_seemed_to_belong_to_a_cache_is_refused(saved, log):
