@@ -1,5 +1,6 @@
 """`changes-1` holds `state_of()` after `train`: a record in format 1, with each kind of action and object."""
 
+import pickle
 import random
 from collections import deque
 from functools import partial
@@ -14,6 +15,7 @@ from torch.nn.utils import prune
 
 import perdure
 from perdure import checkpoint_io
+from perdure.integrations.pytorch.framework_changes import FrameworkChanges
 
 
 def state_of():
@@ -55,3 +57,34 @@ def test_a_record_of_format_1_is_restored():
     with pytest.warns(RuntimeWarning, match="model.lost"):
         checkpoint_io.load(Path(__file__).parent / "changes-1", state, trust=True)
     assert picture(**state) == picture(**expected)
+
+
+def start_framework():
+    """Return a model and a callback as they are built, and the entry of an adapter for them."""
+    model = nn.Linear(1, 1)
+    model.sums = torch.zeros(4)
+    callback = SimpleNamespace(calls=0, folder="")
+    callback.weight = nn.Parameter(torch.zeros(1, 1))
+    round = SimpleNamespace(world_size=1, resume=None, supervised=False)
+    changes = FrameworkChanges(round, {"model": model}, {}, length=9)
+    changes.watch_others({"callback": callback})
+    return model, callback, changes
+
+
+def run_start_hook(callback, changes, folder):
+    with changes.repeatable(is_start=True):
+        callback.calls += 1
+        callback.folder = folder
+
+
+def test_the_entry_of_an_adapter_in_format_1_is_restored():
+    """`changes-1-hooks.pickle` is from a run whose hook had the folder "first", and that counted to 5."""
+    model, callback, changes = start_framework()
+    changes.load_state_dict(pickle.loads((Path(__file__).parent / "changes-1-hooks.pickle").read_bytes()))
+    run_start_hook(callback, changes, "second")
+    changes.complete()
+    assert callback.calls == 5
+    assert callback.folder == "second"
+    assert callback.weight.data_ptr() == model.weight.data_ptr()
+    model.sums += 1
+    assert model.window.tolist() == [1, 1]
