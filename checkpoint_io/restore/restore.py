@@ -34,7 +34,7 @@ from ..format.structure import MappingNode, has_tensors
 from ..state.flatten import Flat
 from ..state.kinds import late_entries
 from ..state.sharded import ShardedState, Wrappers
-from ..state.values import NotData, NoValue, as_data, as_object
+from ..state.values import NotData, NoValue, as_data, as_object, packed_in
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
 from .plan import MismatchReasons, Plan, StateMismatch
 from .read_watch import RESUME_WATCH
@@ -223,7 +223,9 @@ def read(
 
     def attempt(shards: Shards, own: Sidecar) -> dict[str, object]:
         plan = Plan(resume.save, tensors, values, kin=shards.kin, same_world=shards.same_world)
-        return _Passes(shards, plan).run(own, lambda _: None, trust=trust)
+        passes = _Passes(shards, plan)
+        passes.unpacks = False
+        return passes.run(own, lambda _: None, trust=trust)
 
     return _from_committed_tier(Shards(resume, where), attempt)
 
@@ -249,6 +251,8 @@ class _Passes:
         self._plan = plan
         self._earlier = earlier
         self._kept: list[Sidecar] | None = None
+        self.unpacks = True
+        """Whether a record of changes is unpacked, which needs the trainer's classes."""
         self.reader = ShardReader()
         self.used: dict[int, FoundShard] = {}
         """The replica that was last read, by rank."""
@@ -392,6 +396,9 @@ class _Passes:
             try:
                 try:
                     values[fqn] = as_data(data)
+                    if self.unpacks and packed_in(values[fqn]):
+                        data = packed_in(values[fqn])
+                        values[fqn] = as_data(data)
                 except NotData as unsafe:
                     if trust or self._is_ours(shard):
                         values[fqn] = as_object(data)

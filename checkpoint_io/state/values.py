@@ -37,9 +37,12 @@ import torch
 
 from .kinds import UnsavableState
 
-__all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in"]
+__all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in", "packed_in", "unpacked"]
 
 _RECORD = "data.pkl"
+_PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record")
+"""The records of `walk/` name the trainer's classes. They are stored as bytes, so that other readers need none."""
+_PACKED = "perdure's packed value"
 _Archive: Any = getattr(import_module("torch._C"), "PyTorchFileReader")  # noqa: B009
 _SCALARS = frozenset({int, float, bool, str, type(None)})
 _CACHE_LIMIT = 4096
@@ -215,7 +218,25 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
             raise UnsavableState(text) from error
         if found:
             foreign[name] = found
+        if name.endswith(_PACKED_NAMES) and not packed_in(values[name]):
+            dumped[name], _ = _dump((_PACKED, torch.frombuffer(bytearray(dumped[name]), dtype=torch.uint8)))
     return dumped, foreign
+
+
+def packed_in(value: Any) -> bytes:
+    """Return the pickle that a value consists of if `dump_each` has packed it, and otherwise no bytes."""
+    is_pair = value.__class__ is tuple and len(value) == 2 and type(value[0]) is str
+    if is_pair and value[0] == _PACKED and isinstance(value[1], torch.Tensor):
+        return value[1].numpy().tobytes()
+    return b""
+
+
+def unpacked(value: Any) -> Any:
+    """Unpack a value that torch's own reader has loaded. Raises NotData or NoValue."""
+    packed = packed_in(value)
+    if packed:
+        return as_data(packed)
+    return value
 
 
 def _dump(value: object) -> tuple[bytes, frozenset[str]]:

@@ -21,12 +21,15 @@ from xxhash import xxh32_intdigest
 
 from ... import Round, current_round
 from ...checkpoint_io.format.names import named
+from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.restore.plan import StateMismatch
 from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
+from ...checkpoint_io.state.values import unpacked
 from ...checkpoint_io.state.walk.contents import TensorContents
 from ...checkpoint_io.state.walk.decoding import slots_of
 from ...checkpoint_io.state.walk.graph import Graph
+from ...checkpoint_io.state.walk.lazy_setup import without_lazy_setup
 from ...checkpoint_io.state.walk.losses import Presence, presence_of
 from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, class_of, is_a, is_leaf, is_same
 from ...checkpoint_io.state.walk.process import LocalFields, Locality
@@ -36,6 +39,7 @@ from ...checkpoint_io.state.walk.restoring import Restoration
 from ...checkpoint_io.state.walk.survivors import Undo, undo, undos_of
 from ...checkpoint_io.state.walk.tracker import Tracker
 from ...protocol.checkpoints import SaveId
+from ...protocol.host.text import size
 from ...worker_runtime.rank.round import scope_of
 from .variables import PassedVariables
 
@@ -80,6 +84,7 @@ class Changes(LateState):
         self._inherited: list[Loss] = []
         """Those that the set-up has repeated. Another set-up may not, so later checkpoints list them too."""
         self._reported = set[str]()
+        self._has_reported_kept = False
         self._saved_losses = set[str]()
         self._recorded_losses: list[Loss] = []
         self._is_accepted = False
@@ -133,7 +138,8 @@ class Changes(LateState):
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         self._snapshots += is_quick
         is_thorough = not is_quick or self._snapshots <= THOROUGH_SNAPSHOTS
-        record, tensors = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
+        record, tensors, kept = self._recorder.record(saved, is_quick=is_quick, is_thorough=is_thorough)
+        self._report_kept(kept)
         record.losses.extend(self._rebound(saved))
         self._report(record.losses)
         self._recorded_losses = list(record.losses)
@@ -154,7 +160,10 @@ class Changes(LateState):
         for name, variable in self.variables.rebound(replaced).items():
             why = f"was passed by name, and training has since assigned another object to the variable {variable}"
             fix = f"keep it in a dict, as in carried = {{{name!r}: {variable}}}, and pass and use that dict"
-            yield Loss(name, Aspect.VARIABLE, None, name, why, fix, Severity.STRUCTURE.value)
+            severity = Severity.WARNING
+            if name in self.variables.with_tensors:
+                severity = Severity.STRUCTURE
+            yield Loss(name, Aspect.VARIABLE, None, name, why, fix, severity.value)
 
     def _report(self, losses: list[Loss]) -> None:
         new = [loss for loss in losses if not loss.is_quiet and loss.name not in self._reported]
@@ -167,6 +176,18 @@ class Changes(LateState):
             alike = [loss for loss in new if loss.severity == severity]
             if alike:
                 _warn(f"{_listed(alike)}. {consequence}. To avoid that, {alike[0].fix}")
+
+    def _report_kept(self, names: list[str]) -> None:
+        """Only their use in the next step would distinguish activations from a recurrent state, so both are saved."""
+        round = current_round()
+        if not names or self._has_reported_kept or round is None or round.world_size == 1:
+            return
+        self._has_reported_kept = True
+        _warn(
+            f"{named(names)}: a step leaves over {size(SMALL_BYTES)} there, which each checkpoint holds. If that "
+            "differs between ranks, the death of a rank loses the steps since the last checkpoint. If the next step "
+            "does not need it, set it to None before the step ends"
+        )
 
     def objection(self) -> str:
         missing = self._with_presence(self._pending, Presence.MISSING)
@@ -186,7 +207,11 @@ class Changes(LateState):
     def prepare(self, record: Any) -> None:
         if self._restoration is not None:
             return
-        read = read_record(record)
+        read = read_record(unpacked(record))
+        round = current_round()
+        if round is not None and round.resume is not None and round.resume.world_size != round.world_size:
+            read = without_lazy_setup(self.graph, read, is_own=round.rank < round.resume.world_size)
+        self._recorder.lazy_setup.inherit(read)
         fatal = [loss for loss in read.losses if loss.severity == Severity.STRUCTURE]
         self._decide(self._with_presence(fatal, Presence.MISSING, Presence.BEGUN))
         self._restoration = self._new_restoration(read)
@@ -284,14 +309,6 @@ class Changes(LateState):
         fix = "if that is random, seed it, or register it as a persistent buffer"
         return [f"{named(paths)}: not in the checkpoint, and built with other values than in the saved run; {fix}"]
 
-    def _filled_in_other_world(self, saved_size: int) -> list[str]:
-        slots = ((node, key) for node, key in self._tracker.restored if not node.is_structure)
-        names = sorted(node.name_of(key) for node, key in slots if node.built.get(key) is None)
-        if not names:
-            return []
-        fix = "if one derives from the rank or the world size, compute it in the set-up"
-        return [f"{named(names)}: as training on {saved_size} ranks had first set them; {fix}"]
-
     def _log_differences(self, restoration: Restoration, first: Mapping[str, int]) -> None:
         overridden: list[str] = []
         for name, node, key, own in self._built_values():
@@ -306,8 +323,6 @@ class Changes(LateState):
         round = current_round()
         if round is None or round.resume is None or round.resume.world_size == round.world_size:
             lines += self._other_constants(first)
-        else:
-            lines += self._filled_in_other_world(round.resume.world_size)
         if restoration.unknown:
             unknown = named(list(dict.fromkeys(restoration.unknown)))
             lines.append(f"{unknown}: changed by training, but not restored, because this set-up builds others")

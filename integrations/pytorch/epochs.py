@@ -204,8 +204,7 @@ class EpochReader:
         self._seeking.workers = dict(at.start_workers) if is_read_again else _pickled(at.workers)
         self.parts.find_generators()
         if at.running or at.recording.reads:
-            with self.parts.using(at.start):
-                self._set_counters()
+            with self.parts.using(at.start), self.parts.rewound(self._set_counters):
                 self._open(self._dealt_indices(saved_size))
             self.parts.find_generators()
             self.parts.set_streams(at.generators)

@@ -7,7 +7,7 @@ between world sizes. State that is not found here makes a resume fail its check 
 
 import copy
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from types import GeneratorType
@@ -48,11 +48,19 @@ class LoaderParts:
         self._slots: dict[str, tuple[dict[str, Any], str]] = {}
         self._counters: dict[str, tuple[dict[str, Any], str, Any]] = {}
         """Each counter's place and first value."""
-        for name, part, attributes in _walk(roots):
+        self._beside_stream: list[tuple[dict[str, Any], str]] = []
+        """The counters of the other parts that run again when a stream is read again, such as the collator."""
+        parts = list(_walk(roots))
+        has_stream = any(issubclass(part.__class__, IterableDataset) for _, part, _ in parts)
+        for name, part, attributes in parts:
             is_ordering = _decides_order(part)
+            is_beside_stream = has_stream and not is_ordering and not issubclass(part.__class__, DataLoader | Sampler)
             for key, value in attributes.items():
                 if type(value) is int and (is_ordering or "epoch" in key):
                     self._counters[f"{name}.{key}"] = attributes, key, value
+                elif type(value) in (int, float) and is_beside_stream:
+                    self._counters[f"{name}.{key}"] = attributes, key, value
+                    self._beside_stream.append((attributes, key))
                 elif orders and is_ordering and _may_be_shuffled(value):
                     self._counters[f"{name}.{key}"] = attributes, key, _copy(value)
         self.find_generators()
@@ -103,27 +111,41 @@ class LoaderParts:
         finally:
             self.set_streams(before)
 
-    def counters(self) -> dict[str, int | bytes]:
+    def counters(self) -> dict[str, float | bytes]:
         """Return the epochs, and the other counters that have changed since this object was created."""
-        found: dict[str, int | bytes] = {}
+        found: dict[str, float | bytes] = {}
         for name, (where, key, first) in self._counters.items():
             value = where.get(key)
-            if type(value) is int and type(first) is int:
+            if type(value) in (int, float) and type(first) in (int, float):
                 found |= {name: value} if value != first or key == "epoch" else {}
             elif type(value) is type(first) and (order := _order(first, value)):
                 found[name] = order
         return found
 
-    def set_counters(self, counters: Mapping[str, int | bytes]) -> None:
+    def set_counters(self, counters: Mapping[str, float | bytes]) -> None:
         changed = self.counters()
         for name, (where, key, first) in self._counters.items():
             value = counters.get(name)
-            if isinstance(first, int):
-                where[key] = value if isinstance(value, int) else first if name in changed else where.get(key)
+            if isinstance(first, int | float):
+                where[key] = value if isinstance(value, int | float) else first if name in changed else where.get(key)
             elif isinstance(value, bytes) and len(order := np.frombuffer(value, np.int32).tolist()) == len(first):
                 where[key][:] = [first[index] for index in order] if first.__class__ is list else first[order]
             elif name in changed:
                 where[key][:] = first
+
+    @contextmanager
+    def rewound(self, rewind: Callable[[], None]) -> Generator[None]:
+        """Wrap the reading of an epoch's earlier batches, for which `rewind` sets the counters.
+
+        A number beside the stream that the reading does not change is a switch, and gets its present value back.
+        """
+        present = [where.get(key) for where, key in self._beside_stream]
+        rewind()
+        earlier = [where.get(key) for where, key in self._beside_stream]
+        yield
+        for (where, key), at_start, value in zip(self._beside_stream, earlier, present, strict=True):
+            if where.get(key) is at_start:
+                where[key] = value
 
     def selection(self) -> tuple[int, int]:
         """Return hashes of the indices of all subsets, and of the integer tensors that datasets consist of."""

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
+from ...checkpoint_io.state.kinds import nested_entries
+
 _OURS = ("perdure.integrations.", "perdure.worker_runtime.")
 
 
@@ -28,12 +30,17 @@ class _Variable(NamedTuple):
 
 
 class PassedVariables:
-    """The variables that hold the tensors, arrays, lists and dicts among a state's entries."""
+    """The variables that hold the tensors, arrays, lists and dicts among a state's entries.
+
+    Attributes:
+        with_tensors: The entries whose variables have got a tensor or an array, or a container with any.
+    """
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
         self._entries = {name: entry for name, entry in entries.items() if _is_data(entry)}
         self._variables: dict[str, list[_Variable]] = {}
         self._rebound: dict[str, str] = {}
+        self.with_tensors = set[str]()
         frame = next(_script_frames(), None)
         if frame is None or not self._entries:
             return
@@ -65,8 +72,18 @@ class PassedVariables:
         self._rebound = {}
         for name, variables in self._variables.items():
             entry = self._entries[name]
-            if not any(_value(variable, own, frame.f_globals, entry) is entry for variable in variables):
-                self._rebound[name] = str(variables[0])
+            values = [_value(variable, own, frame.f_globals, entry) for variable in variables]
+            if any(value is entry for value in values):
+                continue
+            self._rebound[name] = str(variables[0])
+            if any(map(_has_tensors, (entry, *values))):
+                self.with_tensors.add(name)
+
+
+def _has_tensors(value: object) -> bool:
+    """Without any, a list or dict is as a rule a statistic for the log."""
+    items = (value, *nested_entries(value).values())
+    return any(isinstance(item, Tensor | np.ndarray) for item in items)
 
 
 def _is_data(entry: object) -> bool:

@@ -1,7 +1,5 @@
 """Jobs whose training changes what no state dict holds: a resume equals a pause, or is refused."""
 
-import pytest
-
 HEAD = """
 import os, perdure, torch, torch.distributed as dist
 from torch import nn
@@ -120,31 +118,33 @@ def train(round):
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     model, dataset = nn.Linear(4, 4), Rows()
-    model.bank, model.ranks = torch.zeros(2), None
+    model.bank, model.labels = torch.zeros(2), None
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     loader = torch.utils.data.DataLoader(dataset, sampler=torch.utils.data.DistributedSampler(dataset), num_workers=1)
     for step, batch in round.steps(int(os.environ["STEPS"]), model=model, optimizer=optimizer, loader=loader):
         model(batch).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if step == 1:
+        if model.labels is None:
+            model.labels = torch.tensor([round.rank, round.world_size])
+        if step == 2:
             model.bank += round.rank + 1
             model.grown = torch.ones(5_000_000 + round.rank)
-            model.ranks, dataset.scale = round.world_size, 2.0
+            dataset.scale = 2.0
+    emit("labels", round, labels=model.labels.tolist())
     emit("result", round, seen=[model.bank[0].item(), len(model.grown) % 10, dataset.scale, batch.mean().item()])
 train()
 """
 
 
-@pytest.mark.release
-def test_a_new_rank_gets_the_changes_of_an_old_one(launch, tmp_path):
+def test_a_new_rank_gets_the_changes_of_an_old_one_but_not_its_lazy_setup(launch, tmp_path):
     def run(steps, nproc):
         job = launch(HEAD + RESIZED, nproc=nproc, torch=True, save=tmp_path / "save", env={"STEPS": str(steps)})
         assert job.wait_end(200) == 0
         return job
 
-    run(2, nproc=2)
-    job = run(3, nproc=3)
+    assert '"model.grown": a step leaves over' in " ".join(line["text"] for line in run(3, nproc=2).log())
+    job = run(4, nproc=3)
     seen = sorted(event.more["seen"] for event in job.events("result"))
     assert seen == [[1, 0, 2, 1], [1, 0, 2, 1], [2, 1, 2, 1]]
-    assert "as training on 2 ranks had first set them" in " ".join(line["text"] for line in job.log()) + job.output()
+    assert sorted(event.more["labels"] for event in job.events("labels")) == [[0, 3], [1, 3], [2, 3]]

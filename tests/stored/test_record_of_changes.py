@@ -34,7 +34,7 @@ def train(model, optimizer, **_):
     model.labels[0] = 1
     model.extra = SimpleNamespace(window=deque([np.ones(1)], 2), random=random.Random(1), pair=(model.mean, model.eval))
     model.extra.itself, model.activation = model.extra, partial(nn.functional.elu, alpha=2)
-    model.lost = iter(())
+    model.lost = memoryview(b"")
 
 
 def picture(model, optimizer, **_):
@@ -51,11 +51,12 @@ def picture(model, optimizer, **_):
     return tensors, aliases, repr(values), extra.pair[1] == model.eval, prune.is_pruned(model)
 
 
-def test_a_record_of_format_1_is_restored():
+@pytest.mark.parametrize("sample", ["changes-1", "changes-1-packed"])
+def test_a_record_of_format_1_is_restored(sample):
     expected, state = state_of(), state_of()
     train(**expected)
     with pytest.warns(RuntimeWarning, match="model.lost"):
-        checkpoint_io.load(Path(__file__).parent / "changes-1", state, trust=True)
+        checkpoint_io.load(Path(__file__).parent / sample, state, trust=True)
     assert picture(**state) == picture(**expected)
 
 

@@ -11,7 +11,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 |---|---|---|
 | Walk the built objects | `graph` | `nodes`, `classifying`, `process` |
 | Find the differences | `tracker` | `contents`, `iterators` |
-| Decide what is saved | `recording` | `encoding`, `record`, `caches`, `severities`, `worker_copies` |
+| Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `stages` | `repeats`, `earlier_values` |
 | Check what a resume lacks | `losses` | |

@@ -46,14 +46,9 @@ def classify(node: Node, parent: Node | None, key: Any, locality: Locality) -> N
     owner: Any = None
     if parent is not None:
         owner = parent.value
-    if is_a(value, Tensor):
-        node.form = Form.TENSOR
-    elif is_a(value, np.ndarray):
-        node.form = Form.ARRAY
-    elif is_generator(value):
-        node.form = Form.GENERATOR
-    elif is_iterator(value):
-        node.form = Form.ITERATOR
+    watched = _watched_form(value)
+    if watched is not None:
+        node.form = watched
     elif is_a(owner, nn.Module | Optimizer) and key in HOOKS and is_a(value, dict):
         node.form = Form.HOOKS
     elif is_a(owner, Optimizer) and key == "state" and is_a(value, dict):
@@ -66,6 +61,19 @@ def classify(node: Node, parent: Node | None, key: Any, locality: Locality) -> N
     elif _has_attributes(value):
         node.form = Form.ATTRIBUTES
         _classify_object(node, locality)
+
+
+def _watched_form(value: object) -> Form | None:
+    """Return the form of an object that has contents instead of slots."""
+    if is_a(value, Tensor):
+        return Form.TENSOR
+    if is_a(value, np.ndarray):
+        return Form.ARRAY
+    if is_generator(value):
+        return Form.GENERATOR
+    if is_iterator(value):
+        return Form.ITERATOR
+    return None
 
 
 def _classify_object(node: Node, locality: Locality) -> None:

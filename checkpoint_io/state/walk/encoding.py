@@ -134,6 +134,7 @@ class Encoder:
     Attributes:
         objects: See `Record`.
         tensors: The tensors that are saved beside the record, by name.
+        kept: The places of the large tensors that a step has left in a model.
     """
 
     def __init__(self, graph: Graph, coverage: Coverage, is_weight: Callable[[int], bool], *, is_quick: bool) -> None:
@@ -142,6 +143,7 @@ class Encoder:
         """
         self.objects: list[Any] = []
         self.tensors: dict[str, Tensor] = {}
+        self.kept: list[str] = []
         self._graph = graph
         self._coverage = coverage
         self._is_weight = is_weight
@@ -343,6 +345,8 @@ class Encoder:
 
     def _scratch(self, tensor: Tensor) -> Tensor | str:
         """Store a tensor that a step has computed, such as an activation that a layer keeps."""
+        if self._purpose.part is Part.MODEL and self._purpose.name not in self.kept:
+            self.kept.append(self._purpose.name)
         size = tensor.nbytes
         if size < tensor.untyped_storage().nbytes() or self._inline_bytes + size > _INLINE_BYTES:
             return self._staged(tensor, PER_RANK)

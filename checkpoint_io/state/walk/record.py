@@ -93,6 +93,7 @@ class Change(NamedTuple):
 
     is_structure: it is applied before the state dicts are loaded, because they would not fit otherwise.
     was, now: the `description` of the value as it was built, and as it was saved.
+    is_lazy_setup: see `lazy_setup.py`.
     """
 
     path: str
@@ -102,6 +103,7 @@ class Change(NamedTuple):
     is_structure: bool = False
     was: str = ""
     now: str = ""
+    is_lazy_setup: bool = False
 
 
 class Severity(enum.IntEnum):

@@ -23,6 +23,7 @@ from .classifying import is_structure_slot
 from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
 from .iterators import has_own_position, is_iterator
+from .lazy_setup import LazySetup
 from .nodes import (
     MISSING,
     NOT_PERSISTENT,
@@ -47,10 +48,11 @@ OPTIONAL_INTERNALS = ("_tensor_name",)
 
 
 class Recorded(NamedTuple):
-    """A record, and the tensors that are saved beside it."""
+    """A record, the tensors that are saved beside it, and `Encoder.kept`."""
 
     record: Record
     tensors: dict[str, Tensor]
+    kept: list[str]
 
 
 def is_reparametrization(hook: object) -> bool:
@@ -73,6 +75,7 @@ class Recorder:
         self.lazy: dict[Slot, Any] = {}
         """The flags that were set together with something that cannot be saved, and their values at that time."""
         self.followers = Followers(tracker.graph)
+        self.lazy_setup = LazySetup(tracker.graph)
         self.positions: set[Slot] | None = None
         """The slots of samplers and streams that the first step has changed. Their iteration owns them."""
         self.pickles: dict[Node, tuple[list[Any], Any]] = {}
@@ -221,8 +224,9 @@ class _Recording:
         self._leave_out_followers()
         for node in tracker.loaders:
             self._record_workers(node)
-        record = Record(self._changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
-        return Recorded(record, self._encoder.tensors)
+        changes = self._recorder.lazy_setup.marked(self._changes, differences)
+        record = Record(changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
+        return Recorded(record, self._encoder.tensors, self._encoder.kept)
 
     # ---- attributes and entries -----------------------------------------------------------------------------------
 

@@ -117,7 +117,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     certification.drop_uncertified(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault
-    if carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause):
+    if carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause) or job.budget.excuses(cause):
         round.faults.charged = round.size
         return False
     restored_step = None

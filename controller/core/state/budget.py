@@ -7,6 +7,7 @@ resets a budget.
 - `max_rank_faults` counts ranks that failed independently, never their victims.
 - `num_in_job_restarts` counts restarts after any fault, and only progress resets it. The first loss of a given node or
   agent is not counted, because the training did not cause it; the second loss is.
+- A round that perdure itself ends with `SetupRepeated` is not counted, unless that goes on without progress.
 
 Progress is a new highest step, or a periodic checkpoint of a new highest step. Within a resilient function, only an
 operator lowers them. So reaching or saving a step again is no progress, and every failing job ends. A trainer that does
@@ -48,6 +49,9 @@ BACKOFF_LIMIT_S = 10.0
 """The interval between the starts of rounds without progress. The first retry is immediate and the second waits for
 BACKOFF_FIRST_S. The interval then quadruples up to the limit.
 """
+
+FREE_SETUPS = 3
+"""How many rounds since the last progress may end with `SetupRepeated` before they count as failures."""
 
 _CAUSES_LIMIT = 16
 _CAUSES_LOGGED = 4
@@ -128,6 +132,7 @@ class Budget:
         """The steps of the latest failures since the last new highest step."""
         self._signatures: deque[str] = deque(maxlen=_CAUSES_LIMIT)
         """The signatures of the latest failures since the last progress."""
+        self._repeated_setups = 0
         self._skips_backoff = False
         self._inherited = (0, -1)
         """The function and step that earlier attempts have reached."""
@@ -207,6 +212,13 @@ class Budget:
             return True
         has_interval = settings.save_interval or settings.non_persistent_save_interval
         return not (has_interval or self._furthest_save >= 0 or round.resumes_from is not None)
+
+    def excuses(self, cause: Fault) -> bool:
+        """Return whether the restart is free, because the round has only found that its set-up needs other values."""
+        if cause.error != "SetupRepeated" or self._repeated_setups >= FREE_SETUPS:
+            return False
+        self._repeated_setups += 1
+        return True
 
     def spend(self, round: RoundState, settings: Settings, *, restored: int | None) -> float:
         """Count the restart after a failed round. Return the seconds of training that count as progress.
@@ -290,6 +302,7 @@ class Budget:
 
     def _progressed(self) -> None:
         self.restarts = self.rounds_without_progress = 0
+        self._repeated_setups = 0
         self._causes.clear()
         self._signatures.clear()
         self._lost.clear()

@@ -50,6 +50,14 @@ class UserCode:
                 found.update(flow.assignments())
         return found
 
+    def is_guarded(self, key: Any) -> bool:
+        """Return whether an `if` around an assignment tests another variable that it assigns, as in `if not done:`."""
+        for _, instructions in self._mentioning(key):
+            for tested, assigned in _branches(instructions):
+                if key in assigned and (tested & assigned) - {key}:
+                    return True
+        return False
+
     def only_counts(self, name: str) -> bool:
         """Return whether a global is read only to step it, and to test it or compare it with literals."""
         for _, instructions in self._mentioning(name):
@@ -148,6 +156,18 @@ def _loads(instructions: list[dis.Instruction], key: Any, *, is_global: bool) ->
         return any(item.opname in _NAME_LOADS and item.argval == key for item in instructions)
     owners = (owner for owner, item in pairwise(instructions) if item.opname in _ATTRIBUTE_LOADS and item.argval == key)
     return any(_operands(owner)[-1] == "self" for owner in owners)
+
+
+def _branches(instructions: list[dis.Instruction]) -> Iterator[tuple[set[Any], set[Any]]]:
+    """For each `if`, yield the names in the line of its test, and the globals and attributes that its body assigns."""
+    for index, jump in enumerate(instructions):
+        if not jump.opname.startswith("POP_JUMP"):
+            continue
+        line, _ = _position(instructions[index - 1])
+        test = (item for item in instructions[:index] if _position(item)[0] == line)
+        body = (item for item in instructions[index:] if item.offset < jump.argval)
+        tested = {item.argval for item in test if type(item.argval) is str}
+        yield tested, {item.argval for item in body if item.opname in (*_NAME_STORES, "STORE_ATTR")}
 
 
 def _tests_or_steps(following: list[dis.Instruction], name: str) -> bool:

@@ -216,6 +216,8 @@ def _first_treatment(difference: Difference, setup: Setup, *, began_blank: bool)
         began_blank = setup.ending is not Ending.TRAINING  # `seed += rank`, or the sum of a loop that has no pings
     if began_blank or variable.part is ENVIRONMENT:
         return Treatment.LEAVE
+    if difference.key is not None and setup.code.is_guarded(difference.key):
+        return Treatment.LEAVE
     if not setup.ending.is_complete and (_is_stepped(difference) or is_blank(difference.after)):
         return Treatment.LEAVE  # it may be what makes the set-up fail only once
     is_items = difference.key is None and is_a(difference.after, list)

@@ -1,6 +1,7 @@
 """A resume equals a pause: trainers whose state dicts leave something out continue exactly, or are refused."""
 
 import re
+import shutil
 import time
 import warnings
 from contextlib import nullcontext
@@ -10,11 +11,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils.data import DataLoader, Subset
 
 import perdure
 from perdure import checkpoint_io
-from perdure.checkpoint_io.restore.restore import StateMismatch
+from perdure.checkpoint_io.restore.restore import StateMismatch, Untrusted
 from perdure.checkpoint_io.state.statefuls import unwrapped
 from perdure.checkpoint_io.state.values import dump
 from perdure.checkpoint_io.state.walk.decoding import Decoder
@@ -23,7 +25,7 @@ from perdure.checkpoint_io.state.walk.record import Tag
 from perdure.worker_runtime.rescue.snapshot import Snapshots, rewound
 
 from ...restore.test_target import equal, saved  # noqa: F401
-from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, changing, loading, mixing, plain
+from .trainers import CHANGE, EXACT, ITERATORS, REFUSED, OpenShard, Shift, changing, loading, mixing, plain
 
 # ruff: noqa: F811
 
@@ -192,6 +194,29 @@ def test_a_tensor_that_was_passed_by_name_and_rebound_is_refused(saved, log, upd
     path = saved(state)
     with nullcontext() if updates_state else pytest.raises(StateMismatch, match=r"variable batch.*keep it in a dict"):
         checkpoint_io.load(path, perdure.exact_state(batch=torch.zeros(2)))
+
+
+def test_a_list_of_numbers_that_was_rebound_is_only_named(saved, log):
+    losses = []
+    state = perdure.exact_state(losses=losses)
+    losses = [0.5]
+    checkpoint_io.load(saved(state), perdure.exact_state(losses=[]))
+    assert re.search("variable losses.*The restore is not exact", log())
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_other_readers_need_no_class_of_the_record(saved, tmp_path):
+    entries, train = EXACT["attributes of a layer"]()
+    state = perdure.exact_state(**entries)
+    train(CHANGE)
+    entries["model"].shift = Shift(1)
+    path = saved(state)
+    dcp_to_torch_save(path, tmp_path / "whole.pt")
+    equal(dict(torch.load(tmp_path / "whole.pt")["model"]), dict(entries["model"].state_dict()))
+    copy = shutil.copytree(path, tmp_path / "without-the-key" / "copy")
+    assert "model" in checkpoint_io.read_back(copy)
+    with pytest.raises(Untrusted, match="Shift"):
+        checkpoint_io.load(copy, perdure.exact_state(**EXACT["attributes of a layer"]()[0]))
 
 
 @pytest.mark.slow

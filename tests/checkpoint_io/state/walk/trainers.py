@@ -463,6 +463,48 @@ def streaming(resumed=0):
     return {"model": model, "optimizer": optimizer, "stream": stream}, train
 
 
+class Counting(Dataset):
+    def __init__(self):
+        self.calls = 0
+
+    def __getitem__(self, index):
+        self.calls += 1
+        return torch.full((4,), self.calls / 10)
+
+
+class Reading(IterableDataset):
+    def __init__(self):
+        self.source = Counting()
+
+    def __iter__(self):
+        return (self.source[index] for index in range(5))
+
+
+class FadingIn:
+    def __init__(self):
+        self.factor = 0.1
+        self.shift = 0
+
+    def __call__(self, rows):
+        self.factor *= 1.2
+        return torch.stack(rows) * self.factor
+
+
+def counting_beside_a_stream(resumed=0):
+    """A resume reads the epoch's batches again, which advances both counters again."""
+    model, optimizer = base()
+    collator = FadingIn()
+    loader = ResumableLoader(DataLoader(Reading(), collate_fn=collator))
+    batches = loader.cycle()
+
+    def train(step):
+        update(model, optimizer, next(batches) + collator.shift)
+        if step == CHANGE:
+            collator.shift = 1
+
+    return {"model": model, "optimizer": optimizer, "loader": loader}, train
+
+
 def forever(loader):
     while True:
         yield from loader
@@ -554,6 +596,7 @@ EXACT = {
     "an object that pickles its arguments": environment,
     "a dataset": loading(change_images),
     "a stream": streaming,
+    "counters beside a stream": counting_beside_a_stream,
     "a list that is a dataset": loading(lambda _: None, lambda: Files(range(300))),
     "shards that are opened on first use": sharded,
     "the bookkeeping of a cache": loading(lambda data: setattr(data, "factor", 2), OpenShard, shuffle=False),

@@ -5,7 +5,7 @@ from itertools import cycle, permutations
 import msgspec
 import pytest
 
-from perdure.controller.core.state.budget import BACKOFF_LIMIT_S, FIRST_STEPS_S, LONG_ROUND_S
+from perdure.controller.core.state.budget import BACKOFF_LIMIT_S, FIRST_STEPS_S, FREE_SETUPS, LONG_ROUND_S
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.faults import FaultKind
@@ -37,6 +37,15 @@ def rounds_until_the_end(core: CoreHarness) -> int:
             return number
         assert number < 50, "it never ended"
     raise AssertionError
+
+
+def test_a_repeated_setup_uses_no_restart_unless_it_goes_on() -> None:
+    core = CoreHarness((2,), with_(num_in_job_restarts=1, max_rank_faults=1)).form()
+    core.report("n0/0", step=5)
+    assert fail(core, "first")
+    for _ in range(FREE_SETUPS):
+        assert fail(core, "set-up", error="SetupRepeated")
+    assert not fail(core, "set-up", error="SetupRepeated")
 
 
 def test_different_failures_without_progress_end_the_job_and_are_counted() -> None:

@@ -127,6 +127,18 @@ OPTIONS = {
         "import pydantic\nclass C(pydantic.BaseModel, extra='allow'):\n    n: int = 8\nc = C(lr=0.1)",
         "c.n //= world; c.lr *= world; return c.n, c.lr",
     ),
+    "guarded": (
+        "lr, done = 0.1, False",
+        "global lr, done\nif not done:\n    lr *= world\n    done = True\nreturn lr",
+    ),
+    "guarded by an attribute": (
+        "args = argparse.Namespace(lr=0.1)",
+        "if not getattr(args, 'is_scaled', False):\n    args.lr *= world\n    args.is_scaled = True\nreturn args.lr",
+    ),
+    "set with a cache": (
+        "size, tokens = 5, None",
+        "global size, tokens\nif tokens is None:\n    tokens, size = Model(), 7\nreturn size",
+    ),
     "with others": (
         "lr, attempts, data = 0.1, 0, None",
         "global lr, attempts, data; lr *= world; attempts += 1; data = data or Model(); return lr",
@@ -135,13 +147,9 @@ OPTIONS = {
 NEEDS_A_RESTART = {
     "environment": ("", "os.environ['BATCH'] = str(int(os.environ['BATCH']) // world); return os.environ['BATCH']"),
     "wrapped": ("data = base = Model()", "global data; data = Model(data); return data.inner is base"),
-    "guarded": (
+    "guarded by a return": (
         "lr, done = 0.1, False",
-        "global lr, done\nif not done:\n    lr *= world\n    done = True\nreturn lr",
-    ),
-    "set with a cache": (
-        "size, tokens = 5, None",
-        "global size, tokens\nif tokens is None:\n    tokens, size = Model(), 7\nreturn size",
+        "global lr, done\nif done:\n    return lr\nlr *= world\ndone = True\nreturn lr",
     ),
     "in a cache": ("c = None", "global c; c = c or {'n': 8}; c['n'] //= world; return c['n']"),
     "shifted default": (
