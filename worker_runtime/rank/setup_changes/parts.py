@@ -353,8 +353,9 @@ def _parts_of_instance(value: Any, own: OwnCode) -> Iterator[Part]:
 
 
 def _is_generator(value: Any) -> bool:
+    """Python's global generator is left to `initial_random.py`. `from random import randint` leads to it."""
     if type(value) is random.Random:
-        return True
+        return value is not getattr(random.seed, "__self__", None)
     if type(value) is getattr(sys.modules.get("torch"), "Generator", None):
         return value.device.type == "cpu"
     numpy_random = sys.modules.get("numpy.random")

@@ -298,6 +298,12 @@ def test_what_an_import_has_registered_stays_in_another_world(start, tmp_path):
     assert process.attempt(2) is process.attempt(4)
 
 
+def test_the_global_generator_is_no_variable_of_the_script(start):
+    process = start("from random import randint", "randint(0, 9)")
+    process.attempt()
+    assert process.lines == []
+
+
 def test_a_deeply_nested_tuple_ends_no_round(start):
     start("chain = functools.reduce(lambda tail, item: (item, tail), range(2000))", "pass").attempt()
 
