@@ -3,7 +3,7 @@
 import enum
 import io
 import pickle
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, partial
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -24,6 +24,7 @@ from ..subclasses import address_of, is_wrapper
 from .contents import ITEMS, has_data
 from .graph import Graph
 from .nodes import (
+    HOOKS,
     MISSING,
     NOT_PERSISTENT,
     REGISTRIES,
@@ -260,11 +261,19 @@ class Encoder:
             ]
         if not has_plain_attributes(class_of(value)) or type(value) is MethodType:
             raise Unencodable(Obstacle.UNKNOWN, value)
+        return self._instance(value, is_weight=is_weight)
+
+    def _instance(self, value: Any, *, is_weight: bool) -> list[Any]:
         attributes = attributes_of(value)
         for name in self._graph.locality.traits(class_of(value)).local_fields & attributes.keys():
             attributes[name] = None
         if is_a(value, Optimizer):
             attributes.pop("step", None)  # a scheduler's wrapper, which only serves a warning
+        if is_a(value, Optimizer) and is_weight and self._purpose.has_saved_weights and "state" in attributes:
+            attributes["state"] = defaultdict[Any, Any](dict)  # its state dict fills that
+        for name in attributes.keys() & HOOKS:
+            hooks = items_of(attributes[name]).items()
+            attributes[name] = OrderedDict(pair for pair in hooks if not self._graph.locality.is_local(pair[1]))
         pairs = [[name, self._attribute(value, name, inner, is_weight=is_weight)] for name, inner in attributes.items()]
         return [Shape.OBJECT, self._definition(class_of(value)), pairs]
 

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim.lr_scheduler import LRScheduler
 from xxhash import xxh3_64_hexdigest
 
 from ..kinds import SCALARS
@@ -216,6 +217,12 @@ def description(value: Any) -> str:
         return f"a tensor of shape {list(value.shape)}"
     if type(value) is np.ndarray:
         return f"an array of shape {list(value.shape)}"
+    return _description_by_name(value)
+
+
+def _description_by_name(value: Any) -> str:
+    if is_a(value, LRScheduler):  # its state dict leaves the optimizer out
+        return f"{_with_article(class_of(value).__name__)} for {description(own_dict(value).get('optimizer'))}"
     if type(value) is MethodType:
         return description(value.__func__)
     if type(value) is FunctionType and value.__name__ == "<lambda>":

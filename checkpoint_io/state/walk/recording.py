@@ -238,7 +238,7 @@ class _Recording:
         elif _is_left_alone(node):
             return
         elif entries is None or node.form in (Form.SEQUENCE, Form.SET):
-            if keeper is not Keeper.CHECKPOINT or (entries is not None and self._has_new_weights(node, entries)):
+            if keeper is not Keeper.CHECKPOINT or (entries is not None and self._has_new_holders(node, entries)):
                 self._record_filling(node)
         else:
             recorded = len(self._changes)
@@ -250,8 +250,8 @@ class _Recording:
             if difference.is_reordered and is_ours:
                 self._changes.append(Change(node.path, Action.ORDER, None, list(entries), node.is_structure))
 
-    def _has_new_weights(self, node: Node, entries: dict[Any, Any]) -> bool:
-        return any(_is_new_weight(node.built.get(key, MISSING), value) for key, value in entries.items())
+    def _has_new_holders(self, node: Node, entries: dict[Any, Any]) -> bool:
+        return any(_is_new_holder(node.built.get(key, MISSING), value) for key, value in entries.items())
 
     def _is_ours(self, node: Node, key: Any, value: Any) -> bool:
         """Return whether a changed slot is for the record, and not for a loader, a wrapper or the checkpoint itself."""
@@ -263,7 +263,7 @@ class _Recording:
             return key == "collate_fn"
         if place.keeper is Keeper.CHECKPOINT:
             is_reference = not is_leaf(value) and self._graph.node_of(value) is not None
-            return is_reference or _is_new_weight(built, value) or _is_closure(value)
+            return is_reference or _is_new_holder(built, value) or _is_closure(value)
         if place.keeper is Keeper.ITERATION:
             is_switch = type(value) in (bool, float, str) or callable(value)
             if type(value) is int:  # a loader saves the counters of a stream without a state dict
@@ -335,7 +335,7 @@ class _Recording:
 
     def _set(self, node: Node, key: Any, value: Any) -> None:
         built = node.built.get(key, MISSING)
-        is_weight = node.place.keeper is Keeper.CHECKPOINT and _is_new_weight(built, value)
+        is_weight = node.place.keeper is Keeper.CHECKPOINT and _is_new_holder(built, value)
         is_structure = is_weight or node.is_structure or is_structure_slot(node, key)
         has_saved_weights = is_weight or (node.is_registry and node.place.has_saved_weights)
         if node.is_registry and key in vars(self._graph.nodes[node.parent].value)[NOT_PERSISTENT]:
@@ -555,8 +555,10 @@ class _Recording:
         )
 
 
-def _is_new_weight(built: Any, value: Any) -> bool:
-    """Return whether a container among the entries has a tensor that the saved one would not fit into, or replace."""
+def _is_new_holder(built: Any, value: Any) -> bool:
+    """Return whether a container among the entries has a tensor or an object that its saved state would not fit."""
+    if has_state_dict(value):
+        return not is_same(built, value) and description(built) != description(value)
     if type(value) not in (Tensor, nn.Parameter) or is_same(built, value):
         return False
     if type(value) is nn.Parameter:

@@ -18,7 +18,7 @@ def lost_slot(node: Node, key: Any, value: Any, purpose: Purpose, error: Unencod
     now = description(value)
     why, fix = _explanation(f"is now {now}", value, error)
     was = description(node.built.get(key, MISSING))
-    is_quiet = error.obstacle in _QUIET
+    is_quiet = error.obstacle in _QUIET and severity is not Severity.STRUCTURE
     return Loss(node.path, Aspect.SLOT, key, node.name_of(key), why, fix, severity.value, was, now, is_quiet)
 
 

@@ -8,13 +8,14 @@ import random
 import tempfile
 from collections import deque
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.utils import parametrizations, parametrize, prune
-from torch.optim import SGD, Adam, lr_scheduler, swa_utils
+from torch.optim import SGD, Adam, RAdam, lr_scheduler, swa_utils
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 from perdure import ResumableLoader
@@ -114,6 +115,31 @@ class Agent(nn.Module):
 def optimizer_in_a_module(resumed=0):
     agent = Agent()
     return {"model": agent}, lambda _: update(agent.net, agent.optimizer)
+
+
+def switching(container):
+    """Replaces its optimizer by one of another class, and its scheduler by one of the same class."""
+
+    def trainer(resumed=0):
+        torch.manual_seed(0)
+        model, first = base(nn.Linear(4, 5000), nn.Linear(5000, 4))
+        held = container(optimizer=first, scheduler=lr_scheduler.StepLR(first, 1, 0.9), average=None)
+
+        def train(step):
+            parts = getattr(held, "__dict__", held)
+            update(model, parts["optimizer"])
+            parts["scheduler"].step()
+            if parts["average"] is not None:
+                parts["average"].update_parameters(model[0])
+                model[0].bias.data += parts["average"].module.bias.data
+            if step == CHANGE:
+                parts["optimizer"] = RAdam(model.parameters(), lr=1e-6)
+                parts["scheduler"] = lr_scheduler.StepLR(parts["optimizer"], 1, 0.5)
+                parts["average"] = swa_utils.AveragedModel(model[0])
+
+        return {"model": model, "held": held}, train
+
+    return trainer
 
 
 def add_head(model, optimizer):
@@ -575,6 +601,8 @@ EXACT = {
     "a reference to a group": held_group,
     "an inner optimizer": inner_optimizer,
     "an optimizer in a module": optimizer_in_a_module,
+    "another optimizer in a dict": switching(dict),
+    "another optimizer in an object": switching(SimpleNamespace),
     "an added layer": changing(add_head),
     "an added layer that the script adds again": changing(add_head, repeats=True),
     "a replaced parameter": growing(nn.ParameterDict),
