@@ -22,10 +22,22 @@ class Carryover:
 
     def __init__(self, contents: StateContents, observer: StepObserver) -> None:
         self._observer = observer
-        self._optimizers = contents.optimizers
+        self._contents = contents
         self._parameters = contents.parameters()
+        self._optimized = self._optimized_ids()
+
+    def _optimized_ids(self) -> set[int]:
+        optimizers = (*self._contents.optimizers.values(), *self._observer.applied)
+        return {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
+
+    def _find_parameters(self) -> None:
+        self._contents.refresh()
+        self._parameters = self._contents.parameters()
+        self._optimized = self._optimized_ids()
 
     def record(self) -> dict[str, Any]:
+        if not self._optimized_ids() <= self._optimized:  # training has added or replaced parameters
+            self._find_parameters()
         applied = {id(each) for optimizer in self._observer.applied for each in parameters_of(optimizer)}
         kept = {id(each) for optimizer in self._observer.kept.optimizers for each in parameters_of(optimizer)}
         pending: dict[str, Tensor] = {}
@@ -44,6 +56,7 @@ class Carryover:
         return {"allocated": "\n".join(allocated), "gradients": pending}
 
     def restore(self, record: Mapping[str, Any]) -> None:
+        self._find_parameters()
         zeroed = set(record["allocated"].splitlines())
         for name, parameter in self._parameters.items():
             pending: Tensor | None = record["gradients"].get(name)
@@ -54,7 +67,7 @@ class Carryover:
             elif name in zeroed and parameter.grad is None and parameter.requires_grad:
                 parameter.grad = torch.zeros_like(parameter)
         names = {id(each): name for name, each in self._parameters.items()}
-        for optimizer in self._optimizers.values():
+        for optimizer in self._contents.optimizers.values():
             allocated = zeroed.intersection(names.get(id(each)) for each in parameters_of(optimizer))
             if not allocated.isdisjoint(record["gradients"]):
                 self._observer.kept.optimizers.add(optimizer)

@@ -40,9 +40,15 @@ class StateContents:
     def __init__(self, entries: Mapping[str, Any]) -> None:
         self._entries = entries
         self._found: dict[int, tuple[str, Any]] = {}
+        self.modules: dict[str, nn.Module] = {}
+        self.optimizers: dict[str, Optimizer] = {}
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Search again, because the training or a restore may have replaced objects."""
         self._search()
-        self.modules: dict[str, nn.Module] = self._of_type(nn.Module)
-        self.optimizers: dict[str, Optimizer] = self._of_type(Optimizer)
+        self.modules = self._of_type(nn.Module)
+        self.optimizers = self._of_type(Optimizer)
 
     def __contains__(self, value: object) -> bool:
         if id(value) not in self._found:

@@ -55,7 +55,10 @@ class Run:
 
     def restore(self, state):
         if self._step:
-            load(state, copy.deepcopy(self.saved[self._step]))
+            saved = copy.deepcopy(self.saved[self._step])
+            if "changes" in saved["perdure"]:
+                state["perdure"]["changes"].prepare(saved["perdure"]["changes"]["record"])
+            load(state, saved)
         return self._step
 
     def check(self, state):
@@ -418,6 +421,26 @@ def test_gradients_that_are_not_cleared_are_saved(clear):
         assert resumed.result == Run(train, resumed.saved, step + 1).result == calm.result
     with pytest.raises(RuntimeError, match=r"add up from step to step.*zero_grad"):
         Run(train, calm.saved, 1)
+
+
+def test_the_pending_gradients_of_an_added_layer_are_saved():
+    def train(round):
+        model, optimizer, loader = build()
+        other, fast, _ = build()
+        for step, batch in round.steps(6, model=model, optimizer=optimizer, other=other, fast=fast, loader=loader):
+            output = model(batch)
+            output.square().sum().backward()
+            update(other, fast, batch)
+            if step % 2 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+            if step == 2:
+                model.append(torch.nn.Linear(output.shape[-1], 1))
+                optimizer.add_param_group({"params": model[-1].parameters()})
+        return weights(model)
+
+    calm = Run(train)
+    assert Run(train, calm.saved, 3).result == calm.result
 
 
 def with_master_weights(round):
