@@ -135,6 +135,10 @@ class _FitAdapter:
         """The epoch and the generators with which `train_dataloader` was last called."""
         self._created_with: Values = {}
         """The numbers that training had changed before that call."""
+        self._has_loops = False
+        """Whether a resume has restored the loops' counters."""
+        self._has_first_loaders = False
+        """Whether it has created the loaders before that, and not as the saved run has last created them."""
         self._reload_callbacks: Callable[[], None] = ignored
         self._package = package
         bases = (package.LightningModule, package.plugins.Precision, package.Callback, package.callbacks.ModelPruning)
@@ -353,6 +357,10 @@ class _FitAdapter:
             self._created_with = self._changes.numbers()
             return original()
         epoch, random = self._loaders_created
+        if not self._has_loops and (epoch or self._searches.awaits_batch_size):
+            # `configure_optimizers` sizes its schedule by the training's first loaders.
+            self._has_first_loaders = True
+            return original()
         with Patches() as patches, preserved_random(), self._changes.with_numbers(self._created_with):
             patches.replace(self._trainer.fit_loop.epoch_progress.current, "completed", epoch)
             set_random(random)
@@ -414,6 +422,9 @@ class _FitAdapter:
 
     def _forget_restart(self) -> None:
         loop = self._trainer.fit_loop
+        self._has_loops = True
+        if self._has_first_loaders:
+            loop._combined_loader = None
         for each in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
             each.on_iteration_done()
 
