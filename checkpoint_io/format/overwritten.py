@@ -14,7 +14,7 @@ from .names import DCP_METADATA, MANIFEST, sidecar_name
 _FRAMED_PICKLES = (b"\x80\x04\x95", b"\x80\x05\x95")
 """How the output of `pickle.dump` begins. perdure writes protocol 2, which has no frames."""
 _TORCHS_SAVE_ID = re.compile(rb"save_id.{1,16}[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.DOTALL)
-"""torch gives each save a UUID. perdure's `.metadata` has the `SaveId` there, even after a tool has pickled it anew."""
+"""torch gives each save a UUID. perdure's `.metadata` has the `SaveId` there, even if a tool has rewritten it."""
 
 
 def is_overwritten(directory: Location) -> bool:

@@ -215,6 +215,8 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
         except Exception as error:
             kind = type(values[name]).__name__
             text = f"{name}, a {kind}, cannot be saved: {error}; values in the state must be picklable"
+            if "generator" in str(error):
+                text += ": pass data as a loader, or create the generator from a counter in the state"
             raise UnsavableState(text) from error
         if found:
             foreign[name] = found

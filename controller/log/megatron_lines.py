@@ -1,4 +1,4 @@
-"""Repeats some of the job's log lines in the words that Megatron's resiliency guide tells users to search for.
+"""Repeats some of the job's log lines in the words that users of Megatron's resiliency guide search for.
 
 A feature gets its lines only if the script has enabled its block, as in Megatron. Every line is derived from one that
 the job has just logged, so it is true for the same reason. The lines about checkpoints are printed by rank 0, where

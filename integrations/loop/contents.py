@@ -15,8 +15,9 @@ from ..pytorch.engines import deepspeed_members
 from ..pytorch.loader import ResumableLoader
 
 DEPTH = 6
+_LISTED_WEIGHTS = 256
 _IMMUTABLE = (Number, str, bytes, frozenset)
-_NOT_SEARCHED = (nn.Module, Tensor, ResumableLoader, DataLoader, Dataset, type, ModuleType, FunctionType, MethodType)
+_NOT_SEARCHED = (Tensor, ResumableLoader, DataLoader, Dataset, type, ModuleType, FunctionType, MethodType)
 
 
 def checked_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
@@ -97,9 +98,23 @@ def _storage(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if is_dense else 0
 
 
+def _unregistered_weights(model: Any) -> Iterator[tuple[str, Tensor]]:
+    """Yield the trained tensors that a model keeps in plain attributes or lists. `Changes` saves them."""
+    for prefix, layer in model.named_modules():
+        for name, attribute in vars(layer).items():
+            items: list[Any] = [attribute]
+            if type(attribute) in (list, tuple):
+                items = list(attribute[:_LISTED_WEIGHTS])
+            for index, item in enumerate(items):
+                if type(item) in (Tensor, nn.Parameter) and item.requires_grad and item.is_leaf:
+                    yield f"{prefix}.{name}[{index}]", item
+
+
 def _members(value: object) -> Iterable[tuple[Any, Any]]:
     if (members := deepspeed_members(value)) is not None:
         return members.items()
+    if isinstance(value, nn.Module):
+        return _unregistered_weights(value)
     if isinstance(value, _NOT_SEARCHED):
         return ()
     if isinstance(value, dict):

@@ -109,6 +109,8 @@ class Restoration:
 
     def _apply(self, change: Change) -> None:
         node = self._graph.nodes.get(change.path)
+        if change.path in self._tracker.dropped and ".param_groups" in change.path:
+            return  # a hook has replaced the groups, and the optimizer's state dict has filled the new ones
         if node is None or not _suits(node, change):
             self.unknown.append(change.path)
             return

@@ -443,6 +443,19 @@ def test_the_pending_gradients_of_an_added_layer_are_saved():
     assert Run(train, calm.saved, 3).result == calm.result
 
 
+def test_a_trained_tensor_in_an_attribute_of_the_model_counts_as_passed():
+    def train(round):
+        model, _, loader = build()
+        model[0].scales = [torch.ones(3, requires_grad=True)]
+        optimizer = torch.optim.Adam([*model.parameters(), *model[0].scales], lr=0.1)
+        for _, batch in round.steps(4, model=model, optimizer=optimizer, loader=loader):
+            update(model, optimizer, batch * model[0].scales[0])
+        return weights(model), model[0].scales[0].tolist()
+
+    calm = Run(train)
+    assert Run(train, calm.saved, 2).result == calm.result
+
+
 def with_master_weights(round):
     (model, _, loader), (master, optimizer, _) = build(), build()
     for _, batch in round.steps(4, model=model, master=master, optimizer=optimizer, loader=loader):

@@ -1,4 +1,4 @@
-"""The rows of Megatron Bridge's resiliency guide, several to a job, and the lines that it tells users to look for."""
+"""The rows of Megatron Bridge's resiliency guide, several to a job, and the log lines that the guide names."""
 
 import json
 import re

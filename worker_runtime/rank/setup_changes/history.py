@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterable
 from functools import partial
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from .assignments import UserCode
@@ -111,8 +111,14 @@ class SetupHistory:
         return {
             difference.variable.identity: difference
             for difference in snapshot.differences()
-            if difference.variable.part is not ENVIRONMENT or difference.key not in self._given
+            if not self._is_foreign(difference)
         }
+
+    def _is_foreign(self, difference: Difference) -> bool:
+        """Whether perdure has set the variable, or torch has wrapped the `step` of an optimizer's class."""
+        if difference.variable.part is ENVIRONMENT:
+            return difference.key in self._given
+        return difference.key == "step" and is_a(difference.after, FunctionType) and hasattr(difference.after, "hooked")
 
     def release(self) -> None:
         """Drop all that could keep the training's objects alive. After that, only plain values are recalled."""

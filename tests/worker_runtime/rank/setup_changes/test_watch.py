@@ -298,8 +298,9 @@ def test_what_an_import_has_registered_stays_in_another_world(start, tmp_path):
     assert process.attempt(2) is process.attempt(4)
 
 
-def test_the_global_generator_is_no_variable_of_the_script(start):
-    process = start("from random import randint", "randint(0, 9)")
+def test_the_global_generator_and_torchs_wrapper_of_step_are_no_changes_of_the_script(start):
+    top = "from random import randint\nimport torch\nclass Own(torch.optim.SGD):\n    def step(self): pass"
+    process = start(top, "randint(0, 9); Own([torch.zeros(1)])")
     process.attempt()
     assert process.lines == []
 
