@@ -115,7 +115,7 @@ class LoaderParts:
         """Return the epochs, and the other counters that have changed since this object was created."""
         found: dict[str, float | bytes] = {}
         for name, (where, key, first) in self._counters.items():
-            value = where.get(key)
+            value: Any = where.get(key)
             if type(value) in (int, float) and type(first) in (int, float):
                 found |= {name: value} if value != first or key == "epoch" else {}
             elif type(value) is type(first) and (order := _order(first, value)):

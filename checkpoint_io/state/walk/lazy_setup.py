@@ -43,10 +43,10 @@ class LazySetup:
             return changes
         steady: dict[_SlotName, Any] = {}
         for (path, key), earlier in self._marks.items():
-            difference = differences.get(self._graph.nodes.get(path, MISSING))
-            if difference is None or difference.entries is None:
+            node = self._graph.nodes.get(path)
+            if node is None or node not in differences:
                 continue
-            mark = _mark(difference.entries.get(key))
+            mark = _mark((differences[node].entries or {}).get(key, MISSING))
             if mark is not MISSING and (earlier is MISSING or is_same(earlier, mark)):
                 steady[path, key] = mark
         self._marks = steady

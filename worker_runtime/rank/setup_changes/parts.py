@@ -19,8 +19,6 @@ from typing import Any
 from .own_code import OwnCode
 from .values import Digest, Missing, class_of, is_a, is_data, is_plain
 
-OPTIONAL_INTERNALS = ("_content", "_val")
-
 CONFIGURATIONS = (
     "argparse.Namespace",
     "collections.UserDict",
