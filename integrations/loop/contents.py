@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
-from ...checkpoint_io.state.walk.nodes import own_dict
 from ..pytorch.engines import deepspeed_members
 from ..pytorch.loader import ResumableLoader
 
@@ -102,7 +101,8 @@ def _storage(tensor: Tensor) -> int:
 def _unregistered_weights(model: Any) -> Iterator[tuple[str, Tensor]]:
     """Yield the trained tensors that a model keeps in plain attributes or lists. `Changes` saves them."""
     for prefix, layer in model.named_modules():
-        for name, attribute in own_dict(layer).items():
+        attributes: dict[str, Any] = layer.__dict__
+        for name, attribute in attributes.items():
             items: list[Any] = [attribute]
             if attribute.__class__ in (list, tuple):
                 items = list(attribute[:_LISTED_WEIGHTS])

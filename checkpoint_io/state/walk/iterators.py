@@ -7,6 +7,7 @@ any object. One that reads a saved loader has no position of its own, and a file
 import gc
 import io
 import operator
+import sys
 from collections.abc import Iterator
 from itertools import count
 from types import GeneratorType
@@ -53,7 +54,7 @@ def position_of(iterator: object) -> list[Any]:
             position.append(part.gi_suspended)
         elif is_leaf(part) or class_of(part) is count:
             position.append(repr(part))
-        elif is_iterator(part) and class_of(part).__module__ in ("builtins", "_collections"):
+        elif is_iterator(part) and class_of(part).__module__ in sys.builtin_module_names:
             position.append(operator.length_hint(part, -1))
     return position
 
