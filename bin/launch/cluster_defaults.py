@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ...protocol.host.ownership import in_pod
 from ...protocol.settings import Settings
 
 KUBERNETES_WAIT_S = 600.0
@@ -18,14 +19,14 @@ OTHER_WAIT_S = 30.0
 def is_evictable(environ: Mapping[str, str], nnodes: tuple[int, int] | None) -> bool:
     """Whether SIGTERM to an agent drains its node by default. nnodes: MIN and MAX of --nnodes, if given"""
     is_range = nnodes is not None and nnodes[0] < nnodes[1]
-    return "SLURM_JOB_ID" not in environ and (is_range or _in_kubernetes(environ))
+    return in_pod(environ) or (is_range and "SLURM_JOB_ID" not in environ)
 
 
 def with_replacement_timeout(settings: Settings, environ: Mapping[str, str], *, alone: bool) -> Settings:
     """Return `settings` with a duration in place of `replacement_timeout = auto`. alone: the job has one agent"""
     if settings.replacement_timeout != "auto" or alone or "SLURM_JOB_ID" in environ:
         return settings
-    wait_s = KUBERNETES_WAIT_S if _in_kubernetes(environ) else OTHER_WAIT_S
+    wait_s = KUBERNETES_WAIT_S if in_pod(environ) else OTHER_WAIT_S
     return msgspec.structs.replace(settings, replacement_timeout=wait_s)
 
 
@@ -33,7 +34,3 @@ def is_only_slurm_node(environ: Mapping[str, str]) -> bool:
     """Whether this process runs on the only node of a Slurm job."""
     is_on_a_node = "SLURMD_NODENAME" in environ  # salloc's shell on a login node has only the job's variables
     return is_on_a_node and environ.get("SLURM_JOB_NUM_NODES") == "1" and environ.get("SLURM_HET_SIZE", "1") == "1"
-
-
-def _in_kubernetes(environ: Mapping[str, str]) -> bool:
-    return "KUBERNETES_SERVICE_HOST" in environ  # the kubelet sets this variable in every container

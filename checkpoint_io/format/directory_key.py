@@ -12,8 +12,10 @@ Rules:
    checkpoints were copied from; those keys verify seals but never create them.
 4. A container may map the user to another uid, such as 0. A key file under any uid's name therefore verifies seals too,
    if it passes rule 2.
-5. An object store has no private files, so it never holds a key. Its key is derived from PERDURE_SIGNING_KEY, or else
-   is that of the user's state directory, `~/.local/state/perdure`.
+5. An object store has no private files, so it never holds a key. It uses that of the user's state directory,
+   `~/.local/state/perdure`.
+6. PERDURE_SIGNING_KEY takes the place of all these files for new seals, and its key is never written to one. It is the
+   only protection on a volume whose owners or modes the cluster changes, because rule 2 rejects every file there.
 """
 
 import hashlib
@@ -54,17 +56,14 @@ def state_directory() -> Path:
     return Path(given if given.startswith("/") else os.path.expanduser("~/.local/state"), "perdure").absolute()
 
 
-def _store_keys() -> tuple[bytes, ...]:
+def _given_keys() -> tuple[bytes, ...]:
+    """Return the key that is derived from PERDURE_SIGNING_KEY, if that is set. Raises NoKey."""
     secret = os.fsencode(os.environ.get(SIGNING_KEY, "").strip())
-    if 0 < len(secret) < _SHORTEST_SECRET:
+    if not secret:
+        return ()
+    if len(secret) < _SHORTEST_SECRET:
         raise NoKey(f"{SIGNING_KEY} has fewer than {_SHORTEST_SECRET} characters; use `openssl rand -hex 32`")
-    given = (hashlib.blake2b(secret, digest_size=_BYTES, person=b"perdure signing").digest(),) if secret else ()
-    try:
-        return (*given, *read_keys(state_directory()))
-    except NoKey as error:
-        if given:
-            return given
-        raise NoKey(f"{SIGNING_KEY} is not set, and {error}") from None
+    return (hashlib.blake2b(secret, digest_size=_BYTES, person=b"perdure signing").digest(),)
 
 
 def _key_directory(directory: Location) -> Path:
@@ -81,10 +80,17 @@ def _key_directory(directory: Location) -> Path:
 
 
 def read_keys(directory: Location) -> tuple[bytes, ...]:
-    """Return the keys that authenticate a checkpoint directory's pickles, its own first. Any failure raises NoKey."""
-    key_dir = storage(directory).private_directory()
-    if key_dir is None:
-        return _store_keys()
+    """Return the keys that authenticate a checkpoint directory's pickles, first the one that seals. Raises NoKey."""
+    given = _given_keys()
+    try:
+        return (*given, *_stored_keys(storage(directory).private_directory() or state_directory()))
+    except NoKey as error:
+        if given:
+            return given
+        raise NoKey(f"{SIGNING_KEY} is not set, and {error}") from None
+
+
+def _stored_keys(key_dir: Path) -> tuple[bytes, ...]:
     own = path_of(key_dir)
     others: list[bytes] = []
     with suppress(OSError):
@@ -111,9 +117,8 @@ def _read_file(path: Path) -> tuple[bytes, ...]:
         if found.st_uid != os.geteuid():
             raise NoKey(f"{path} belongs to user {found.st_uid}, and this is user {os.geteuid()}")
         if found.st_mode & 0o077:
-            raise NoKey(
-                f"{path} has the mode {stat.S_IMODE(found.st_mode):o}, so other users may know the key; remove it"
-            )
+            problem = f"{path} has the mode {stat.S_IMODE(found.st_mode):o}, so other users may know the key"
+            raise NoKey(f"{problem}; if you trust them, run chmod 600 on it")
         data = os.read(descriptor, _LIMIT)
     except OSError as error:
         raise NoKey(f"{path} cannot be read: {error.strerror}") from error
@@ -137,19 +142,23 @@ def make_key(directory: Location) -> bytes:
     """Return the key that authenticates a checkpoint directory's pickles, creating it if necessary. Raises NoKey."""
     with suppress(NoKey):
         return read_keys(directory)[0]
-    path = path_of(_key_directory(directory))
+    _create_key(_key_directory(directory))
+    return read_keys(directory)[0]
+
+
+def _create_key(key_dir: Path) -> None:
+    path = path_of(key_dir)
     try:
         _write(path, [secrets.token_bytes(_BYTES)], replace=False)
     except FileExistsError:
         pass  # another process was first, or the file is unusable, which `read_keys` reports
     except OSError as error:
         raise NoKey(f"{path} cannot be created: {error.strerror}") from error
-    return read_keys(directory)[0]
 
 
 def holds_keys(directory: Location) -> bool:
-    """Whether the keys of a checkpoint directory are files in it, which every host of the job can read."""
-    return storage(directory).private_directory() is not None
+    """Whether the key that seals a checkpoint directory's pickles is a file in it, which every host can read."""
+    return storage(directory).private_directory() is not None and not os.environ.get(SIGNING_KEY, "").strip()
 
 
 def add_keys(directory: Location, keys: Iterable[bytes]) -> None:
@@ -163,8 +172,11 @@ def add_keys(directory: Location, keys: Iterable[bytes]) -> None:
         return
     known = read_keys(key_dir)
     more = [key for key in dict.fromkeys(keys) if key not in known]
-    if more:
-        _write(path_of(key_dir), [*known, *more], replace=True)
+    if not more:
+        return
+    # The file needs a key of its own, because its first line seals if PERDURE_SIGNING_KEY is not set.
+    _create_key(key_dir)
+    _write(path_of(key_dir), [*_stored_keys(key_dir), *more], replace=True)
 
 
 def _write(path: Path, keys: list[bytes], *, replace: bool) -> None:

@@ -1,7 +1,8 @@
 """The run directory, which holds the files that a job's processes share.
 
 It is visible on all nodes and belongs to one user. Its keys authenticate every connection of the job, so a directory
-that other users can write to is refused. Whether they can read it, except for the keys, depends on the umask.
+that other users can write to is refused (`protocol/host/ownership.py`). Whether they can read it, except for the keys,
+depends on the umask.
 
 A resubmitted job has several *attempts*, numbered from 1. The controller that ends an attempt writes its exit status to
 `verdict.json`, and the next controller archives the files in `attempt-N/`. A journal without an exit status means that
@@ -21,6 +22,7 @@ import msgspec
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.directory_trial import TRIAL, TRIAL_S, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
+from ...protocol.host.ownership import is_own, others_access
 from ...protocol.host.text import shell_word
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import HISTORY_VERSION, NewerFormat, decode_versioned, encode_readable
@@ -216,12 +218,12 @@ def _check_ownership(path: Path) -> None:
         status = path.stat()
     except OSError as error:
         raise RunDirectoryError(f"cannot access the run directory {path}: {error.strerror}") from error
-    if status.st_uid != os.geteuid():
+    if not is_own(status, path):
         raise RunDirectoryError(
             f"the run directory {path} belongs to user {status.st_uid} and this process runs as user {os.geteuid()}; "
             "the job's keys are stored there, so you must own the directory: choose another"
         )
-    if status.st_mode & _OTHERS_MAY_WRITE:
+    if others_access(status) & _OTHERS_MAY_WRITE:
         mode = stat.S_IMODE(status.st_mode)
         raise RunDirectoryError(
             f"other users can write to the run directory {path} (mode {mode:04o}) and could replace the job's keys; "

@@ -6,7 +6,7 @@
 #   kubectl create secret generic train-bucket --from-env-file=bucket.env  # AWS_REGION, AWS_ACCESS_KEY_ID, ...
 #   kubectl apply -f indexed-job-bucket.yaml
 #
-# Set the image, the script, the GPUs and the bucket. The number of nodes appears three times.
+# Set the image, the script, the GPUs, the disk space and the bucket. The number of nodes appears three times.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,6 +41,7 @@ spec:
     spec:
       subdomain: train          # the Service, so that the first pod is train-0.train
       restartPolicy: Never
+      enableServiceLinks: false
       terminationGracePeriodSeconds: 120
       containers:
         - name: node
@@ -75,6 +76,8 @@ spec:
           envFrom:
             - secretRef: {name: train-bucket}  # not needed if the pod's service account may use the bucket
           resources:
+            requests:
+              ephemeral-storage: 500Gi  # the local checkpoints, with the replicas of another pod's
             limits:
               nvidia.com/gpu: 8
           volumeMounts:

@@ -1,6 +1,7 @@
 # A perdure job on plain Kubernetes (1.31 or newer). docs/kubernetes.md explains it.
 #
-#   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)"
+#   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)" \
+#       --from-literal=signing-key="$(openssl rand -hex 32)"
 #   kubectl apply -f indexed-job.yaml
 #
 # Set the image, the script, the GPUs and the volume claim. The number of nodes appears three times.
@@ -38,7 +39,10 @@ spec:
     spec:
       subdomain: train          # the Service, so that the first pod is train-0.train
       restartPolicy: Never
+      enableServiceLinks: false
       terminationGracePeriodSeconds: 120
+      securityContext:
+        fsGroupChangePolicy: OnRootMismatch  # with an fsGroup, do not change every checkpoint at each mount
       containers:
         - name: node
           image: registry.example.com/train:latest  # has torch, perdure, and train.py in its working directory
@@ -63,6 +67,9 @@ spec:
             - name: PERDURE_KEYS
               valueFrom:
                 secretKeyRef: {name: train-keys, key: keys}
+            - name: PERDURE_SIGNING_KEY  # lets a later pod trust pickled values
+              valueFrom:
+                secretKeyRef: {name: train-keys, key: signing-key}
           resources:
             limits:
               nvidia.com/gpu: 8

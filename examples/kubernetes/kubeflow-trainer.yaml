@@ -1,6 +1,7 @@
 # A perdure job for Kubeflow Trainer v2. docs/kubernetes.md explains it.
 #
-#   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)"
+#   kubectl create secret generic train-keys --from-literal=keys="$(perdure keys)" \
+#       --from-literal=signing-key="$(openssl rand -hex 32)"
 #   kubectl apply -f kubeflow-trainer.yaml
 #
 # Trainer passes the number of nodes, each pod's index and the first pod's address in PET_* variables.
@@ -39,7 +40,10 @@ spec:
               template:
                 spec:
                   restartPolicy: Never
+                  enableServiceLinks: false
                   terminationGracePeriodSeconds: 120
+                  securityContext:
+                    fsGroupChangePolicy: OnRootMismatch  # with an fsGroup, do not change every checkpoint at each mount
                   containers:
                     - name: node
                       image: registry.example.com/train:latest
@@ -49,6 +53,9 @@ spec:
                         - name: PERDURE_KEYS
                           valueFrom:
                             secretKeyRef: {name: train-keys, key: keys}
+                        - name: PERDURE_SIGNING_KEY  # lets a later pod trust pickled values
+                          valueFrom:
+                            secretKeyRef: {name: train-keys, key: signing-key}
                       volumeMounts:
                         - {name: checkpoints, mountPath: /srv/checkpoints}
                         - {name: shared-memory, mountPath: /dev/shm}

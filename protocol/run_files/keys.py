@@ -18,6 +18,7 @@ import zmq
 from zmq.utils import z85
 
 from ..host.files import write_atomic
+from ..host.ownership import is_own, others_access
 from .versions import NewerFormat, decode_versioned
 
 ENVIRONMENT = "PERDURE_KEYS"
@@ -135,12 +136,12 @@ def _read_given(path: str) -> bytes:
 def _check_private(path: Path, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
         raise KeysError(f"{path} is not a regular file; remove it, new keys are made at the next start")
-    if status.st_uid != os.geteuid():
+    if not is_own(status, path.parent):
         raise KeysError(
             f"{path} belongs to user {status.st_uid}, this process runs as {os.geteuid()}; "
             "use a run directory of your own"
         )
-    if status.st_mode & 0o077:
+    if others_access(status):
         mode = stat.S_IMODE(status.st_mode)
         raise KeysError(
             f"{path} has mode {mode:04o}, so others may know the keys; the mode must be 0600: "

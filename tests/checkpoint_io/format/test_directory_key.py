@@ -152,3 +152,31 @@ def test_a_key_that_the_user_made_under_another_uid_is_trusted_only_if_private(t
     remapped.chmod(0o644)
     assert make_key(tmp_path) != key
     assert key not in read_keys(tmp_path)
+
+
+def test_the_signing_key_seals_and_never_reaches_a_file(folder, monkeypatch):
+    (stored,) = read_keys(folder)
+    monkeypatch.setenv("PERDURE_SIGNING_KEY", "the key of all pods")
+    given = make_key(folder)
+    assert read_keys(folder) == (given, stored)
+
+    (copy := folder / "copy").mkdir()
+    add_keys(copy, [given])
+    assert os.listdir(copy) == []
+    add_keys(copy, read_keys(folder))
+    assert given.hex() not in path_of(copy).read_text()
+    monkeypatch.delenv("PERDURE_SIGNING_KEY")
+    assert read_keys(copy)[1:] == (stored,)
+
+
+@pytest.mark.parametrize("how", ["mode", "owner"])
+def test_a_pod_trusts_no_key_file_that_others_may_have_written(folder, how, monkeypatch):
+    if how == "owner" and os.geteuid() != 0:
+        pytest.skip("only root gives files away")
+    (planted,) = read_keys(folder)
+    spoil(folder, how)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    with pytest.raises(NoKey, match="PERDURE_SIGNING_KEY is not set"):
+        read_keys(folder)
+    monkeypatch.setenv("PERDURE_SIGNING_KEY", "the key of all pods")
+    assert planted not in read_keys(folder)
