@@ -265,3 +265,15 @@ def test_every_perdure_variable_in_the_source_is_known() -> None:
 def test_a_setting_set_to_its_default_is_not_reported_as_changed() -> None:
     sources = {"soft_timeout": "perdure.toml", "hard_timeout": "perdure.toml"}
     assert Configuration(Settings(soft_timeout=30.0), sources).changed == {"soft_timeout": "30 s"}
+
+
+@pytest.mark.parametrize("service", ["PERDURE", "PERDURE_METRICS", "PERDURE_SAVE"])
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_the_variables_of_a_kubernetes_service_are_no_settings(tmp_path, service, protocol):
+    url = f"{protocol}://10.96.0.7:9400"
+    port = f"PORT_9400_{protocol.upper()}"
+    variables = {"SERVICE_HOST": "10.96.0.7", "SERVICE_PORT": "9400", "SERVICE_PORT_HTTP": "9400", "PORT": url}
+    variables |= {port: url, f"{port}_PROTO": protocol, f"{port}_PORT": "9400", f"{port}_ADDR": "10.96.0.7"}
+    environ = {f"{service}_{name}": value for name, value in variables.items()}
+    assert read(tmp_path, environ=environ) == read(tmp_path)
+    assert read(tmp_path, environ=environ | {"PERDURE_METRICS_PORT": "9400"}).settings.metrics_port == 9400
