@@ -5,6 +5,7 @@ first node then connects back, which proves that ports are open in both directio
 the reason itself.
 """
 
+import os
 import secrets
 import time
 from contextlib import suppress
@@ -16,7 +17,7 @@ import trio
 from ...protocol.host.files import remove_file, write_atomic
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.host.mounts import mount_of
-from ...protocol.transport.wire import host_address
+from ...protocol.transport.wire import host_address, own_address
 from .directory_checks import check_lock
 from .report import Diagnosis, NodeReport
 
@@ -55,7 +56,8 @@ async def gather(directory: Path, count: int) -> list[NodeReport]:
     """On the first node, return the check results of `count` other nodes, or of those that connect in time."""
     reports: list[NodeReport] = []
     complete = trio.Event()
-    listener, point = await _listen(host_address())
+    named = await trio.to_thread.run_sync(own_address, os.environ.get("SLURMD_NODENAME", ""))  # as a controller does
+    listener, point = await _listen(named or host_address())
 
     async def meet(stream: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError, msgspec.MsgspecError):  # the peer reports its own error

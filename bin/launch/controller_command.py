@@ -42,7 +42,7 @@ from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
-from ...protocol.transport.wire import WireError
+from ...protocol.transport.wire import WireError, own_address
 from .. import configuration, early_signals
 from . import joining
 from .bad_nodes import write_bad_nodes
@@ -102,6 +102,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--deputy", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--of-agent", action="store_true", help=argparse.SUPPRESS)  # an agent runs this command
     parser.add_argument("--of-step", nargs=2, help=argparse.SUPPRESS)  # the arguments of StepController
+    parser.add_argument("--master-host", default="", help=argparse.SUPPRESS)  # the agent's `Joining.master_host`
     parser.add_argument("--abandoned-attempt", type=int, default=0, help=argparse.SUPPRESS)  # see Sibling
     configuration.add_arguments(parser)
 
@@ -368,7 +369,8 @@ def _run_controller(
                     "if srun was lost too, that agent will cancel the Slurm job when training ends, to free the nodes"
                 )
                 logbook.line(FailoverControllerEvent(text))
-        where = (listen_address(args, chosen.settings, os.environ), args.port, args.advertise, args.owner)
+        host = listen_address(args, chosen.settings, os.environ)
+        where = (host, args.port, advertised_address(args, host, os.environ), args.owner)
         is_first = not memory.job.state.incarnation
         past = past_of(directory, logbook) if is_first else AttemptCarryover()
         file = None
@@ -426,6 +428,16 @@ def listen_address(args: argparse.Namespace, settings: Settings, environ: Mappin
             raise WireError(str(error)) from None
     expects_other_hosts = args.agents > 1 or args.port or args.advertise
     return args.host or ("127.0.0.1" if is_only_slurm_node(environ) and not expects_other_hosts else "*")
+
+
+def advertised_address(args: argparse.Namespace, host: str, environ: Mapping[str, str]) -> str:
+    """Return the address that a controller publishes if it listens on `host`; empty to let its socket choose.
+
+    A host may have several networks. The name by which the user or Slurm knows it shows which one the nodes share.
+    """
+    if args.advertise or host != "*":
+        return args.advertise
+    return own_address(args.master_host) or own_address(environ.get("SLURMD_NODENAME", ""))
 
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:

@@ -1,7 +1,7 @@
 """Decides how the nodes of a job find its controller: through a shared run directory, or by address.
 
 Nodes join by address if they are given both an address and keys, or `--plain-text` in place of keys. An address alone
-only names the job, because a connection without keys is never chosen for the user.
+only names the job and chooses its network, because a connection without keys is never chosen for the user.
 
 Without an explicit job ID, all nodes must derive the same one. The keys give it if there are any, because the nodes may
 spell the address differently. The default run directory is named after the address, because two jobs may share keys.
@@ -57,6 +57,8 @@ class Joining:
     plain_text: bool = False
     is_unnamed: bool = False
     """Whether the job's ID was derived, because the user gave none."""
+    master_host: str = ""
+    """The host of --master-addr or --rdzv-endpoint, if the agent finds the controller through the run directory."""
 
     def dialled(self, *, leads: bool) -> str:
         """Return `AgentOptions.address`. leads: this agent starts the controller"""
@@ -67,6 +69,8 @@ class Joining:
 
     def controller_options(self) -> list[str]:
         """Return the options with which an agent starts the controller."""
+        if self.master_host:
+            return [f"--master-host={self.master_host}"]
         if self.address is None:
             return []
         advertised = [] if self.address.is_local else ["--advertise", self.address.host]
@@ -148,7 +152,9 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], *, alone: bool) -
     if address is not None and is_unnamed:
         args.job = _job_of_keys(environ) if by_address else address.name
         args.run_dir = args.run_dir or environ.get("PERDURE_RUN_DIR") or os.path.join("perdure-runs", address.name)
-    return Joining(address if by_address else None, bool(external), args.plain_text, is_unnamed)
+    if address is not None and not by_address:
+        return Joining(is_unnamed=is_unnamed, master_host=address.host)
+    return Joining(address, bool(external), args.plain_text, is_unnamed)
 
 
 def _check(address: HostPort | None, *, external: bool, by_address: bool, plain_text: bool) -> None:

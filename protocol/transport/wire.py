@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import trio
 import zmq
 
+from ..host.directory_trial import within
 from ..host.interfaces import NoSuchInterface, address_of_interface, interface_addresses
 from ..messages.codec import MESSAGE_LIMIT
 
@@ -189,14 +190,45 @@ def local_address(address: str, resolved: str, interface: str | None = None) -> 
 def host_address() -> str:
     """Return the address at which other hosts most likely reach this one.
 
-    Prefer the source address of the default route, then the address of the first interface, then loopback.
+    Prefer the source address of the default route, then the address of the first interface, then loopback. A
+    link-local address counts only without another, because it usually leads to the host's management controller.
     """
+    addresses: list[str] = []
     for remote in ("192.0.2.1", "2001:db8::1"):  # reserved for documentation: routed normally, but never assigned
-        try:
-            return _source_address(remote, 9, remote)
-        except WireError:
-            continue
-    return next(interface_addresses(), "127.0.0.1")
+        with suppress(WireError):
+            addresses.append(_source_address(remote, 9, remote))
+    addresses += interface_addresses()
+    return min(addresses, key=lambda address: ipaddress.ip_address(address).is_link_local, default="127.0.0.1")
+
+
+def own_address(name: str) -> str:
+    """Return the address of this host at which others reach `name`; empty if there is none. Blocks for a lookup.
+
+    A name that resolves to loopback, as a host's own often does, does not show how other hosts resolve it.
+    """
+
+    def look_up() -> str:
+        with suppress(OSError, UnicodeError):
+            found = socket.getaddrinfo(name, 0, type=socket.SOCK_DGRAM)
+            for family, address in sorted((entry[0], str(entry[4][0])) for entry in found):  # IPv4 first
+                if _is_own(family, address):
+                    return address
+        return ""
+
+    if not name:
+        return ""
+    return within(RESOLVE_TIMEOUT_S, look_up, "")
+
+
+def _is_own(family: socket.AddressFamily, address: str) -> bool:
+    """Whether `address` is assigned to this host, and means the same on others."""
+    parsed = ipaddress.ip_address(address)
+    if parsed.is_loopback or parsed.is_unspecified:
+        return False
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.bind((address, 0))
+        return True
+    return False
 
 
 def _source_address(host: str, port: int, shown: str) -> str:

@@ -383,7 +383,7 @@ class ControllerLink:
             address = f"{address} (resolved to {resolved})"
         return (
             f"cannot reach the controller at {address} after {PATIENCE_S:g} s. If the controller is running, "
-            "restart `perdure controller` with an address that all machines can reach (--advertise)"
+            "name the network that all nodes share with --network-interface, for example ib0"
         )
 
     # ---- a session --------------------------------------------------------------------------------------------

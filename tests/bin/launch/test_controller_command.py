@@ -4,7 +4,8 @@ import argparse
 
 import pytest
 
-from perdure.bin.launch.controller_command import add_arguments, listen_address, retries_of
+from perdure.bin.launch import controller_command
+from perdure.bin.launch.controller_command import add_arguments, advertised_address, listen_address, retries_of
 from perdure.protocol.settings import Settings
 
 KNOB = "num_job_retries_on_failure"
@@ -43,3 +44,20 @@ ONE_NODE = {"SLURM_JOB_NUM_NODES": "1", "SLURMD_NODENAME": "n0"}
 def test_the_only_node_of_a_slurm_job_listens_on_loopback(words, environ, address) -> None:
     add_arguments(parser := argparse.ArgumentParser())
     assert listen_address(parser.parse_args(words.split()), Settings(), environ) == address
+
+
+@pytest.mark.parametrize(
+    ("words", "host", "address"),
+    [
+        ("--master-host=master", "*", "10.0.0.1"),
+        ("--master-host=elsewhere", "*", "10.0.0.2"),
+        ("", "*", "10.0.0.2"),
+        ("--master-host=master --advertise=chosen", "*", "chosen"),
+        ("--master-host=master", "127.0.0.1", ""),
+    ],
+)
+def test_the_name_of_the_host_chooses_its_network(words, host, address, monkeypatch):
+    addresses = {"master": "10.0.0.1", "n0": "10.0.0.2"}
+    monkeypatch.setattr(controller_command, "own_address", lambda name: addresses.get(name, ""))
+    add_arguments(parser := argparse.ArgumentParser())
+    assert advertised_address(parser.parse_args(words.split()), host, {"SLURMD_NODENAME": "n0"}) == address

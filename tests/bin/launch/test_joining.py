@@ -39,7 +39,7 @@ def test_an_address_and_keys_select_joining_by_address(line, address):
 
 def test_an_address_without_keys_only_names_the_job():
     way, args = plan("--nnodes=2 --master-addr=h", {})
-    assert (way.address, way.controller_options(), args.job) == (None, [], "h-29500")
+    assert (way.address, way.controller_options(), args.job) == (None, ["--master-host=h"], "h-29500")
     assert (way.is_unnamed, plan("--nnodes=2 --master-addr=h --rdzv-id=7", {})[0].is_unnamed) == (True, False)
     assert plan("--nnodes=2 --node-rank=1", {})[1].job == "127.0.0.1-29500"
     assert plan("--nnodes=2 --master-addr=h", SLURM)[1].job is None

@@ -98,12 +98,17 @@ def test_a_host_name_that_resolves_to_loopback_is_replaced_by_a_routable_address
     assert wire.local_address("tcp://head-node:4242", "tcp://127.0.1.1:4242") == "10.0.0.5"
 
 
+@pytest.mark.parametrize("name", ["", "127.0.1.1", "::1", "0.0.0.0", "198.51.100.7", "x" * 64])
+def test_loopback_and_other_hosts_are_not_this_hosts_address(name: str) -> None:
+    assert wire.own_address(name) == ""
+
+
 def test_a_host_without_a_default_route_has_the_address_of_an_interface(monkeypatch: pytest.MonkeyPatch) -> None:
     def no_route(*_: object) -> str:
         raise WireError("Network is unreachable")
 
     monkeypatch.setattr(wire, "_source_address", no_route)
-    monkeypatch.setattr(wire, "interface_addresses", lambda: iter(("10.0.0.5", "172.17.0.1")))
+    monkeypatch.setattr(wire, "interface_addresses", lambda: iter(("169.254.95.120", "10.0.0.5", "172.17.0.1")))
     assert wire.host_address() == "10.0.0.5"
     monkeypatch.setattr(wire, "interface_addresses", lambda: iter(()))
     assert wire.host_address() == "127.0.0.1"
