@@ -5,7 +5,7 @@ wait for that. A job counts as killed only on evidence that its controller and a
 
 - The controller is gone if its process has exited on this host, or if its lock is free and locks reach other nodes.
 - The agents are gone if the journal lists only agents of this host, and all those processes have exited.
-- Under Slurm, they are also gone if none holds the lock of their launch (`launch_registry.py`).
+- Under Slurm, they are also gone if their launch has no lock and no heartbeat (`launch_liveness.py`).
 
 In every other case, such as agents on other hosts outside Slurm, the request waits for a controller.
 """

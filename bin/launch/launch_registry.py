@@ -4,12 +4,9 @@ Each version of the table is a file `launches/N.json`. A process changes the tab
 decides again if another process has created it first. All tasks of a step therefore reach the same result, without a
 leader and without file locks.
 
-Locks only show whether a launch that has no exit status was killed: each agent holds a shared lock on its launch's
-byte of `launches/alive`. Where locks do not reach other nodes, such a launch counts as running.
+`launch_liveness.py` shows whether a launch that has no exit status was killed.
 """
 
-import fcntl
-import hashlib
 import os
 import re
 from contextlib import suppress
@@ -20,13 +17,13 @@ from msgspec.structs import replace
 
 from ...controller.journal.format import JournalError
 from ...controller.journal.journal import read_header
-from ...controller.journal.lease import FLOCK, local_locks
 from ...controller.journal.run_directory import create_run_directory
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import remove_file, write_atomic
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.verdict import JobEnd
 from ...protocol.run_files.versions import decode_versioned
+from .launch_liveness import LaunchLiveness
 from .launches import Launch, LaunchTable, Sibling, begin_launch, choose_sibling, is_requeue_of
 
 VERSIONS_KEPT = 256
@@ -46,28 +43,36 @@ class LaunchRegistry:
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
         self.path = run_dir / "launches"
-        self._lock_fd = -1
+        self._liveness = LaunchLiveness(self.path)
 
     def directory_of(self, index: int) -> Path:
         return Path(sibling_name(str(self.run_dir), index))
 
     def enter(self, launch: Launch) -> tuple[int, Sibling]:
         """Register this agent, and return its sibling with the index. Raises DirectoryTaken, RunDirectoryError."""
-        self._hold(launch.key)
+        self._lock(launch.key)
         while True:
             number, table = self._read()
             table = replace(table, controller_waits=table.controller_waits and self._has_controller())
-            running = [
-                not is_requeue_of(launch, each.launch) and self._is_running(index, each)
-                for index, each in enumerate(table.siblings)
+            current = [
+                index for index, sibling in enumerate(table.siblings) if not is_requeue_of(launch, sibling.launch)
             ]
+            own = [index for index in current if table.siblings[index].launch.key == launch.key]
+            running = self._running(table, own) or self._running(table, current)
             index = choose_sibling(table, running, launch)
-            if index < len(running) and running[index]:
-                self._hold(table.siblings[index].launch.key)
+            if index in running:
+                joined = table.siblings[index].launch
+                self._liveness.lock(joined.key)
+                self._liveness.keep_beating(joined.key, joined.agents)
                 return index, table.siblings[index]
             end = self._read_end(index)
+            former_keys = {sibling.launch.key for sibling in table.siblings[index : index + 1]} - {launch.key}
             table = begin_launch(table, index, launch, end.ended if end else 0.0, 0 if end else self._attempt(index))
+            self._liveness.begin(launch.key)
             if self._write(number + 1, table):
+                self._liveness.keep_beating(launch.key)  # at the full rate, because the other agents may start late
+                for key in former_keys:
+                    self._liveness.forget(key)
                 return index, table.siblings[index]
 
     def announce_controller(self, launch: Launch, window_s: float) -> Sibling | None:
@@ -80,7 +85,9 @@ class LaunchRegistry:
         Returns:
             The sibling, if its agents came first and so may have started a controller. It is closed if they are gone.
         """
-        self._hold(CONTROLLER_KEY)
+        self._lock(CONTROLLER_KEY)
+        self._liveness.begin(CONTROLLER_KEY)
+        self._liveness.keep_beating(CONTROLLER_KEY)
         while True:
             number, table = self._read()
             late = None
@@ -88,7 +95,7 @@ class LaunchRegistry:
             if table.siblings:
                 first = table.siblings[0]
                 is_current = not is_requeue_of(launch, first.launch)
-                is_running = is_current and self._is_running(0, first)
+                is_running = is_current and 0 in self._running(table, [0])
                 is_own = is_current and launch.allocation in ("", first.launch.allocation)
                 is_late = is_own and not first.is_external and launch.began - first.launch.began < window_s
                 if is_running and not is_late:
@@ -124,31 +131,40 @@ class LaunchRegistry:
         return found
 
     def _running_with(self, own: Launch) -> list[str]:
-        return [
-            each.launch.key
-            for index, each in enumerate(self.table().siblings)
-            if (each.launch.allocation, each.launch.restarts) == (own.allocation, own.restarts)
-            and each.launch.key != own.key
-            and self._is_running(index, each)
+        table = self.table()
+        others = [
+            index
+            for index, sibling in enumerate(table.siblings)
+            if (sibling.launch.allocation, sibling.launch.restarts) == (own.allocation, own.restarts)
+            and sibling.launch.key != own.key
         ]
+        return [table.siblings[index].launch.key for index in self._running(table, others)]
 
     def abandoned_launch(self, index: int) -> Launch | None:
-        """Return the last launch of the sibling `index` if all its agents are certainly gone."""
+        """Return the last launch of the sibling `index` if all its agents are gone."""
         launches = [each.launch for each in self.table().siblings[index : index + 1]]
-        return launches[0] if launches and not self._is_held(launches[0].key) else None
+        return launches[0] if launches and not self._liveness.alive([launches[0].key]) else None
 
     def close(self) -> None:
-        """Release this process's locks, as its exit does."""
-        if self._lock_fd >= 0:
-            os.close(self._lock_fd)
-            self._lock_fd = -1
+        """Withdraw this process from its launches, as its exit does."""
+        self._liveness.close()
 
-    def _is_running(self, index: int, sibling: Sibling) -> bool:
-        return not sibling.is_closed and self.end_of(index, sibling) is None and self._is_held(sibling.launch.key)
+    def _running(self, table: LaunchTable, indices: list[int]) -> list[int]:
+        """Return those of the siblings `indices` whose last launch is still running."""
+        unfinished: dict[int, str] = {}
+        for index in indices:
+            sibling = table.siblings[index]
+            if not sibling.is_closed and self.end_of(index, sibling) is None:
+                unfinished[index] = sibling.launch.key
+        alive = self._liveness.alive(unfinished.values())
+        return [index for index, key in unfinished.items() if key in alive]
 
     def _has_controller(self) -> bool:
         """Whether the user's controller is alive or has refused its settings. No agent may replace it then."""
-        return self._is_held(CONTROLLER_KEY) or ((end := self._read_end(0)) is not None and end.code == ExitCode.USAGE)
+        if self._liveness.alive([CONTROLLER_KEY]):
+            return True
+        end = self._read_end(0)
+        return end is not None and end.code == ExitCode.USAGE
 
     def _read_end(self, index: int) -> JobEnd | None:
         path = self.directory_of(index) / "verdict.json"
@@ -177,20 +193,10 @@ class LaunchRegistry:
         remove_file(self.path / f"{number - VERSIONS_KEPT}.json")
         return True
 
-    def _hold(self, key: str) -> None:
-        if self._lock_fd < 0:
-            create_run_directory(self.run_dir)
-            self.path.mkdir(0o755, exist_ok=True)
-            self._lock_fd = os.open(self.path / "alive", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        with suppress(OSError):  # the controller reports a file system without locks
-            fcntl.fcntl(self._lock_fd, fcntl.F_OFD_SETLK, _lock_request(fcntl.F_RDLCK, key))
-
-    def _is_held(self, key: str) -> bool:
-        """Whether any process, including this one, may hold the lock of `key`."""
-        with suppress(OSError), open(self.path / "alive", "r+b") as file:
-            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _lock_request(fcntl.F_WRLCK, key))
-            return FLOCK.unpack(found)[0] != fcntl.F_UNLCK or bool(local_locks(self.path))
-        return True
+    def _lock(self, key: str) -> None:
+        create_run_directory(self.run_dir)
+        self.path.mkdir(0o755, exist_ok=True)
+        self._liveness.lock(key)
 
 
 def sibling_directories(run_dir: Path) -> list[Path]:
@@ -202,7 +208,7 @@ def sibling_directories(run_dir: Path) -> list[Path]:
 
 
 def abandoned_launch_of(run_dir: Path) -> Launch | None:
-    """Return the Slurm launch that last used `run_dir` if all its agents are certainly gone."""
+    """Return the Slurm launch that last used `run_dir` if all its agents are gone."""
     found = re.fullmatch(r"(.+)\.job([1-9]\d{0,8})", run_dir.name)
     is_sibling = found is not None and not os.path.exists(run_dir / "launches")
     first, index = (run_dir.with_name(found[1]), int(found[2]) - 1) if found and is_sibling else (run_dir, 0)
@@ -219,8 +225,3 @@ def resolve_element(run_dir: Path) -> Path:
                 if any(each.launch.element == run_dir.name for each in LaunchRegistry(path.parent).table().siblings):
                     return path.parent
     return run_dir
-
-
-def _lock_request(kind: int, key: str) -> bytes:
-    offset = int.from_bytes(hashlib.sha256(os.fsencode(key)).digest()[:4]) >> 1  # some NFS servers allow 31 bits
-    return FLOCK.pack(kind, os.SEEK_SET, offset, 1, 0)

@@ -84,25 +84,25 @@ def is_requeue_of(launch: Launch, earlier: Launch) -> bool:
     return launch.allocation == earlier.allocation and launch.restarts > earlier.restarts
 
 
-def choose_sibling(table: LaunchTable, running: Sequence[bool], launch: Launch) -> int:
+def choose_sibling(table: LaunchTable, running: Sequence[int], launch: Launch) -> int:
     """Return the index of the sibling that `launch` joins or takes; the length of the table for a new one.
 
     Args:
-        running: For each sibling, whether its last launch is still running.
+        running: The indices of the siblings whose last launch is still running, in ascending order.
 
     Raises:
         DirectoryTaken: If the launch has a fixed directory in which another job runs.
     """
     siblings = table.siblings
     own = [index for index, each in enumerate(siblings) if each.launch.key == launch.key]
-    joined = [index for index, each in enumerate(siblings) if running[index] and _joins(launch, each, table)]
+    joined = [index for index in running if _joins(launch, siblings[index], table)]
     if own or joined:
         return (own or joined)[0]
-    if launch.has_fixed_directory and siblings and running[0]:
+    if launch.has_fixed_directory and 0 in running:
         raise DirectoryTaken(siblings[0].launch.key)
     if launch.has_fixed_directory or table.controller_waits:
         return 0
-    free = (index for index in range(len(siblings)) if not running[index])
+    free = (index for index in range(len(siblings)) if index not in running)
     return max(free, key=lambda index: _likeness(launch, siblings[index]), default=len(siblings))
 
 

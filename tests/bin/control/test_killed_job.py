@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.bin.control import killed_job
+from perdure.bin.launch import launch_liveness
 from perdure.bin.launch.launch_registry import LaunchRegistry
 from perdure.bin.launch.launches import Launch
 from perdure.bin.main import main
@@ -65,13 +66,18 @@ def test_a_starting_controller_or_a_damaged_journal_is_no_evidence(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["7", "7.job2"])
-def test_under_slurm_the_locks_of_the_launch_decide_on_any_host(tmp_path, monkeypatch, name):
+def test_under_slurm_the_launch_decides_on_any_host(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(launch_liveness, "BEAT_S", 0.05)
     registry, run_dir = LaunchRegistry(tmp_path / "7"), tmp_path / name
     for step in "01":
         registry.enter(Launch(f"step {step}", "7", agents=2, command=step, began=time.time()))
     endpoint = job(run_dir, [("a", ELSEWHERE), ("b", ELSEWHERE)], ELSEWHERE)
     assert not killed_job.is_killed(run_dir, endpoint)
+    (registry.path / "alive").rename(registry.path / "the locks of other nodes")
+    (registry.path / "alive").touch()
+    assert not killed_job.is_killed(run_dir, endpoint), "the heartbeat shows the agents"
     registry.close()
+    monkeypatch.setattr(launch_liveness, "WATCH_S", 0.01)
     assert killed_job.is_killed(run_dir, endpoint)
     (earlier := run_dir / "attempt-1").mkdir()
     (earlier / "endpoint.json").touch()

@@ -9,7 +9,7 @@ import pytest
 
 from perdure.bin.control.live_job import locate
 from perdure.bin.job_selection import find_viewed_job
-from perdure.bin.launch import joining, launch_registry, torchrun_options
+from perdure.bin.launch import joining, launch_liveness, torchrun_options
 from perdure.bin.launch.launch_registry import LaunchRegistry
 from perdure.bin.launch.launcher import find_place
 from perdure.bin.launch.launches import Launch
@@ -65,17 +65,27 @@ def test_tasks_of_steps_that_start_at_once_agree(slurm):
 
 
 @pytest.mark.parametrize("ending", [Allocation.end, Allocation.kill])
-def test_a_later_step_reuses_the_directory(slurm, ending):
+def test_a_later_step_reuses_the_directory(slurm, ending, monkeypatch):
+    monkeypatch.setattr(launch_liveness, "WATCH_S", 0.01)
     slurm.task(0)
     ending(slurm)
     assert [slurm.task(1, "other.py").index, slurm.task(2).index] == [0, 1]
+    assert len(list(slurm.run_dir.glob("launches/beat-*"))) == 2
 
 
-def test_a_launch_counts_as_running_if_locks_are_local(slurm, monkeypatch):
-    monkeypatch.setattr(launch_registry, "local_locks", lambda path: "localflock")
-    slurm.task(0)
-    slurm.kill()
-    assert slurm.task(1).index == 1
+def test_launches_and_controllers_are_seen_although_locks_are_local(slurm, monkeypatch):
+    monkeypatch.setattr(launch_liveness, "BEAT_S", 0.05)
+
+    def on_another_node(*arguments, **options):
+        (slurm.run_dir / "launches" / "alive").unlink()  # the new file has none of the locks
+        return slurm.task(*arguments, **options)
+
+    slurm.controller()
+    assert not on_another_node(0).starts_controller
+    assert [on_another_node(1).index, on_another_node(0, task=1).index] == [1, 0]
+    slurm.registries[1].close()  # the first task's node is lost
+    with pytest.raises(ConfigurationError, match="step 0 of Slurm job 7 is running in it"):
+        on_another_node(2, "--run-dir=7 t.py")
 
 
 def test_a_slow_task_follows_its_step_although_another_directory_has_become_free(slurm):
@@ -159,7 +169,8 @@ def test_the_users_controller_may_wait_for_several_steps(slurm):
 
 
 @pytest.mark.parametrize(("code", "is_replaced"), [(78, False), (130, True)])
-def test_a_controller_that_refused_its_settings_is_not_replaced(slurm, code, is_replaced):
+def test_a_controller_that_refused_its_settings_is_not_replaced(slurm, code, is_replaced, monkeypatch):
+    monkeypatch.setattr(launch_liveness, "WATCH_S", 0.01)
     slurm.controller()
     slurm.end(code)
     slurm.kill()

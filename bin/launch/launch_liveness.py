@@ -1,0 +1,122 @@
+"""Shows whether a launch that has no exit status is still running, or was killed. All methods block.
+
+Each agent holds a shared lock on its launch's byte of `launches/alive`, so a lock proves at once that the launch runs.
+A free lock proves nothing. Some file systems keep locks on each node, and their mount options need not show it: BeeGFS
+does so by default. The agents therefore also keep changing a heartbeat file of their launch. A launch counts as killed
+only if its lock is free and that file stays the same for WATCH_S.
+"""
+
+import fcntl
+import hashlib
+import os
+import random
+import secrets
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ...controller.journal.lease import FLOCK
+from ...protocol.host.files import remove_file
+
+BEAT_S = 1.0
+"""The mean interval of an agent's heartbeats in a small launch."""
+BEATING_AGENTS = 4
+"""A launch with more agents beats as often in total, so that thousands of nodes do not load the file server."""
+WATCH_S = 10.0
+POLLS = 40
+"""A watch counts its reads of the file instead of the time, so that a pause of the file server is no evidence."""
+
+
+class LaunchLiveness:
+    """This process's locks and heartbeats in the directory `launches`, and its view of those of others."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._lock_fd = -1
+        self._closed = threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._last_beats: dict[str, bytes] = {}
+        """The final heartbeat of each launch that was found killed, which need not be watched again."""
+
+    def lock(self, key: str) -> None:
+        """Hold the lock of the launch `key` until this process exits. Raises OSError."""
+        if self._lock_fd < 0:
+            self._lock_fd = os.open(self._directory / "alive", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with suppress(OSError):  # the controller reports a file system without locks
+            fcntl.fcntl(self._lock_fd, fcntl.F_OFD_SETLK, _lock_request(fcntl.F_RDLCK, key))
+
+    def begin(self, key: str) -> None:
+        """Create the launch's heartbeat file. Call this before another process can learn of the launch."""
+        self._beat(key, os.O_CREAT)
+
+    def keep_beating(self, key: str, agents: int = 1) -> None:
+        """Contribute the share of one of `agents` to the launch's heartbeat, until this process exits."""
+        interval_s = BEAT_S * max(1.0, agents / BEATING_AGENTS)
+
+        def run() -> None:
+            while not self._closed.wait(random.uniform(0.0, 2 * interval_s)):
+                self._beat(key)
+
+        thread = threading.Thread(target=run, name="perdure-launch", daemon=True)
+        thread.start()
+        self._threads.append(thread)
+
+    def forget(self, key: str) -> None:
+        """Remove the heartbeat file of a launch that is over."""
+        remove_file(self._beat_path(key))
+
+    def close(self) -> None:
+        """Release this process's locks and stop its heartbeats, as its exit does."""
+        self._closed.set()
+        for thread in self._threads:
+            thread.join(WATCH_S)
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
+
+    def alive(self, keys: Iterable[str]) -> set[str]:
+        """Return those of the launches `keys` that may have a process, including this one. Takes up to WATCH_S."""
+        alive: set[str] = set()
+        watched: dict[str, bytes] = {}
+        for key in keys:
+            if self._is_locked(key):
+                alive.add(key)
+            elif (beat := self._read_beat(key)) not in (None, self._last_beats.get(key)):
+                watched[key] = beat
+        for _ in range(POLLS):
+            if watched.keys() <= alive:
+                break
+            time.sleep(WATCH_S / POLLS)
+            alive.update(key for key, beat in watched.items() if self._read_beat(key) not in (None, beat))
+        self._last_beats |= {key: beat for key, beat in watched.items() if key not in alive}
+        return alive
+
+    def _is_locked(self, key: str) -> bool:
+        with suppress(OSError), open(self._directory / "alive", "r+b") as file:
+            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _lock_request(fcntl.F_WRLCK, key))
+            return FLOCK.unpack(found)[0] != fcntl.F_UNLCK
+        return True
+
+    def _beat(self, key: str, flags: int = 0) -> None:
+        """Overwrite the file in place, which a full disk allows. Closing it makes NFS show it to other nodes."""
+        with suppress(OSError), open(os.open(self._beat_path(key), os.O_WRONLY | flags, 0o600), "wb") as file:
+            file.write(secrets.token_bytes(8))
+
+    def _read_beat(self, key: str) -> bytes | None:
+        with suppress(FileNotFoundError):
+            return self._beat_path(key).read_bytes()
+        return None
+
+    def _beat_path(self, key: str) -> Path:
+        return self._directory / f"beat-{_digest(key)[:8].hex()}"
+
+
+def _digest(key: str) -> bytes:
+    return hashlib.sha256(os.fsencode(key)).digest()
+
+
+def _lock_request(kind: int, key: str) -> bytes:
+    offset = int.from_bytes(_digest(key)[:4]) >> 1  # some NFS servers allow 31 bits
+    return FLOCK.pack(kind, os.SEEK_SET, offset, 1, 0)
