@@ -29,10 +29,14 @@ from ...protocol.checkpoints import (
     SaveEvent,
     SaveReport,
     SaveReports,
+    Tier,
+    UnusableDirectory,
 )
 from ...protocol.host.children import RestartLimiter, start, zombie_exit_code
+from ...protocol.host.directory_trial import TRIAL_S
 from ...protocol.host.process_id import this_process
 from ...protocol.host.syscalls import pidfd_open
+from ...protocol.host.urls import is_store_url
 from ...protocol.messages.agent_daemon import (
     BadFrame,
     Begin,
@@ -49,6 +53,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.settings import Settings
 from ...protocol.transport.wire import listen_address
+from .container import find_container, is_in_container
 from .options import AgentOptions
 from .processes.reaper import claim_child, reap
 
@@ -263,6 +268,7 @@ class DaemonLink:
         """Send the checkpoint daemon its orders whenever they change."""
         sent: Order | None = None
         try:
+            await self._check_container(begin)  # first, so that a refusal precedes the daemon's inventory
             await send_frame(stream, encode(begin))
             while not self._finishing:
                 self._wakeup = trio.Event()
@@ -278,6 +284,21 @@ class DaemonLink:
             await send_frame(stream, encode(FinishDaemon(FINISH_S)))
         except trio.BrokenResourceError:
             pass  # the daemon died, which `_serve_once` detects through its pidfd
+
+    async def _check_container(self, begin: Begin) -> None:
+        """Report a durable directory that will vanish with the container as unusable, and warn of one that may."""
+        container = find_container(self._environ, os.getpid())
+        if container is None or begin.save is None or is_store_url(begin.save):
+            return
+        with trio.move_on_after(TRIAL_S):  # the daemon reports a file system that hangs
+            if not await trio.to_thread.run_sync(is_in_container, begin.save, abandon_on_cancel=True):
+                return
+            problem = f"{begin.save} is inside the container"
+            if container.ends_with_agent:
+                why = f"{problem}, which is removed with all checkpoints when the job ends: {container.fix}"
+                self._deliver(Unwritable((UnusableDirectory(Tier.DURABLE, why),)))
+            elif begin.durable:  # thousands of nodes would log the same
+                self._log("warning", f"{problem}, so the checkpoints are lost when that is removed: {container.fix}")
 
     async def _receive_replies(self, stream: trio.SocketStream) -> None:
         frames = Frames(stream)

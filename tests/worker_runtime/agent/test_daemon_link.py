@@ -34,6 +34,7 @@ from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.keys import new_keys
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.agent import daemon_link
+from perdure.worker_runtime.agent.container import Container
 from perdure.worker_runtime.agent.daemon_link import DaemonLink, daemon_begin_message
 from perdure.worker_runtime.agent.options import AgentOptions
 from perdure.worker_runtime.agent.processes.reaper import children
@@ -287,3 +288,20 @@ def test_orders_of_a_replaced_controller_are_not_sent_under_the_new_term() -> No
     assert link._current_order() == Order(3, DaemonOrders(), second)
     link.adopt_orders()
     assert link._current_order() == Order(3, orders, second)
+
+
+@pytest.mark.parametrize(("ends_with_agent", "is_inside"), [(True, True), (False, True), (True, False)])
+def test_a_directory_inside_the_container_is_reported_before_the_inventory(
+    run: Run, until: Until, agent: Agent, monkeypatch, ends_with_agent, is_inside
+) -> None:
+    monkeypatch.setattr(daemon_link, "find_container", lambda *_: Container(ends_with_agent, "mount it"))
+    monkeypatch.setattr(daemon_link, "is_in_container", lambda _: is_inside)
+
+    async def test() -> None:
+        async with agent.serving() as depot:
+            depot.begin_session()
+            await until(lambda: bool(agent.found))
+        assert [problem.tier for problem in agent.unwritable] == [Tier.DURABLE] * (is_inside and ends_with_agent)
+        assert any("is inside the container" in line for line in agent.lines) == (is_inside and not ends_with_agent)
+
+    run(test)
