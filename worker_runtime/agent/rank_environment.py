@@ -44,7 +44,7 @@ class RankEnvironment:
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
             text = "setting OMP_NUM_THREADS=1 for each rank; set this variable yourself to use more CPU threads"
             lines.append(LogLine.of(ThreadsEvent(text), once=True))
-        if text := too_few_gpus(options.slots, options.gpus):
+        if text := too_few_gpus(options.slots, options.gpus, options.first_index):
             lines.append(LogLine.of(GpusEvent(text, level="warning"), once=True))
         return lines
 

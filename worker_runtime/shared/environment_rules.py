@@ -224,13 +224,18 @@ def check_versions(stack: Stack) -> list[Violation]:
     return found
 
 
-def too_few_gpus(slots: int, gpus: int) -> str:
-    """Return a warning if an agent has more slots than visible GPUs, else an empty string.
+def too_few_gpus(slots: int, gpus: int, first_index: int = 0) -> str:
+    """Return a warning if an agent's local ranks, from `first_index`, exceed its visible GPUs, else an empty string.
 
     This is not an error, because the job may compute on the CPU, or share GPUs between gloo ranks.
     """
-    if not 0 < gpus < slots:
+    if not 0 < gpus < first_index + slots:
         return ""
+    if slots <= gpus:
+        return (
+            f"a task sees {counted(gpus, 'GPU')}, but LOCAL_RANK counts the ranks of all tasks on its node, so it is "
+            "no valid device index: request one GPU for each rank with --gpus-per-node, not with --gpus-per-task"
+        )
     return (
         f"--nproc {slots} is more than the {counted(gpus, 'visible GPU')}: LOCAL_RANK {gpus} and above have no GPU of "
         f"their own, and NCCL needs one for each rank and each hot spare; a job on GPUs needs --nproc {gpus} or less"

@@ -85,6 +85,11 @@ def test_more_slots_than_gpus(slots: int, gpus: int, warns: bool) -> None:
     assert bool(too_few_gpus(slots, gpus)) is warns
 
 
+def test_a_later_task_of_a_node_needs_the_gpus_of_the_earlier_ones() -> None:
+    assert "not with --gpus-per-task" in too_few_gpus(1, 1, first_index=1)
+    assert not too_few_gpus(1, 8, first_index=7)
+
+
 @pytest.mark.parametrize(
     ("environ", "stack", "settings", "rule"),
     [
