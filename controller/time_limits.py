@@ -14,6 +14,7 @@ from datetime import datetime
 import trio
 
 from ..protocol.exit_codes import ExitCode
+from ..protocol.host.slurm import query_environment, slurm_job
 from ..protocol.settings import Settings
 from .core.state.events import AllocationEnds, StopAsked
 
@@ -98,13 +99,11 @@ async def _stop_before_allocation_ends(
 async def end_of_allocation(environ: Mapping[str, str]) -> float | None:
     """Return the end of the Slurm allocation as a Unix timestamp, or None if it is unlimited or unknown."""
     output = ""
-    array = environ.get("SLURM_ARRAY_JOB_ID")
-    index = environ.get("SLURM_ARRAY_TASK_ID")
-    job = f"{array}_{index}" if array else environ["SLURM_JOB_ID"]  # one element's ID also means the whole array
-    command = ["squeue", "--noheader", f"--jobs={job}", "--format=%e"]
+    command = ["squeue", "--noheader", f"--jobs={slurm_job(environ)}", "--format=%e"]
+    env = query_environment(os.environ)
     with trio.move_on_after(SQUEUE_TIMEOUT_S):
         try:
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
             output = done.stdout.decode(errors="replace").strip()
         except OSError:
             pass  # squeue is not available on this host

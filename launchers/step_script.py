@@ -11,6 +11,9 @@ from collections.abc import Sequence
 _STEP = """\
 # The first task starts the controller, so perdure has to exist only inside the step.
 rm -f "$PERDURE_RUN_DIR/started" # this file would make the agents wait for a controller of the script
+if [ -n "${{SLURM_ARRAY_JOB_ID:-}}" ]; then # the step may have no scontrol
+    export _PERDURE_ARRAY_THROTTLE=$(scontrol show job "$job" | sed -n 's/.* ArrayTaskThrottle=\\([0-9]*\\) .*/\\1/p')
+fi
 {prepare}srun "${{layout[@]}}" {options} --no-kill --kill-on-bad-exit=0 --wait=0 \\
     perdure run --nproc "$ranks_per_task" --require-dir "$PERDURE_RUN_DIR"{required} -- "$@" &
 workers=$! controller=$! # srun forwards SIGUSR1 to the tasks
@@ -24,7 +27,7 @@ release() {{
     if [ "$(<"$request.taken")" != 75 ] || ! requeue "$PERDURE_RUN_DIR/bad-nodes"; then scancel "$job"; fi
 }}
 srun "${{layout[@]}}" --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --job-name=perdure-release \\
-    bash -c "$(declare -p job; declare -f job_field nodes_to_exclude requeue release); release" &>/dev/null &
+    bash -c "$(declare -p job; declare -f query job_field nodes_to_exclude requeue release); release" &>/dev/null &
 releasers=$!
 trap 'kill "$releasers" 2>/dev/null' EXIT
 

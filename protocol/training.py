@@ -10,6 +10,9 @@ to the training, because the user has put it there. A local checkpoint belongs t
 The ID alone would not do: a backup of the home has the same ID, but none of the work that was done afterwards.
 
 Jobs without a home have no lasting name. They share the ID `LOCAL_ONLY`, and their record exists only on the nodes.
+
+The elements of a Slurm job array may be a sweep, which must not share a training, or a *chain*, which must. An element
+continues its sibling's training only if the array runs one element at a time, and that training is unfinished.
 """
 
 import msgspec
@@ -26,6 +29,8 @@ IDLE_S = 7 * 86_400.0
 """A training whose last job was killed or requeued counts as ended when its home has not changed for this long."""
 NEVER_STORED = (0, 0)
 """The `TrainingRecord.home_age` on a node that has not yet succeeded in writing to the home."""
+IN_TURN = "%1"
+"""The end of `JobIdentity.element` in an array that runs one element at a time, as in `sbatch --array=1-9%1`."""
 
 _HAS_ID = 1 << 62
 
@@ -81,6 +86,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         is_step_used: Every job since the last of `rollbacks` has had the same `ckpt_step` and `rollback_id`.
         has_committed: The training has committed a durable checkpoint.
         has_ended: The attempt has ended, and has not asked to be requeued.
+        ended_early: With `has_ended`: a failure or a stop has ended the attempt, so the training is unfinished.
         element: The attempt's `JobIdentity.element`.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
@@ -98,6 +104,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     element: str = ""
     stages: tuple[StageHome, ...] = ()
     home_age: tuple[int, int] | None = None
+    ended_early: bool = False
 
     @property
     def age(self) -> tuple[int, int]:
@@ -111,6 +118,22 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     def owns(self, epoch: int) -> bool:
         """Whether the local checkpoints of `epoch` belong to this training."""
         return epoch in self.epochs or self.id == training_id_of(epoch) == LOCAL_ONLY
+
+    def sibling_of(self, element: str) -> str:
+        """Return the ID of the other element of the array of `element` that wrote this record, or an empty string."""
+        ours = element.removesuffix(IN_TURN)
+        theirs = self.element.removesuffix(IN_TURN)
+        if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
+            return ""
+        return theirs
+
+    def sibling_refusal(self, element: str) -> str:
+        """Return why `element` must not continue the training of its sibling, or an empty string if it may."""
+        if not element.endswith(IN_TURN):
+            return "the array is not known to run one element at a time (%1)"
+        if self.has_ended and not self.ended_early:
+            return "that training has finished"
+        return ""
 
     def abandons(self, step: int, epoch: int, function: int = 0) -> bool:
         """Whether a rollback that has taken effect has left the branch of a checkpoint."""

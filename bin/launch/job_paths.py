@@ -11,6 +11,7 @@ from pathlib import PurePosixPath
 from ...protocol.config.knobs import KnobKind
 from ...protocol.config.rules import Violation
 from ...protocol.settings import KNOBS, LOCAL, SAVE
+from ...protocol.training import IN_TURN
 
 PATTERNS = {"%a": "SLURM_ARRAY_TASK_ID", "%A": "SLURM_ARRAY_JOB_ID", "%j": "SLURM_JOB_ID", "%x": "SLURM_JOB_NAME"}
 """sbatch's file name patterns. They apply only to a job array, so that other jobs keep a path with a percent sign."""
@@ -29,15 +30,17 @@ def with_job_variables(variables: Mapping[str, str], *, is_array: bool) -> dict[
 
 def array_violations(array: str, variables: Mapping[str, str], job: str, run_dir: str) -> Iterator[Violation]:
     """Yield a violation for each directory that the elements of `--array=ARRAY` would share by mistake."""
-    if re.fullmatch(r"\d*(%\d+)?", array) or (job and array.endswith("%1")):
+    is_chain = array.endswith(IN_TURN)
+    if re.fullmatch(r"\d*(%\d+)?", array) or (job and is_chain):
         return
-    chain = "if the elements continue one training in turn, pass --job NAME and end the array with %1"
+    chain = f"if the elements continue one training in turn, end the array with {IN_TURN}"
     if job or run_dir:
         given, fix = (f"--job {job}", "leave it out") if job else (f"PERDURE_RUN_DIR={run_dir}", "unset it")
-        yield Violation((), "each element of an array needs its own run directory", f"{fix}; {chain}", given)
+        named = f"{chain} and pass --job NAME"
+        yield Violation((), "each element of an array needs its own run directory", f"{fix}; {named}", given)
     name = SAVE if KNOBS[SAVE].variable in variables else LOCAL  # `save` also keeps local checkpoints apart
     path = variables.get(KNOBS[name].variable, "")
-    if path and not re.search(r"\$\{SLURM_(ARRAY_TASK|JOB)_ID\}", path.replace("$$", "")):
+    if path and not is_chain and not re.search(r"\$\{SLURM_(ARRAY_TASK|JOB)_ID\}", path.replace("$$", "")):
         rule = "the elements of an array would resume each other's checkpoints"
         yield Violation((name,), rule, f"write {KNOBS[name].flag} {path}/%a; {chain}", f"{name} = {path}")
 

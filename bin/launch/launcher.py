@@ -11,9 +11,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...launchers.slurm_site import runs_in_turn
 from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.host.urls import URL_RULE, url_fix
 from ...protocol.names import AgentName, random_job_id
+from ...protocol.training import IN_TURN
 
 SPECIAL_STEPS = 0xFFFFFFF0
 """Step IDs from here on stand for the batch script, the shell of salloc, or an ssh session."""
@@ -114,12 +116,18 @@ def tasks_of_step(environ: Mapping[str, str]) -> int:
 def array_element(environ: Mapping[str, str], name: str | None) -> str:
     """Return `ARRAYID_INDEX` in a job array, and otherwise an empty string. `name` is the user's --job, if any.
 
-    Different elements must not resume each other's checkpoints. A job's name takes the place of the index, so that
-    elements with the same name continue one training.
+    A job's name takes the place of the index, so that elements with the same name continue one training. Without a
+    name, Slurm is asked whether the elements run in turn. `protocol/training.py` has the rules. Blocks.
     """
     array = environ.get("SLURM_ARRAY_JOB_ID")
     index = environ.get("SLURM_ARRAY_TASK_ID")
-    return f"{array}_{name or environ.get('PERDURE_JOB') or index}" if array and index else ""
+    if not array or not index:
+        return ""
+    if name := name or environ.get("PERDURE_JOB"):
+        return f"{array}_{name}"
+    if runs_in_turn(environ):
+        return f"{array}_{index}{IN_TURN}"
+    return f"{array}_{index}"
 
 
 def _is_under_job_control() -> bool:

@@ -71,7 +71,7 @@ def main(args: argparse.Namespace) -> int:
     try:
         request = request_of(args)
         script = batch_script(request, EXAMPLE.read_text())
-        print(script, end="", flush=True)
+        print_script(script)
         for line in site_warnings(read_site(script), script, request.notice_s):
             print_error(line)
     except NoSlurm as error:
@@ -80,6 +80,16 @@ def main(args: argparse.Namespace) -> int:
         print_error(printable(str(error)))
         return int(ExitCode.USAGE)
     return int(ExitCode.COMPLETED)
+
+
+def print_script(script: str) -> None:
+    """Print the script with the bytes that its paths were given in: the locale's, or else the UTF-8 of perdure.toml."""
+    try:
+        content = os.fsencode(script)
+    except UnicodeEncodeError:
+        content = script.encode("utf-8", "surrogateescape")
+    sys.stdout.buffer.write(content)
+    sys.stdout.flush()
 
 
 def print_error(text: str) -> None:

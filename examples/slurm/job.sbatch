@@ -32,7 +32,8 @@ log() { echo "job.sbatch: $*" >&2; }
 alive() { kill -0 "$1" 2>/dev/null; }
 
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID} # the job ID alone may mean the whole array
-job_field() { squeue --noheader --jobs="$job" --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
+query() (unset SLURM_TIME_FORMAT "${!SQUEUE_@}"; squeue --noheader --jobs="$job" "$@") # these may hide the job or reformat times
+job_field() { query --format="%$1" | head -n 1 | sed 's/^(null)$//'; }
 
 # Print those of the given nodes that the job can do without. A substitute must be in service, in the job's partition
 # and reservation, and have the CPUs and GPUs of one of the job's nodes, and also its features if the job asks for any.
@@ -130,7 +131,7 @@ fi
 
 # Only exit code 75 requests another attempt. Slurm never requeues a job that exits by itself, so this script does.
 # It also requeues after a preemption with a GraceTime, where Slurm signals only the tasks and not this script.
-preempted() { [ -z "$ending" ] && [[ $(squeue --noheader --jobs="$job" --Format=PreemptTime) == 2* ]]; }
+preempted() { [ -z "$ending" ] && [[ $(query --Format=PreemptTime) == 2* ]]; }
 if [ "$code" = 75 ] || { [ "$code" = 143 ] && preempted; }; then
     log "requeueing the job"
     requeue "$PERDURE_RUN_DIR/bad-nodes" && for _ in {1..120}; do [ -n "$ending" ] || sleep 0.5; done

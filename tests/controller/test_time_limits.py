@@ -19,10 +19,15 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file with one line of `squeue` output per call. The last line is repeated."""
     answers = tmp_path / "answers"
     script = tmp_path / "squeue"
-    script.write_text(f'#!/bin/sh\nhead -n 1 "{answers}"\n[ "$(wc -l <"{answers}")" = 1 ] || sed -i 1d "{answers}"\n')
+    preferences = '[ -z "$SQUEUE_ACCOUNT$SLURM_TIME_FORMAT" ] || exit'
+    script.write_text(
+        f'#!/bin/sh\n{preferences}\nhead -n 1 "{answers}"\n[ "$(wc -l <"{answers}")" = 1 ] || sed -i 1d "{answers}"\n'
+    )
     script.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SQUEUE_ACCOUNT", "another")
+    monkeypatch.setenv("SLURM_TIME_FORMAT", "relative")
     monkeypatch.delenv("SLURM_JOB_END_TIME", raising=False)
     return answers
 

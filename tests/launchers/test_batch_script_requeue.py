@@ -8,7 +8,7 @@ import pytest
 from perdure.launchers.batch_script import requeue_command
 
 COMMANDS = {
-    "squeue": 'name=FIELD_${3: -1}; echo "${!name:-(null)}"',
+    "squeue": '[ -z "$SQUEUE_PARTITION$SLURM_TIME_FORMAT" ] || exit; name=FIELD_${3: -1}; echo "${!name:-(null)}"',
     "sinfo": 'tr , "\\n" <<<"$NODES" | sed "s/^/node /"',
     "scontrol": 'if [ "$1" = show ]; then tr , "\\n" <<<"$3"; else echo "$*"; fi',
 }
@@ -36,5 +36,6 @@ def test_bad_nodes_are_excluded_while_substitutes_remain(bad, others, fields, ex
     (tmp_path / "bad").write_text(bad.replace(" ", "\n"))
     environ = {"PATH": f"{tmp_path}:{os.defpath}", "NODES": f"a alloc gpu,b alloc gpu,{others}", **fields}
     environ |= {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2", "SLURM_JOB_NODELIST": "a,b"}
+    environ |= {"SQUEUE_PARTITION": "another", "SLURM_TIME_FORMAT": "relative"}
     output = subprocess.check_output(requeue_command([tmp_path / "none", tmp_path / "bad"]), env=environ, text=True)
     assert output == "requeue 7_2\n" + (excluded and f"update JobId=7_2 ExcNodeList={excluded}\n")

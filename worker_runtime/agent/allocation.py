@@ -10,6 +10,7 @@ A container usually has no Slurm commands. The agent then writes the exit code i
 that a generated batch script keeps outside the container (`launchers/step_script.py`).
 """
 
+import os
 import shutil
 import signal
 from collections.abc import Callable
@@ -19,6 +20,7 @@ import trio
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.files import write_atomic
+from ...protocol.host.slurm import query_environment, slurm_job
 from .options import AgentOptions
 
 COMMAND_TIMEOUT_S = 30.0
@@ -36,10 +38,7 @@ class Allocation:
         """log: called with each line to log"""
         self._options = options
         environ = options.environ
-        array = environ.get("SLURM_ARRAY_JOB_ID")
-        number = environ.get("SLURM_ARRAY_TASK_ID")
-        # Use the array syntax, because one task of a job array shares its id with the whole array.
-        self._job = f"{array}_{number}" if array else environ["SLURM_JOB_ID"]
+        self._job = slurm_job(environ)
         self._restarts = environ.get("SLURM_RESTART_COUNT", "0")
         self._srun = environ.get("SLURM_SRUN_COMM_HOST", ""), environ.get("SLURM_SRUN_COMM_PORT", "")
         self._node = environ.get("SLURMD_NODENAME") or options.node
@@ -120,9 +119,10 @@ async def _run(*command: str) -> tuple[str, str]:
 
     The exit code is ignored, because the agent's reaper may have collected it.
     """
+    env = query_environment(os.environ)
     try:
         with trio.move_on_after(COMMAND_TIMEOUT_S):
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False, env=env)
             return done.stdout.decode(errors="replace").strip(), done.stderr.decode(errors="replace").strip()
     except OSError as error:
         return "", f"{command[0]}: {error.strerror}"

@@ -229,7 +229,9 @@ def _training_record(job: JobState) -> TrainingRecord | None:
     if record is None or not job.round.assignments:
         return None
     if job.phase in ENDING:
-        return replace(record, has_ended=job.code != ExitCode.REQUEUE, revision=record.revision + 1)
+        has_ended = job.code != ExitCode.REQUEUE
+        ended_early = job.code != ExitCode.COMPLETED or job.stop.request is not None
+        return replace(record, has_ended=has_ended, ended_early=ended_early, revision=record.revision + 1)
     return record
 
 

@@ -87,7 +87,18 @@ def test_the_shell_of_salloc_is_not_a_slurm_task(number: str) -> None:
     assert find_place(BATCH | {"SLURM_STEP_ID": number}, None, None).alone
 
 
-def test_array_elements_differ_unless_they_have_the_same_name() -> None:
+@pytest.mark.parametrize(("throttle", "element"), [("1", "80_2%1"), ("10", "80_2"), ("", "80_2")])
+def test_slurm_or_the_batch_script_gives_the_throttle(throttle, element, tmp_path, monkeypatch):
+    environ = {"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": "2"}
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert array_element(environ | {"_PERDURE_ARRAY_THROTTLE": throttle}, None) == element
+    (tmp_path / "scontrol").write_text(f'#!/bin/sh\n[ "$3" = 80_2 ] && echo "A=1 ArrayTaskThrottle={throttle} B=1"')
+    (tmp_path / "scontrol").chmod(0o755)
+    assert array_element(environ, None) == element
+
+
+def test_array_elements_differ_unless_they_have_the_same_name(monkeypatch) -> None:
+    monkeypatch.setenv("PATH", "")
     first, second = ({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": index} for index in "12")
     assert [array_element(each, None) for each in (first, second, BATCH)] == ["80_1", "80_2", ""]
     assert array_element(first, "llama") == array_element(second | {"PERDURE_JOB": "llama"}, None)

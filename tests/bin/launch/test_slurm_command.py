@@ -4,6 +4,7 @@ import argparse
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -101,7 +102,7 @@ def test_the_script_adds_only_the_world_size(line, expected, tmp_path, capsys):
         ("--nodes 2 --active-world-size 8 -- python t.py", "lower active_world_size to 2 or less"),
         ("--soft-timeout 99 --hard-timeout 90 -- python t.py", "soft_timeout < hard_timeout"),
         ("--sbatch array=1-2 --save c -- t", "/c/%a; if the elements continue one training"),
-        ("--sbatch array=1,2%1 --save c/%A -- t", "would resume each other's checkpoints"),
+        ("--sbatch array=1,2%11 --save c/%A -- t", "would resume each other's checkpoints"),
         ("--sbatch array=1-2 --save c/$${SLURM_ARRAY_TASK_ID} -- t", "would resume each other's checkpoints"),
         ("--sbatch array=1-2 --job x -- t", "needs its own run directory"),
         ("--srun ntasks=3 -- t", "set its size with --nodes"),
@@ -132,6 +133,7 @@ def test_malformed_options_are_rejected(line: str, capsys: pytest.CaptureFixture
         ("--sbatch array=1-2 --save c$$/$SLURM_ARRAY_TASK_ID", "c$/2"),
         ("--save c/${SLURM_JOB_ID}x/%a", "c/7x/%a"),
         ("--sbatch array=1-9%1 --job llama --save c", "c"),
+        ("--sbatch array=1-9%1 --save c", "c"),
     ],
 )
 def test_a_directory_may_depend_on_the_slurm_job(line, directory, tmp_path, capsys):
@@ -150,3 +152,13 @@ def test_a_container_must_see_the_directories(tmp_path, capsys):
     assert " --require-dir /absent/c " in script
     assert main(["run", "--require-dir", "/absent/c", "--", "true"]) == ExitCode.USAGE
     assert "mount it at the same path" in capsys.readouterr().err
+
+
+def test_an_accent_reaches_the_script_in_an_ascii_locale(tmp_path):
+    (tmp_path / "perdure.toml").write_text('notify_command = "echo terminé"', encoding="utf-8")
+    environ = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PATH": str(tmp_path)}
+    command = [Path(sys.executable).with_name("perdure"), "slurm", "--", "echo", "début".encode()]
+    done = subprocess.run(command, env=environ, capture_output=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert "terminé".encode() in done.stdout
+    assert "début".encode() in done.stdout
