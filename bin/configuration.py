@@ -31,7 +31,7 @@ from ..protocol.config.rules import (
     violations,
 )
 from ..protocol.config.values import PathContext
-from ..protocol.host.directory_trial import TRIAL_S, within
+from ..protocol.host.directory_trial import TRIAL_S, Outage, within
 from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, SAVE, Settings
@@ -332,8 +332,11 @@ def load(args: argparse.Namespace, environ: Mapping[str, str], directory: Path) 
     return builder.finish()
 
 
-def try_directories(chosen: Configuration, names: Iterable[str]) -> None:
-    """Test that the directories in the settings `names` are writable. Raises ConfigurationError."""
+def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outage: bool = True) -> None:
+    """Test that the directories in the settings `names` are writable. Raises ConfigurationError.
+
+    allows_outage: accept an error that may pass, because the job's checkpoint daemons wait for that.
+    """
     wrong: list[Violation] = []
     for name in names:
         path = getattr(chosen.settings, name)
@@ -341,8 +344,8 @@ def try_directories(chosen: Configuration, names: Iterable[str]) -> None:
             continue
         store = storage(location_of(path))
         trial = functools.partial(store.check, commits=name != "ft_state_dir")
-        why = within(TRIAL_S, trial, f"{path} has not answered for {TRIAL_S:g} s")
-        if why:
+        why = within(TRIAL_S, trial, Outage(f"{path} has not answered for {TRIAL_S:g} s"))
+        if why and not (allows_outage and isinstance(why, Outage)):
             given = f"{name} = {path} ({chosen.sources[name]})"
             fix = f"{store.wording.remedy} with {name}, or leave it out"
             if name == SAVE and (moved := _new_home(path)):

@@ -237,12 +237,20 @@ class UnusableDirectory(msgspec.Struct, frozen=True, array_like=True):
     why: the operation that failed and its error, or the job that owns the directory.
     in_use: another job owns the directory.
     fenced: the controller whose orders are refused, because a newer controller of this job has taken over.
+    is_outage: the error may pass. Before the first round, the daemon repeats its test of the tier that stores the work.
+    is_unreadable: the checkpoint that the job would resume from cannot be read, and waiting does not help.
     """
 
     tier: Tier
     why: str
     in_use: bool = False
     fenced: ControllerTerm | None = None
+    is_outage: bool = False
+    is_unreadable: bool = False
+
+    @property
+    def is_unwritable(self) -> bool:
+        return not (self.in_use or self.is_outage or self.is_unreadable)
 
 
 class JobIdentity(msgspec.Struct, frozen=True):

@@ -63,7 +63,7 @@ def check_node(args: argparse.Namespace) -> Iterator[Diagnosis]:
         chosen = configuration.load(args, os.environ, Path.cwd())
         settings = chosen.settings
         yield from (Diagnosis(line, is_error=False) for line in chosen.warnings)
-        configuration.try_directories(chosen, (SAVE, LOCAL, "ft_state_dir"))
+        configuration.try_directories(chosen, (SAVE, LOCAL, "ft_state_dir"), allows_outage=False)
     except ConfigurationError as error:
         yield from diagnoses_of(error.violations)
     yield from check(os.environ, settings, args.nproc)

@@ -1,29 +1,33 @@
 """Cleans up and scans the directory of each tier for the controller. All functions block on the storage."""
 
 import os
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, resume_candidates
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.host.files import may_pass
 from ...protocol.messages.agent_daemon import Begin
-from ...protocol.training import TrainingRecord, TrainingScan, training_id_of
+from ...protocol.training import TrainingScan, training_id_of
 from ..directory.catalog import reports_of
 from ..directory.local_scan import scan_local
 from ..directory.prune import sweep
 from ..directory.training_file import trainings_on_node
 from ..directory.unconfirmed import is_unconfirmed
 from ..fetch.process import sweep as sweep_fetches
-from ..format.shards import read_uncommitted
+from ..format.shards import is_unsure, read_uncommitted
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave
-from ..storage.commits.interface import CheckpointStore
 from ..storage.commits.stores import checkpoint_store
 from ..storage.location import Location, location_of
+from .candidates import scan_candidates
 from .training import scan_home, scan_node
 
 IGNORED_SHOWN = 4
+LOCAL_PAUSES_S = (1.0, 2.0, 4.0)
+"""The pauses before a local scan is repeated after an error that may pass. Then the job uses other copies."""
 
 
 class Inventory(NamedTuple):
@@ -46,6 +50,10 @@ def local_inventory(begin: Begin) -> Inventory:
     sweep(directory)
     sweep_fetches(directory)
     founds = scan_local(Path(begin.local), begin.node)
+    for pause_s in LOCAL_PAUSES_S:
+        if any(found.may_pass for found in founds):
+            time.sleep(pause_s)
+            founds = scan_local(Path(begin.local), begin.node)
     # The marker is only created in an empty directory, so a training that joins others relies on its own file.
     is_marked = is_unconfirmed(directory)
     had_checkpoint = {file.training.id: file.had_checkpoint for file in trainings_on_node(directory)}
@@ -64,15 +72,14 @@ def durable_inventory(begin: Begin) -> Inventory:
     training = replace(scan_home(begin), included_step=begin.ckpt_step)
     if begin.save is None:
         return Inventory(training=training)
-    store = checkpoint_store(location_of(begin.save))
-    sweep(store.root)
-    founds = store.scan()
-    uncommitted = _report_uncommitted(store, founds)
+    founds = scan_candidates(checkpoint_store(location_of(begin.save)), begin, training.stored)
+    uncommitted = _report_uncommitted(founds)
     remark = ""
     if begin.trainer_save_dir != begin.save:  # otherwise they are the trainer's own checkpoints
         remark = _ignored_warning(begin.save, founds)
-    if not begin.lists_all:
-        founds = _without_old_commits(founds, begin.ckpt_step, training.stored)
+    unreadable = [found for found in founds if found.unsure and not found.bad]
+    if unreadable and not remark:
+        remark = f"checkpoint daemon: ignoring old checkpoints that cannot be read, such as: {unreadable[0].why}"
     return Inventory((*reports_of(founds), *uncommitted), remark, training)
 
 
@@ -80,7 +87,7 @@ def _usable_commits(founds: list[FoundSave]) -> list[FoundSave]:
     return [found for found in founds if found.kind is FoundKind.COMMITTED and found.usable]
 
 
-def _report_uncommitted(store: CheckpointStore, founds: list[FoundSave]) -> list[SaveReport]:
+def _report_uncommitted(founds: list[FoundSave]) -> list[SaveReport]:
     """Report the uncommitted checkpoints, so that the newest complete one of each step is committed."""
     newest_of_step = {found.save.step: found.save for found in _usable_commits(founds) if found.save is not None}
     saving = {found.save: found.path for found in founds if found.kind is FoundKind.SAVING and found.save is not None}
@@ -89,45 +96,31 @@ def _report_uncommitted(store: CheckpointStore, founds: list[FoundSave]) -> list
         if newest_of_step.get(save.step, save) > save:  # committing it would replace a newer checkpoint
             reports.append(_never_to_commit(save, "a newer checkpoint of the same step exists"))
             continue
-        shards = _report_shards(store, saving[save], save)
+        shards = _report_shards(saving[save], save, is_newest=save.step > max(newest_of_step, default=-1))
         reports += shards
         if any(report.event is SaveEvent.WRITTEN for report in shards):
             newest_of_step[save.step] = save
     return reports
 
 
-def _report_shards(store: CheckpointStore, directory: Location, save: SaveId) -> list[SaveReport]:
+def _report_shards(directory: Location, save: SaveId, *, is_newest: bool) -> list[SaveReport]:
     """Report an uncommitted checkpoint: as written shards if all exist, so that it is committed, or as unfinished.
 
-    Report nothing if in doubt, because unfinished checkpoints are deleted.
+    Report nothing if in doubt, because unfinished checkpoints are deleted. If the newest checkpoint meets an error
+    that may pass, raise it, so that the scan is repeated.
     """
     try:
         return read_uncommitted(directory, save)
     except (OSError, BadFormat) as error:
-        if store.proves_unfinished(directory, error):
-            return [_never_to_commit(save, f"unfinished: {error}")]
-        return []
+        if is_newest and may_pass(error):
+            raise
+        if is_unsure(error) or not directory.exists():  # it may have been committed meanwhile
+            return []
+        return [_never_to_commit(save, f"unfinished: {error}")]
 
 
 def _never_to_commit(save: SaveId, why: str) -> SaveReport:
     return SaveReport(save, SaveEvent.COMMIT_FAILED, Tier.DURABLE, why=why)
-
-
-def _without_old_commits(
-    founds: list[FoundSave], ckpt_step: int | None, training: TrainingRecord | None
-) -> list[FoundSave]:
-    """Omit the usable committed checkpoints that no round can resume from, so that the inventory does not grow."""
-    by_function: dict[int, set[SaveId]] = {}
-    for found in _usable_commits(founds):
-        if found.save is not None:
-            by_function.setdefault(found.function, set()).add(found.save)
-    old: set[SaveId] = set()
-    for saves in by_function.values():
-        old |= saves - resume_candidates(saves, step=ckpt_step)
-    if training is not None and training.rollbacks:
-        for function, saves in by_function.items():
-            old -= resume_candidates(save for save in saves if not training.abandons(save.step, save.epoch, function))
-    return [found for found in founds if found.save not in old]
 
 
 def _ignored_warning(directory: str, founds: list[FoundSave]) -> str:

@@ -20,6 +20,7 @@ import sys
 import traceback
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -163,11 +164,12 @@ class CheckpointDaemon:
             return
         self._session = message.session
         self._search = search
+        scan = partial(self._scanner.scan, has_begun=message.orders.training is not None)
         if search is None:
-            self._nursery.start_soon(self._scanner.scan, self._begin, None)
+            self._nursery.start_soon(scan, self._begin, None)
         else:
             _, step = search
-            self._nursery.start_soon(self._scanner.scan, replace(self._begin, ckpt_step=step), self._keeper)
+            self._nursery.start_soon(scan, replace(self._begin, ckpt_step=step), self._keeper)
 
 
 async def run(stream: trio.SocketStream) -> None:

@@ -10,11 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, UnusableDirectory
-from ...protocol.host.directory_trial import TRIAL_S
+from ...protocol.host.directory_trial import TRIAL_S, Outage
 from ...protocol.messages.agent_daemon import Begin, DirectoryProblems, FoundSaves, FromDaemon, in_parts
 from ...protocol.training import TrainingScan
 from ..directory.unconfirmed import UnconfirmedMarker
 from ..storage.location import location_of, storage
+from .candidates import UnreadableCheckpoint
 from .inventory import Inventory, durable_inventory, local_inventory
 from .ownership import RELEASE_S, Ownership
 from .training import TrainingKeeper, combined
@@ -93,15 +94,16 @@ class Scanner:
         """Is set unless the directories are being tested for writing."""
         self._checked.set()
 
-    async def scan(self, begin: Begin, keeper: TrainingKeeper | None) -> None:
+    async def scan(self, begin: Begin, keeper: TrainingKeeper | None, *, has_begun: bool) -> None:
         """Cancel the previous scan, claim the directories, and report their checkpoints unless another job owns one.
 
         keeper: stores the training's record first, so that the report shows whether that is possible.
+        has_begun: the job has begun its first round, so the scan does not wait for a successful test of the tiers.
         """
         self._current_scan.cancel()
         self._current_scan = trio.CancelScope()
         with self._current_scan:
-            unwritable = await self._check_directories(begin)
+            unwritable = await self._check_directories(begin, has_begun=has_begun)
             if not await self._ownership.acquire(unwritable):
                 return
             if begin.local is not None and begin.job is not None and Tier.LOCAL not in unwritable:
@@ -117,7 +119,7 @@ class Scanner:
         while not self._checked.is_set():
             await self._checked.wait()
 
-    async def _check_directories(self, begin: Begin) -> set[Tier]:
+    async def _check_directories(self, begin: Begin, *, has_begun: bool) -> set[Tier]:
         """Report and return the tiers that this node cannot write, so that this is known before the first save."""
         directories: dict[Tier, str] = {}
         if begin.save is not None:
@@ -128,8 +130,14 @@ class Scanner:
         problems: list[UnusableDirectory] = []
         for tier, directory in directories.items():
             why = await self._check_directory(directory)
+            stores_work = tier is Tier.DURABLE or begin.save is None
+            if isinstance(why, Outage) and stores_work and not has_begun:
+                self._send(DirectoryProblems((UnusableDirectory(tier, str(why), is_outage=True),)))
+                while isinstance(why, Outage):
+                    await trio.sleep(SCAN_RETRY_S)
+                    why = await self._check_directory(directory)
             if why:
-                problems.append(UnusableDirectory(tier, why))
+                problems.append(UnusableDirectory(tier, str(why), is_outage=isinstance(why, Outage)))
         self._checked.set()
         if problems:
             self._send(DirectoryProblems(tuple(problems)))
@@ -139,7 +147,7 @@ class Scanner:
         check = storage(location_of(directory)).check
         with trio.move_on_after(TRIAL_S):
             return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=self._threads)
-        return f"{directory} has not answered for {TRIAL_S:g} s"
+        return Outage(f"{directory} has not answered for {TRIAL_S:g} s")
 
     async def _scan_and_report(self, begin: Begin) -> None:
         """Scan both tiers at once.
@@ -169,6 +177,7 @@ class Scanner:
 
     async def _scan_tier(self, scan: _TierScan, begin: Begin) -> None:
         """Scan a tier, retrying until it succeeds, because errors and hangs may be transient."""
+        is_reported = False
         while not scan.done.is_set():
             try:
                 async with trio.open_nursery() as nursery:
@@ -180,6 +189,9 @@ class Scanner:
                     nursery.cancel_scope.cancel()
             except* OSError as errors:
                 error = errors.exceptions[0]
+                if isinstance(error, UnreadableCheckpoint) and not is_reported:
+                    is_reported = True
+                    self._send(DirectoryProblems((UnusableDirectory(Tier.DURABLE, str(error), is_unreadable=True),)))
                 self._log("error", f"checkpoint daemon: cannot scan {scan.directory}: {error}; retrying")
                 await trio.sleep(SCAN_RETRY_S)
 

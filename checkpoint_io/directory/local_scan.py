@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ...protocol.checkpoints import SaveId
 from ..format.marks import bad_mark
 from ..format.names import local_save, sidecar_name
-from ..format.shards import check_sizes, is_unsure, read_sidecar, sidecar_ranks
+from ..format.shards import check_sizes, read_sidecar, sidecar_ranks
 from ..format.sidecar import BadFormat
 from ..storage.commits.found import FoundKind, FoundSave, age_s
 from ..storage.commits.rename.scan import scan_entries, why_ignored
@@ -36,7 +36,7 @@ def _inspect_entry(directory: Path, node: str) -> list[FoundSave]:
     except FileNotFoundError:
         return []
     except OSError as error:
-        return [replace(without_shards, why=f"cannot be read: {error}")]
+        return [without_shards.after_error(error, "cannot be read: ")]
     if not ranks:
         return [replace(without_shards, why="no shard in it is finished")]
     shards = [_inspect_shard(directory, save, rank, node) for rank in ranks]
@@ -58,7 +58,7 @@ def _inspect_shard(directory: Path, save: SaveId, rank: int, node: str) -> Found
         if not directory.exists():
             return None
         is_marked = bad_mark(directory, rank) is not None
-        return replace(found, why=str(error), bad=is_marked, unsure=is_unsure(error))
+        return replace(found.after_error(error), bad=is_marked)
     return replace(
         found,
         world_size=sidecar.world_size,

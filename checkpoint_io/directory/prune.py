@@ -5,7 +5,7 @@ object store, whose OSError lets the caller retry. The caller decides what to de
 directory holds the checkpoint that was named.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -49,15 +49,16 @@ def _prune_local(node_directory: Path, save: SaveId) -> list[str]:
     return finish_deletions(node_directory, [name]) + delete_tree(node_directory / name)
 
 
-def sweep(directory: Location) -> list[str]:
+def sweep(directory: Location, steps: Collection[int] | None = None) -> list[str]:
     """Delete half-deleted directories and temporary files, and return the errors.
 
     Unfinished checkpoints are kept, because they may have just been started.
 
     directory: the durable tier's directory, or a node's directory on the local tier.
+    steps: see `CheckpointStore.sweep`.
     """
     try:
-        return checkpoint_store(directory).sweep()
+        return checkpoint_store(directory).sweep(steps)
     except FileNotFoundError:
         return []
     except OSError as error:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, partial
 from math import prod
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +28,7 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.errors import PerdureError
+from ...protocol.host.files import OUTAGE
 from ..directory.catalog import committed_directory
 from ..format.bundle import Bundle, NoBundle
 from ..format.directory_key import NoKey, contents_of, is_seal, read_keys
@@ -62,7 +63,7 @@ class ShardLocations:
         directory, so it does not prove authorship. Bad shards in it are not marked.
     locate: asks the locator at an address which nodes have a rank's shard. Raises OSError.
     trainer_save: the directory of the trainer's own checkpoints, which may have been `save` in an earlier job.
-    patience_s: how long each read waits for an object store that is unavailable.
+    patience_s: how long each read of the durable tier waits for the end of an outage.
     """
 
     save: Location | None = None
@@ -282,10 +283,16 @@ class Shards:
                     sidecar.seal,
                     about,
                     staged,
-                    self._where.patience_s,
+                    self._patience_s(tier),
                 )
                 return sidecar
         return None
+
+    def _patience_s(self, tier: Tier) -> float:
+        """Return how long a read waits for a tier that fails. A local shard has other copies to try instead."""
+        if tier is Tier.DURABLE:
+            return self._where.patience_s
+        return 0.0
 
     def _copies_of(self, rank: int) -> list[_Location]:
         far = self._remote.get(rank, [])
@@ -345,7 +352,7 @@ class Shards:
             return data, bundle.digests[rank]
         path = directory / sidecar_name(rank)
         try:
-            data = patiently(path.read_bytes, self._where.patience_s)
+            data = patiently(path.read_bytes, self._patience_s(tier))
         except FileNotFoundError:
             raise
         except OSError as error:
@@ -479,7 +486,10 @@ class Shards:
         homes = [where.named.parent] if where.named else [where.save, where.local, where.trainer_save]
         for number, home in enumerate(each for each in homes if each is not None):
             try:
-                keys += read_keys(home)
+                if home == where.save:
+                    keys += patiently(partial(_read_durable_keys, home), where.patience_s)
+                else:
+                    keys += read_keys(home)
             except NoKey as error:
                 self.no_key = self.no_key if number else str(error)
         return tuple(keys)
@@ -489,6 +499,16 @@ class Shards:
         if len(self.present) < self.resume.world_size:
             return b""
         return checkpoint_digest(self.present[rank].digest for rank in range(self.resume.world_size))
+
+
+def _read_durable_keys(home: Location) -> tuple[bytes, ...]:
+    """Like `read_keys`, but raise OSError in an outage, because a missing key ends the job for good."""
+    try:
+        return read_keys(home)
+    except NoKey as error:
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno in OUTAGE:
+            raise error.__cause__ from None
+        raise
 
 
 # ---- sidecar validation ---------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Lets a restore wait for an object store that is unavailable, as it would block on a network file system.
+"""Lets a restore wait for the durable tier while that fails with an error that may pass.
 
 Otherwise the round would fail, and repeated failures after a restore count against the checkpoint.
 """
@@ -9,7 +9,6 @@ from time import monotonic
 from typing import TypeVar
 
 from ...protocol.host.files import TRANSIENT
-from ..storage.client import StoreError
 from .read_watch import RESUME_WATCH
 
 PAUSE_S = 1.0
@@ -18,14 +17,14 @@ _T = TypeVar("_T")
 
 
 def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | None = None) -> _T:
-    """Repeat `read` while the store fails, until `limit_s` have passed or `ended` is set. The rank is not hung."""
+    """Repeat `read` while the storage fails, until `limit_s` have passed or `ended` is set. The rank is not hung."""
     until = monotonic() + limit_s
     ended = ended or threading.Event()
     is_first = True
     while True:
         try:
             return read()
-        except StoreError as error:
+        except OSError as error:
             if error.errno not in TRANSIENT or monotonic() + PAUSE_S >= until:
                 raise
             if is_first:

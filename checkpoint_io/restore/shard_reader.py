@@ -200,8 +200,9 @@ class _File:
             raise BadShard(f"{path} has {size} bytes; its sidecar says {self.size}, with {len(self.digests)} digests")
 
     def prepare_range(self, begin: int, end: int, ended: threading.Event) -> ReadInto:
-        """Like `OpenFile.prepare_range`, but wait for an object store that is unavailable."""
-        return patiently(partial(self._file.prepare_range, begin, end), self._patience_s, ended)
+        """Like `OpenFile.prepare_range`, but wait for storage that is unavailable."""
+        read_into = patiently(partial(self._file.prepare_range, begin, end), self._patience_s, ended)
+        return lambda buffers, at: patiently(partial(read_into, buffers, at), self._patience_s, ended)
 
     def fill(self, read_into: ReadInto, at: int, wanted: int, buffers: list[memoryview]) -> None:
         """Read exactly `wanted` bytes, the total size of the buffers."""

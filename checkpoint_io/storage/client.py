@@ -4,12 +4,13 @@ Rules:
 - obstore is imported with the first request, so jobs that save to a directory do not need it.
 - The user's variables, such as AWS_ENDPOINT_URL or AWS_TIMEOUT, take precedence over the defaults here.
 - obstore repeats a request after throttling, a server error or a lost connection, with a growing random delay.
+- A failure gets an error number of the matching class in `protocol/host/files.py`. An unknown one counts as an outage.
 - obstore renews the credentials of roles. After a refusal the clients are created again, which rereads the key files.
 - No text from the store or from obstore is passed on, because it can quote the signed request, with a key's ID, a
-  session token or a SAS token. A message consists of the HTTP status, the service's error code and fixed phrases.
+  session token or a SAS token. A message consists of the HTTP status, the service's error code, the host and fixed
+  phrases.
 """
 
-import configparser
 import errno
 import os
 import re
@@ -21,6 +22,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
+from .aws_profile import ENDPOINT_VARIABLES, address_of, read_profile
+
 _T = TypeVar("_T")
 
 
@@ -31,6 +34,8 @@ class Purpose(Enum):
     """Reads, listings and small writes. Their callers have deadlines, and try again by themselves."""
     UPLOAD = 120, 600
     """Parts of a large file, whose upload would otherwise start again from its first byte."""
+    FAST_UPLOAD = 120, 30
+    """The same, but a part that gets no answer is sent again. On a slow connection no part arrives in time."""
     ONCE = 0, 30
     """Conditional writes, which the caller repeats after it has checked that they are still allowed."""
 
@@ -45,33 +50,42 @@ _OPTIONS = (
     *("proxy_excludes", "randomize_addresses", "user_agent"),
 )
 _AWS_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_SKIP_SIGNATURE")
-_AWS_ENDPOINTS = ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3")
 _AWS_SIGNING = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
 _AWS_CONTAINER = ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
 _NO_CREDENTIALS = "no credentials were found; set the provider's variables, such as AWS_ACCESS_KEY_ID, on every node"
 _REFUSED = "check the credentials, and that they may list, read, write and delete there"
+_UNSUPPORTED = "the store does not support this request"
 _STATUS = re.compile(r"status(?: code)?: (\d{3})\b")
-_CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>")
-_PHRASES = {
+_CODE = re.compile(r"(?:<Code>|\(code: )([A-Za-z]{1,60})[<)]")
+"""The second form is that of a key which a successful request has failed to delete."""
+_HOST = re.compile(r"Error performing [A-Z]+ https?://([\w.:-]+)/")
+_URL_PATH = re.compile(r"(://[^/\s]*)/\S*")
+"""The path has the user's own words, which must not be taken for those of the error."""
+_NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
+_ARCHIVED = ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated")
+_MISCONFIGURED = {
     "169.254.169.254": _NO_CREDENTIALS,
     "metadata.google.internal": _NO_CREDENTIALS,
-    "token request": "the credentials could not be exchanged for a token",
     "account must be specified": "the storage account is unknown; set AZURE_STORAGE_ACCOUNT_NAME",
     "missing secretaccesskey": "AWS_ACCESS_KEY_ID is set, and AWS_SECRET_ACCESS_KEY is not",
     "missing accesskeyid": "AWS_SECRET_ACCESS_KEY is set, and AWS_ACCESS_KEY_ID is not",
-    "service account": "the service account's file cannot be used",
+    "service account": "the credentials file cannot be used; it must be that of a service account's key or of a user",
     "redirect": "the bucket is in another region; set AWS_REGION",
+    "certificate": "the store's TLS certificate is not trusted",
+    "badscheme": "the endpoint must be an https:// URL, unless AWS_ALLOW_HTTP is true",
+}
+"""What to report if the text of an error without a code contains the key. The user must correct these."""
+_OUTAGES = {
+    "token request": "the credentials could not be exchanged for a token",
     "connection refused": "the connection was refused",
     "dns error": "the store's host name cannot be resolved",
     "unreachable": "the network is unreachable",
-    "certificate": "the store's TLS certificate is not trusted",
     "timedout": "the store has not answered in time",
     "timed out": "the store has not answered in time",
-    "badscheme": "the endpoint must be an https:// URL, unless AWS_ALLOW_HTTP is true",
     "error sending request": "the connection failed",
     "body": "the reply was cut off",
 }
-"""What to report if an error without an HTTP status contains the key."""
+"""The same for the errors that may pass."""
 
 _clients: dict[tuple[object, ...], Any] = {}
 _first_pid = 0
@@ -93,15 +107,19 @@ def request(root: str, url: str, send: Callable[[Any], _T], purpose: Purpose = P
         FileExistsError: The condition of a write does not hold.
         StoreError: Any other failure.
     """
+    client = None
     try:
-        return send(_client(root, purpose))
+        client = _client(root, purpose)
+        return send(client)
     except StoreError as error:
         failure: OSError = StoreError(error.errno, error.strerror, url)
     except BaseException as error:
         if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
             raise
         failure = _translated(error, url)
-    if failure.errno == errno.EKEYREJECTED:
+        if client is None and failure.errno == errno.EIO:
+            failure = StoreError(errno.EINVAL, f"the store's settings are invalid ({type(error).__name__})", url)
+    if failure.errno in (errno.EKEYREJECTED, errno.ENXIO):
         _clients.clear()
     raise failure  # outside the handler, so that no traceback shows the original error
 
@@ -109,23 +127,46 @@ def request(root: str, url: str, send: Callable[[Any], _T], purpose: Purpose = P
 def _translated(error: BaseException, url: str) -> OSError:
     kind = type(error).__name__
     text = str(error)
-    status, code = (found[1] if (found := pattern.search(text)) else "" for pattern in (_STATUS, _CODE))
-    answer = " ".join(filter(None, ("the store answered", status, code)))
-    if code in ("NoSuchBucket", "ContainerNotFound"):
-        return StoreError(errno.EIO, f"the bucket does not exist ({code})", url)
-    if isinstance(error, FileNotFoundError):
+    status, code, host = (found[1] if (found := pattern.search(text)) else "" for pattern in (_STATUS, _CODE, _HOST))
+    if isinstance(error, FileNotFoundError) and code not in _NO_BUCKET:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), url)
-    if kind in ("AlreadyExistsError", "PreconditionError"):
+    if kind in ("AlreadyExistsError", "PreconditionError") and status != "409":  # a conflict has many causes
         return FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), url)
+    if status or code:
+        number, problem = _classify_answer(status, code)
+    else:
+        number, problem = _classify_text(_URL_PATH.sub(r"\1", text).lower(), kind)
+    if host and number in (errno.EKEYREJECTED, errno.ENXIO):
+        problem = _MISCONFIGURED.get(host, f"{problem} (host: {host})")
+    return StoreError(number, problem, url)
+
+
+def _classify_answer(status: str, code: str) -> tuple[int, str]:
+    """Return the error number and the message for an HTTP status and a service's error code. One may be empty."""
+    answer = " ".join(filter(None, ("the store answered", status, code)))
+    if code in _NO_BUCKET:
+        return errno.ENXIO, f"the bucket does not exist ({code})"
+    if code in _ARCHIVED:
+        return errno.ENOMEDIUM, f"it is archived ({code}), and must be restored in the store"
     is_expired = "Token" in code or (status == "400" and not code)  # the reply to a HEAD request has no code
-    if kind in ("PermissionDeniedError", "UnauthenticatedError") or status in ("401", "403") or is_expired:
-        return StoreError(errno.EKEYREJECTED, f"{answer}; {_REFUSED}", url)
-    if status == "501" or kind in ("NotImplementedError", "NotSupportedError"):
-        return StoreError(errno.EOPNOTSUPP, "the store does not support this request", url)
-    if code:
-        return StoreError(errno.EIO, answer, url)
-    phrases = (phrase for part, phrase in _PHRASES.items() if part in text.lower() and not (status and part == "body"))
-    return StoreError(errno.EIO, next(phrases, answer if status else f"the request failed ({kind})"), url)
+    if status in ("401", "403") or code == "AccessDenied" or is_expired:
+        return errno.EKEYREJECTED, f"{answer}; {_REFUSED}"
+    if status == "501":
+        return errno.EOPNOTSUPP, _UNSUPPORTED
+    if status.startswith(("3", "4")) and status not in ("408", "409", "429", "499") and code != "RequestTimeout":
+        return errno.ENXIO, answer
+    return errno.EIO, answer
+
+
+def _classify_text(text: str, kind: str) -> tuple[int, str]:
+    """Return the error number and the message for a failure without an answer. kind: the exception's class."""
+    if kind in ("NotImplementedError", "NotSupportedError"):
+        return errno.EOPNOTSUPP, _UNSUPPORTED
+    for number, phrases in ((errno.ENXIO, _MISCONFIGURED), (errno.EIO, _OUTAGES)):
+        for part, phrase in phrases.items():
+            if part in text:
+                return number, phrase
+    return errno.EIO, f"the request failed ({kind})"
 
 
 def _client(root: str, purpose: Purpose) -> Any:
@@ -154,38 +195,33 @@ def _new_client(root: str, purpose: Purpose, prefix: str, variables: dict[str, s
     backoff = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=5), "base": 2}
     retries = {"backoff": backoff, "max_retries": 2 * retry_s, "retry_timeout": timedelta(seconds=retry_s)}
     options: dict[str, Any] = {"config": {}, "client_options": defaults | given, "retry_config": retries}
-    if prefix == "AWS" and not any(map(variables.get, _AWS_CREDENTIALS)):
-        _add_aws_profile(options, variables)
+    if prefix == "AWS":
+        _add_aws_profile(options, root.partition("://")[2], variables)
     return import_module("obstore.store").from_url(root, **options)
 
 
 def _check_variables(variables: dict[str, str]) -> None:
     """Refuse the typing errors at which obstore panics. The messages leave out the values, which may be secret."""
     for name, value in variables.items():
-        if name in _AWS_ENDPOINTS and value and not value.lower().startswith(("http://", "https://")):
+        if name in ENDPOINT_VARIABLES and value and not value.lower().startswith(("http://", "https://")):
             raise StoreError(errno.EINVAL, f"{name} must begin with https:// or http://")
-        if name in (*_AWS_ENDPOINTS, *_AWS_SIGNING) and value != value.strip():
+        if name in (*ENDPOINT_VARIABLES, *_AWS_SIGNING) and value != value.strip():
             raise StoreError(errno.EINVAL, f"{name} begins or ends with a line break or a space; remove it")
 
 
-def _add_aws_profile(options: dict[str, Any], variables: dict[str, str]) -> None:
-    """Add the credentials and the region from the files of the AWS CLI, which obstore does not read."""
+def _add_aws_profile(options: dict[str, Any], bucket: str, variables: dict[str, str]) -> None:
+    """Add what the profile of the AWS CLI has and the variables lack: the address, certificates and credentials."""
     name = variables.get("AWS_PROFILE") or "default"
-    profile = dict[str, str]()
-    for variable, file, section in (
-        ("AWS_CONFIG_FILE", "~/.aws/config", name if name == "default" else f"profile {name}"),
-        ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", name),
-    ):
-        parser = configparser.RawConfigParser(strict=False)
-        parser.read(Path(os.path.expanduser(variables.get(variable, file))))
-        profile |= parser[section] if parser.has_section(section) else {}
-    config: dict[str, str] = options["config"]
-    if "region" in profile and not {"AWS_REGION", "AWS_DEFAULT_REGION"} & variables.keys():
-        config["region"] = profile["region"]
-    if "endpoint_url" in profile and not any("ENDPOINT" in each for each in variables):
-        config["endpoint"] = profile["endpoint_url"]
-        if config["endpoint"].startswith("http://") and "AWS_ALLOW_HTTP" not in variables:
-            options["client_options"]["allow_http"] = "true"
+    profile = read_profile(variables)
+    config = options["config"] = address_of(bucket, profile, variables)
+    if config.get("endpoint", "").startswith("http://"):
+        options["client_options"].setdefault("allow_http", "true")
+    if bundle := variables.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"):
+        if not os.path.isfile(bundle := os.path.expanduser(bundle)):
+            raise StoreError(errno.EINVAL, f"AWS_CA_BUNDLE or the profile's ca_bundle names {bundle}, which is no file")
+        options["client_options"]["root_certificate"] = Path(bundle).read_bytes()
+    if any(map(variables.get, _AWS_CREDENTIALS)):
+        return
     if any(key.startswith(("sso_", "role_arn", "credential_process", "login_session")) for key in profile):
         if find_spec("boto3") is None:
             raise StoreError(errno.ENOPKG, f"the AWS profile {name} needs the package boto3: pip install boto3")

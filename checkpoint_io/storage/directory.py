@@ -1,5 +1,6 @@
 """`Storage` on a mounted file system."""
 
+import errno
 import os
 import secrets
 import tempfile
@@ -257,6 +258,7 @@ class OpenDescriptor:
 
     def __init__(self, source: Path | int) -> None:
         """Open a path, or duplicate a file descriptor."""
+        self._source = source
         if isinstance(source, int):
             self._descriptor = os.dup(source)
         else:
@@ -273,7 +275,13 @@ class OpenDescriptor:
         return self._read_into
 
     def _read_into(self, buffers: list[memoryview], at: int) -> int:
-        return os.preadv(self._descriptor, buffers, at)
+        try:
+            return os.preadv(self._descriptor, buffers, at)
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # the descriptor would stay stale for a caller that tries again
+                reopened = OpenDescriptor(self._source)
+                os.dup2(reopened._descriptor, self._descriptor, inheritable=False)
+            raise
 
     def close(self) -> None:
         descriptor = self._descriptor

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
-from ...protocol.host.directory_trial import TRIAL
+from ...protocol.host.directory_trial import TRIAL, problem_of
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.memory import room
 from ...protocol.host.syscalls import memfd_create
@@ -50,6 +50,9 @@ _WORDING = Wording(
 _T = TypeVar("_T")
 Version = dict[str, str]
 """Identifies the contents of an object, for a conditional write."""
+
+_unquoted_etags: dict[str, bool] = {}
+"""Whether a bucket has accepted a condition only without the ETag's quotes, as Ceph's gateway does."""
 
 
 def transfers_at_once(part: int = PART) -> int:
@@ -214,14 +217,19 @@ class ObjectPath:
 
         guard: called immediately before each try, which it prevents by raising.
         """
+        is_unquoted = _unquoted_etags.get(self.root, False)
         for tries in range(1, SWAP_TRIES + 1):
             if guard is not None:
                 guard()
             try:
-                self._put(data, Purpose.ONCE, mode="create" if version is None else version)
+                self._put(data, Purpose.ONCE, mode=_condition(version, is_unquoted=is_unquoted))
+                if version is not None:
+                    _unquoted_etags[self.root] = is_unquoted
                 return
+            except FileExistsError:
+                is_unquoted = not is_unquoted  # another try follows only if the condition did hold
             except OSError as error:
-                if not isinstance(error, FileExistsError) and (error.errno != errno.EIO or tries == SWAP_TRIES):
+                if error.errno != errno.EIO or tries == SWAP_TRIES:
                     raise
             found: tuple[bytes, Version] | tuple[None, None] = None, None
             with suppress(FileNotFoundError):
@@ -230,11 +238,18 @@ class ObjectPath:
                 return
             if found[1] != version:
                 raise FileExistsError(errno.EEXIST, "another process has written it", str(self))
-            # The store has throttled the write, or has aborted it because of a concurrent one (409).
-            time.sleep(random.uniform(0.5, 1.0) * FIRST_PAUSE_S * 2**tries)
-        raise StoreError(errno.EIO, "the store rejects a conditional write whose condition holds", str(self))
+            if tries < SWAP_TRIES:  # the store may have throttled the write, or aborted it for a concurrent one
+                time.sleep(random.uniform(0.5, 1.0) * FIRST_PAUSE_S * 2**tries)
+        raise StoreError(errno.ENXIO, "the store rejects a conditional write whose condition holds", str(self))
 
-    def upload(self, chunks: Iterable[bytes | memoryview], size: int, *, is_new: bool = False) -> None:
+    def upload(
+        self,
+        chunks: Iterable[bytes | memoryview],
+        size: int,
+        purpose: Purpose = Purpose.UPLOAD,
+        *,
+        is_new: bool = False,
+    ) -> None:
         """Write `size` bytes with parallel requests. A chunk must not change until this returns.
 
         An exception from `chunks` aborts the upload, and is raised here.
@@ -242,7 +257,7 @@ class ObjectPath:
         is_new: the object does not exist yet, so its existence afterwards proves that the upload has succeeded.
         """
         if size <= PART:
-            self._put(b"".join(chunks), Purpose.UPLOAD, use_multipart=False)
+            self._put(b"".join(chunks), purpose, use_multipart=False)
             return
         ended: list[BaseException | None] = []
 
@@ -256,7 +271,7 @@ class ObjectPath:
 
         part = PART * -(-size // (PART * MAX_PARTS))
         try:
-            self._put(feed(), Purpose.UPLOAD, chunk_size=part, max_concurrency=transfers_at_once(part))
+            self._put(feed(), purpose, chunk_size=part, max_concurrency=transfers_at_once(part))
         except OSError:
             is_fed = bool(ended)
             if is_fed and (own := ended.pop()) is not None:
@@ -349,7 +364,7 @@ class ObjectPath:
         except OSError as error:
             if error.errno not in TRANSIENT and action != "list":
                 trial.remove()
-            return f"cannot {action} {self}: {error.strerror}"
+            return problem_of(f"cannot {action} {self}: {error.strerror}", error)
         if not problem:
             return ""
         rule = "perdure commits checkpoints with them, so upgrade the store or use a directory"
@@ -464,6 +479,15 @@ class _ClaimObject:
 
     def close(self) -> None:
         self._written_at = None
+
+
+def _condition(version: Version | None, *, is_unquoted: bool) -> Version | str:
+    """Return obstore's `mode` for a write that requires `version`."""
+    if version is None:
+        return "create"
+    if is_unquoted:
+        return {name: value.strip('"') for name, value in version.items()}
+    return version
 
 
 def _scratch_file() -> BinaryIO:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import TRASH, delete_tree, remove_file, sync_directory, write_all
+from .files import OUTAGE, TRASH, delete_tree, remove_file, sync_directory, write_all
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -19,6 +19,17 @@ TRIAL_S = 20.0
 
 _running: set[threading.Thread] = set()
 """Threads that `within` is currently waiting for."""
+
+
+class Outage(str):
+    """The message of a check that has no verdict, because the storage has failed in a way that may pass."""
+
+
+def problem_of(message: str, error: OSError) -> str:
+    """Return the message of a check that has met `error`, as an `Outage` if the error may pass."""
+    if error.errno in OUTAGE:
+        return Outage(message)
+    return message
 
 
 def check_writable(directory: Path, *, commits: bool = True) -> str:
@@ -62,7 +73,7 @@ def _try_once(directory: Path) -> str | None:
             remove_file(leftover)
         if written and isinstance(error, FileNotFoundError):
             return None
-        return f"cannot {operation}: {error.strerror or error}"
+        return problem_of(f"cannot {operation}: {error.strerror or error}", error)
     return ""
 
 
@@ -76,10 +87,8 @@ def _try_commit(directory: Path) -> str | None:
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ESTALE):
             return None
-        return (
-            f"cannot create and rename a directory in {directory}, which commits a checkpoint: "
-            f"{error.strerror or error} (a mounted bucket needs a hierarchical namespace)"
-        )
+        what = f"cannot create and rename a directory in {directory}, which commits a checkpoint"
+        return problem_of(f"{what}: {error.strerror or error} (a mounted bucket needs a hierarchical namespace)", error)
     finally:
         delete_tree(first)
         delete_tree(second)

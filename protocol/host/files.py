@@ -28,11 +28,24 @@ WRITE_ATTEMPTS = 5
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 """Error numbers for a full file system or an exhausted quota."""
 
-TRANSIENT = FULL | {errno.EIO, errno.ESTALE, errno.EROFS, errno.ETIMEDOUT, errno.EKEYREJECTED}
-"""Error numbers from which storage may recover. An object store rejects expired credentials until they are renewed."""
+_DISCONNECTED = frozenset({errno.ENOTCONN, errno.ESHUTDOWN, errno.ECOMM, errno.ECONNRESET, errno.ECONNABORTED})
+_UNREACHABLE = frozenset({errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH, errno.ECONNREFUSED})
+
+OUTAGE = _DISCONNECTED | _UNREACHABLE | {errno.EIO, errno.EREMOTEIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN}
+"""Error numbers that may pass by themselves. A job waits for that, and never ends for good because of one."""
+
+TRANSIENT = OUTAGE | FULL | {errno.EROFS, errno.EKEYREJECTED, errno.ENXIO}
+"""Those, and the errors that last until someone frees space, or corrects a mount, the credentials or a store's address.
+
+A running job waits for these too, because it has work to lose. The test at a start refuses them. All others are final.
+"""
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 """Error numbers for a system call that the file system does not support."""
+
+
+def may_pass(error: Exception) -> bool:
+    return isinstance(error, OSError) and error.errno in TRANSIENT
 
 
 # ---- files ----------------------------------------------------------------------------------------------------

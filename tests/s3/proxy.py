@@ -23,7 +23,8 @@ from .namespace import CURRENT, inside
 from .server import DEADLINE_S, signed
 
 STATUSES = {"SlowDown": 503, "InternalError": 500, "ExpiredToken": 400, "AccessDenied": 403}
-STATUSES |= {"ConditionalRequestConflict": 409, "RequestTimeout": 400}
+STATUSES |= {"ConditionalRequestConflict": 409, "RequestTimeout": 400, "InvalidRequest": 400}
+STATUSES |= {"InvalidObjectState": 403, "BlobArchived": 409, "PreconditionFailed": 412}
 CONDITIONS = ("if-match", "if-none-match")
 
 
@@ -100,6 +101,14 @@ class Proxy:
         """Remove If-Match and If-None-Match, like a store that ignores them."""
         return self._add("drop_conditions", method, path, times, skip)
 
+    def refuse_quoted_etags(self):
+        """Fail each If-Match whose ETag has quotes, like Ceph's gateway."""
+        return self._add("refuse_quoted_etags", "PUT", "", None)
+
+    def answer(self, body, method, path=""):
+        """Answer with the status 200 and `body`, without asking the server."""
+        return self._add("answer", method, path, None, 0, body)
+
     def limit_pages(self, keys):
         """Let each page of a listing have at most that many keys."""
         return self._add("limit_pages", "GET", "list-type=2", None, 0, keys)
@@ -173,6 +182,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             request.status, code = rules["refuse"].value
             data = f"<Error><Code>{code}</Code><Message>Injected by the test.</Message></Error>".encode()
             headers = {"Content-Type": "application/xml"}
+        elif "answer" in rules:
+            request.status, headers, data = 200, {}, rules["answer"].value
+        elif "refuse_quoted_etags" in rules and request.headers.get("if-match", "").startswith('"'):
+            request.status, headers, data = 412, {}, b"<Error><Code>PreconditionFailed</Code></Error>"
         else:
             request.status, headers, data = self._forward(request, body, rules)
         if "lose_reply" in rules:

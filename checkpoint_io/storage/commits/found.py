@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveId
+from ....protocol.host.files import may_pass
 from ...format.checksums import Checksums
 from ...format.names import DCP_METADATA, MANIFEST
 from ...format.shards import is_unsure, read_all, read_manifest, save_id_in
@@ -58,6 +59,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: it has the mark KEEP.
     set_aside: it is committed, and another checkpoint has taken its name.
     unsure: it counts as incomplete only because something could not be read.
+    may_pass: that error is in `TRANSIENT`.
     why: why it is incomplete or marked as bad.
     age: wall-clock seconds since its last change, for display.
     """
@@ -78,12 +80,17 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: bool = False
     set_aside: bool = False
     unsure: bool = False
+    may_pass: bool = False
     why: str = ""
     age: float = 0.0
 
     @property
     def usable(self) -> bool:
         return self.complete and not self.bad
+
+    def after_error(self, error: Exception, subject: str = "") -> "FoundSave":
+        """Return this entry with the error that has ended its inspection. `subject` precedes the error's text."""
+        return replace(self, why=f"{subject}{error}", unsure=is_unsure(error), may_pass=may_pass(error))
 
     def outlasts(self, new: Manifest) -> bool:
         """Whether the checkpoint is set aside, and so stays usable, when `new` takes its name."""
@@ -94,17 +101,18 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
         return self.why or f"unusable, or from an earlier job: {new.save} has replaced it"
 
 
-def check_committed(found: FoundSave, *, any_step: bool = False) -> FoundSave:
+def check_committed(found: FoundSave, *, any_step: bool = False, reads_shards: bool = True) -> FoundSave:
     """Read the manifest and the sidecars in `found.path`. Return `found` with their facts, and whether it is complete.
 
     any_step: the checkpoint's name gives no step that the manifest must have.
+    reads_shards: if False, the manifest vouches for the shards. That of format 1 cannot.
     """
     try:
         manifest = read_manifest(found.path)
     except FileNotFoundError:
         return replace(found, save=save_id_in(found.path), why=f"{MANIFEST} is missing")
     except (OSError, BadFormat) as error:
-        return replace(found, save=save_id_in(found.path), why=f"{MANIFEST}: {error}", unsure=is_unsure(error))
+        return replace(found.after_error(error, f"{MANIFEST}: "), save=save_id_in(found.path))
     found = replace(
         found,
         save=manifest.save,
@@ -115,10 +123,12 @@ def check_committed(found: FoundSave, *, any_step: bool = False) -> FoundSave:
     )
     if manifest.step != found.step and not any_step:
         return replace(found, why=f"its {MANIFEST} belongs to step {manifest.step}")
+    if not reads_shards and manifest.version > 1:
+        return replace(found, complete=True)
     try:
         why = _check_shards(found.path, manifest)
     except (OSError, BadFormat) as error:
-        return replace(found, why=str(error), unsure=is_unsure(error))
+        return found.after_error(error)
     return replace(found, complete=not why, why=why)
 
 

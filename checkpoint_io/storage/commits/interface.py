@@ -9,7 +9,7 @@ A checkpoint must get its name, `iter_N`, in one atomic step. There are two ways
 Both follow the rules in `directory/commit.py`, and have parallel modules. `stores.py` chooses between them.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from ....protocol.checkpoints import CommitOrder, SaveId
@@ -175,17 +175,20 @@ class CheckpointStore(Protocol):
         """Like `StoredCheckpoint.inspect`, for the name of `step`."""
         ...
 
-    def scan(self) -> list[FoundSave]:
-        """Return all that looks like a checkpoint, by descending step. A missing root counts as empty.
+    def outline(self) -> list[FoundSave]:
+        """Return the steps and ids of the checkpoints, at a cost that does not depend on their number of shards.
 
-        Raises OSError only if the root cannot be listed, or if an object store fails, which would hide the newest.
+        A committed one counts as usable, although its marks and shards are unknown. Any other kind needs a `scan`.
         """
         ...
 
-    def proves_unfinished(self, directory: Location, error: Exception) -> bool:
-        """Whether this error from reading the shards in an uncommitted directory proves that a shard is missing or bad.
+    def scan(self, steps: Collection[int] | None = None, *, reads_shards: bool = True) -> list[FoundSave]:
+        """Return all that looks like a checkpoint, by descending step. A missing root counts as empty.
 
-        Raises the error if the scan must be repeated instead.
+        steps: the only steps to inspect.
+        reads_shards: see `check_committed`.
+
+        Raises OSError only if the root cannot be listed.
         """
         ...
 
@@ -199,6 +202,9 @@ class CheckpointStore(Protocol):
         """Delete the unwanted checkpoints that are not committed."""
         ...
 
-    def sweep(self) -> list[str]:
-        """Clean up after killed processes, and return the error messages. Unfinished checkpoints are kept."""
+    def sweep(self, steps: Collection[int] | None = None) -> list[str]:
+        """Clean up after killed processes, and return the error messages. Unfinished checkpoints are kept.
+
+        steps: the only steps into which to look. The root itself is always cleaned up.
+        """
         ...

@@ -94,7 +94,7 @@ def start_when_complete(job: JobState) -> bool:
     if job.verdicts.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
         job.timers.pop(Timer.STOCK, None)
         return False
-    return _inventories_done(job) and (directories.refuse_unwritable_local_tier(job) or _begin(job))
+    return _inventories_done(job) and (directories.refuse_unwritable_tiers(job) or _begin(job))
 
 
 def _end_if_function_not_called(job: JobState) -> bool:

@@ -101,7 +101,7 @@ def _shown(values: Mapping[str, Value], name: str) -> str:
 
 def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
     """Drop an optional `save` that is unwritable before the first round. Handle all other directories as usual."""
-    durable = [each for each in event.directories if each.tier is Tier.DURABLE and not each.in_use]
+    durable = [each for each in event.directories if each.tier is Tier.DURABLE and each.is_unwritable]
     if durable and job.script.has_optional_save and not job.round.assignments:
         optional_save.decline(job, f"agent {event.agent} reports: {durable[0].why}")
         _apply(job, ScriptConfigured(job.script.asked))

@@ -5,6 +5,9 @@ checkpoint can complete there, so the job does not start. If a node cannot write
 with a warning, provided that there is a durable tier and some other node can write locally. A node that joins later
 only causes a warning.
 
+An error that may pass never ends the training for good. The daemon repeats its test, and reports its inventory only
+afterwards. If the job would have to start without that inventory, it ends and asks to be requeued.
+
 A directory that another job owns ends this job, at its start or later. The exception is the local directory of a node
 that has no rank in a running job: that node is excluded.
 """
@@ -29,12 +32,17 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
             _in_use(job, agent, directory)
             continue
         text = f"{SETTING_OF_TIER[directory.tier]} on node {agent.node}: {directory.why}"
-        if directory.tier is Tier.LOCAL:
+        if directory.tier is Tier.LOCAL and directory.is_unwritable:
             agent.directory_error = text
-        if not job.round.assignments and (directory.tier is Tier.DURABLE or job.settings.save is None):
+        prevents_start = not job.round.assignments and (directory.tier is Tier.DURABLE or job.settings.save is None)
+        if prevents_start and directory.is_outage:
+            agent.storage_outage = text
+            text += "; waiting for the storage"
+        elif prevents_start:
             _refuse(job, text)
             return
-        text = f"{text}; while this node runs ranks, no checkpoint can complete on the {directory.tier.value} tier"
+        elif directory.is_unwritable or directory.is_outage:
+            text += f"; while this node runs ranks, no checkpoint can complete on the {directory.tier.value} tier"
         job.log(UnwritableEvent(text, level="warning", host=agent.host))
 
 
@@ -50,9 +58,12 @@ def _in_use(job: JobState, agent: AgentRecord, directory: UnusableDirectory) -> 
         job.override_end(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
 
 
-def refuse_unwritable_local_tier(job: JobState) -> bool:
-    """End a job that is about to start if no node can write local checkpoints. Return whether it was ended."""
+def refuse_unwritable_tiers(job: JobState) -> bool:
+    """End a job that is about to start if it could not write its checkpoints. Return whether it was ended."""
     present = [agent for agent in job.roster.agents.values() if not agent.lost]
+    for agent in present:
+        if agent.storage_outage and not agent.has_inventory:
+            return job.end(ExitCode.NOT_FORMED, f"{agent.storage_outage}; no checkpoint could complete", retry=True)
     bad = [agent.directory_error for agent in present if agent.directory_error]
     return len(bad) == len(present) and bool(bad) and _refuse(job, bad[0])
 

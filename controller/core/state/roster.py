@@ -150,6 +150,8 @@ class AgentRecord:
         """Whether the agent has reported its complete checkpoint inventory."""
         self.directory_error = ""
         """Why the node cannot write to its local checkpoint directory; empty if it can."""
+        self.storage_outage = ""
+        """The latest error that has kept the node from testing the tier that stores the job's work."""
         self.slots: dict[Slot, SlotRecord] = {}
         self.has_slot_orders = False
         """Whether any of its slots was ever condemned, awaited or dismissed. If not, scans can skip the agent."""

@@ -141,7 +141,8 @@ def test_wrong_credentials_give_one_line_without_them(root, monkeypatch, variabl
 
 def test_a_missing_bucket_is_not_an_empty_one(s3):
     root = location_of("s3://no-such-bucket/run")
-    assert root.check() == f"cannot list {root}: the bucket does not exist (NoSuchBucket)"
+    host = s3.proxy.endpoint.removeprefix("http://")
+    assert root.check() == f"cannot list {root}: the bucket does not exist (NoSuchBucket) (host: {host})"
     with pytest.raises(client.StoreError):
         (root / "file").read_bytes()
 

@@ -13,7 +13,7 @@ A data directory that was committed gets a mark before another checkpoint takes 
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from .....protocol.checkpoints import SaveId
@@ -87,9 +87,10 @@ def data_directories(keys: Iterable[str], step: int) -> dict[str, SaveId]:
     return saves
 
 
-def files_by_step(root: ObjectPath) -> dict[int, dict[str, FileInfo]]:
-    """Return the objects below each `iter_N`. Other prefixes, which may hold a data set, are not listed."""
-    steps = committed_steps(root.names())
+def files_by_step(root: ObjectPath, steps: Collection[int] | None = None) -> dict[int, dict[str, FileInfo]]:
+    """Return the objects below each `iter_N`, or those of `steps`. Other prefixes may hold a data set."""
+    if steps is None:
+        steps = committed_steps(root.names())
     names = [root / committed_name(step) for step in steps]
     with InlineFallbackExecutor(REQUESTS) as threads:
         return dict(zip(steps, threads.map(ObjectPath.files, names), strict=True))

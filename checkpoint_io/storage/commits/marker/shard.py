@@ -3,18 +3,28 @@
 - An object appears only when it is complete, so it needs no temporary name. The sidecar comes last.
 - A chunk counts as progress when the upload has room for it, that is, when an earlier part has arrived.
 - A failed attempt removes its objects if the store is reachable. Otherwise the deletion of the checkpoint does.
+- A request has only a total timeout, which cannot distinguish a stalled part from a slow one. So an upload is tried
+  with a short timeout, and after a failure with a long one. The long one stays until the parts arrive quickly again.
 """
 
 from collections.abc import Iterator
 from contextlib import suppress
+from time import monotonic
 
 from xxhash import xxh3_64
 
+from .....protocol.host.files import OUTAGE
 from ....format.names import data_name, sidecar_name
 from ....format.sidecar import DataFile, digest_of
-from ...client import StoreError
+from ...client import Purpose, StoreError
 from ...objects import ObjectPath
 from ..shard import ByteMemory, ByteSource, ShardRequest, ShardUnwritable, WrittenShard
+
+FAST_S = 15.0
+"""An upload is fast if it ends this soon after its last chunk, which is about the time of one part."""
+
+_slow_files: set[str] = set()
+"""The names of the data files that need the long timeout. A rank's files have the same names in each checkpoint."""
 
 
 def write_shard(directory: ObjectPath, request: ShardRequest) -> WrittenShard:
@@ -61,19 +71,35 @@ def _upload_or_undo(directory: ObjectPath, request: ShardRequest) -> WrittenShar
 
 
 def _upload_file(path: ObjectPath, source: ByteSource, request: ShardRequest) -> DataFile:
+    if path.name not in _slow_files:
+        try:
+            return _try_upload(path, source, request, Purpose.FAST_UPLOAD)
+        except StoreError as error:
+            if error.errno not in OUTAGE:
+                raise
+        _slow_files.add(path.name)
+    return _try_upload(path, source, request, Purpose.UPLOAD)
+
+
+def _try_upload(path: ObjectPath, source: ByteSource, request: ShardRequest, purpose: Purpose) -> DataFile:
     digests: list[int] = []
+    last_chunk_at = monotonic()
     reuses_memory = not isinstance(source, ByteMemory)
 
     def hashed_chunks() -> Iterator[bytes | memoryview]:
+        nonlocal last_chunk_at
         for chunk in source.chunks():
             request.check()
             data: bytes | memoryview = chunk[0]
             if reuses_memory or len(chunk) > 1:
                 data = b"".join(chunk)
             digests.append(xxh3_64(data).intdigest())
+            last_chunk_at = monotonic()
             yield data
             request.advance(len(data))
 
-    path.upload(hashed_chunks(), source.size, is_new=True)
+    path.upload(hashed_chunks(), source.size, purpose, is_new=True)
+    if monotonic() < last_chunk_at + FAST_S:
+        _slow_files.discard(path.name)
     request.advance(0)
     return DataFile(source.size, tuple(digests))

@@ -1,14 +1,12 @@
 """`CheckpointStore` in an object store."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from .....protocol.checkpoints import SaveId
 from ....format.names import committed_name
-from ....format.shards import is_unsure
 from ....format.sidecar import Manifest
 from ...interface import Guard
-from ...location import Location
 from ...objects import ObjectPath
 from ..found import FoundSave
 from ..interface import CommitRequest, CopySource, Deletion
@@ -40,13 +38,11 @@ class MarkerStore:
     def inspect(self, step: int) -> FoundSave | None:
         return scan.inspect(self._name(step))
 
-    def scan(self) -> list[FoundSave]:
-        return scan.scan(self.root)
+    def outline(self) -> list[FoundSave]:
+        return scan.outline(self.root)
 
-    def proves_unfinished(self, directory: Location, error: Exception) -> bool:
-        if is_unsure(error):
-            raise error  # this may be the newest checkpoint, and outages of a store are common
-        return True
+    def scan(self, steps: Collection[int] | None = None, *, reads_shards: bool = True) -> list[FoundSave]:
+        return scan.scan(self.root, steps, reads_shards=reads_shards)
 
     def delete(self, save: SaveId, guard: Guard) -> Deletion:
         delete.delete(self._name(save.step), save, guard)
@@ -55,8 +51,8 @@ class MarkerStore:
     def delete_uncommitted(self, is_unwanted: Callable[[SaveId], bool], guard: Guard) -> None:
         delete.delete_uncommitted(self.root, is_unwanted, guard)
 
-    def sweep(self) -> list[str]:
-        sweep.sweep(self.root)
+    def sweep(self, steps: Collection[int] | None = None) -> list[str]:
+        sweep.sweep(self.root, steps)
         return []
 
     def _name(self, step: int) -> ObjectPath:

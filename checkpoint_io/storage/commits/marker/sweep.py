@@ -1,7 +1,7 @@
 """Finishes the deletions and commits that killed processes have begun in an object store."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from .....protocol.host.directory_trial import TRIAL
@@ -18,12 +18,12 @@ _NOTICE_BYTES = 64
 """The notice of a deletion is shorter than this, and a manifest is longer."""
 
 
-def sweep(root: ObjectPath) -> None:
+def sweep(root: ObjectPath, steps: Collection[int] | None) -> None:
     """Finish interrupted deletions and commits, and remove old test objects. Raises OSError."""
     for name in root.names():
         if name.startswith(TRIAL):
             _remove_if_old(root / name)
-    for step, files in files_by_step(root).items():
+    for step, files in files_by_step(root, steps).items():
         if _may_be_interrupted(files):
             _finish(root / committed_name(step), step)
 

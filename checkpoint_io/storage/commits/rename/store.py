@@ -1,16 +1,14 @@
 """`CheckpointStore` on a file system."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from .....protocol.checkpoints import SaveId
 from ....format.names import committed_name, kept_name, saving_name, saving_save
-from ....format.shards import is_unsure
 from ....format.sidecar import Manifest
 from ...interface import Guard
-from ...location import Location
 from ..found import FoundSave
 from ..interface import CommitRequest, CopySource, Deletion
 from . import commit, copy, delete, scan
@@ -43,13 +41,11 @@ class RenameStore:
     def inspect(self, step: int) -> FoundSave | None:
         return scan.inspect(self.root / committed_name(step))
 
-    def scan(self) -> list[FoundSave]:
-        return scan.scan(self.root)
+    def outline(self) -> list[FoundSave]:
+        return scan.outline(self.root)
 
-    def proves_unfinished(self, directory: Location, error: Exception) -> bool:
-        if is_unsure(error):
-            return False
-        return os.path.exists(self.root / directory.name)  # otherwise it may have been committed meanwhile
+    def scan(self, steps: Collection[int] | None = None, *, reads_shards: bool = True) -> list[FoundSave]:
+        return scan.scan(self.root, steps, reads_shards=reads_shards)
 
     def delete(self, save: SaveId, guard: Guard) -> Deletion:
         return delete.delete(self.root, save, guard)
@@ -57,5 +53,5 @@ class RenameStore:
     def delete_uncommitted(self, is_unwanted: Callable[[SaveId], bool], guard: Guard) -> None:
         delete.delete_unwanted(self.root, saving_save, is_unwanted, guard)
 
-    def sweep(self) -> list[str]:
+    def sweep(self, steps: Collection[int] | None = None) -> list[str]:
         return delete.sweep(self.root)

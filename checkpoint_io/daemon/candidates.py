@@ -1,0 +1,113 @@
+"""Inspects only those durable checkpoints that a job may need, so that keeping thousands does not slow its start.
+
+Rules:
+1. Of every checkpoint, only the id is read. A name is not enough, because the highest step may belong to an abandoned
+   branch or to another resilient function.
+2. The `resume_candidates`, or all that retention may delete, are inspected for their manifests and marks.
+3. The sidecars are read only for `ckpt_step` and the best few. A restore verifies all that it reads in any case.
+4. A checkpoint that turns out to be unusable gives its place to the next one.
+5. A checkpoint that cannot be read is left out if a newer one is usable. Otherwise the scan fails, because the job
+   would discard its steps.
+"""
+
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from ...protocol.checkpoints import SaveId, abandoned_by_rollback, resume_candidates
+from ...protocol.messages.agent_daemon import Begin
+from ...protocol.training import TrainingRecord
+from ..directory.prune import sweep
+from ..storage.commits.found import FoundKind, FoundSave, newest_first
+from ..storage.commits.interface import CheckpointStore
+
+VERIFIED = 3
+"""The number of each function's best checkpoints whose sidecars are read."""
+
+
+class UnreadableCheckpoint(OSError):
+    """A checkpoint that the job needs cannot be read, and waiting does not help."""
+
+
+def scan_candidates(store: CheckpointStore, begin: Begin, training: TrainingRecord | None) -> list[FoundSave]:
+    """Clean up the store, and return all but its old committed checkpoints. Raises OSError."""
+    founds = store.outline()
+    outlined = {found.step: found for found in founds}
+    unclear = {found.step for found in founds if found.kind is not FoundKind.COMMITTED}
+    sweep(store.root, unclear | _best_steps(founds, begin, training))
+    verified: set[int] = set()
+    inspected: set[int] = set()
+    while True:
+        steps = _best_steps(founds, begin, training) - verified
+        reads_shards = bool(steps)
+        verified |= steps
+        if not steps:
+            steps = (unclear | _candidate_steps(founds, begin, training)) - inspected
+        if not steps:
+            break
+        inspected |= steps
+        founds = [found for found in founds if found.step not in steps]
+        founds += [_identified(found, outlined) for found in store.scan(steps, reads_shards=reads_shards)]
+    _check_unreadable(founds, begin, training)
+    return newest_first(found for found in founds if found.step in inspected)
+
+
+def _identified(found: FoundSave, outlined: dict[int, FoundSave]) -> FoundSave:
+    """Give an unreadable checkpoint the id that the outline has found."""
+    if found.unsure and found.save is None and found.step in outlined:
+        return replace(found, save=outlined[found.step].save, function=outlined[found.step].function)
+    return found
+
+
+def _best_steps(founds: list[FoundSave], begin: Begin, training: TrainingRecord | None) -> set[int]:
+    steps = {found.step for found in founds if found.step == begin.ckpt_step}
+    for saves in _by_function([found for found in founds if found.usable and not _is_abandoned(found, training)]):
+        steps.update(sorted(save.step for save in saves - abandoned_by_rollback(saves))[-VERIFIED:])
+    return steps
+
+
+def _candidate_steps(founds: list[FoundSave], begin: Begin, training: TrainingRecord | None) -> set[int]:
+    """Unreadable checkpoints keep their places, because the older ones have probably been archived too."""
+    if begin.lists_all:
+        return {found.step for found in founds}
+    possible = [found for found in founds if found.usable or found.unsure]
+    remaining = [found for found in possible if not _is_abandoned(found, training)]
+    groups = _by_function(possible) + _by_function(remaining)
+    return {save.step for saves in groups for save in resume_candidates(saves)}
+
+
+def _by_function(founds: list[FoundSave]) -> list[set[SaveId]]:
+    saves: dict[int, set[SaveId]] = defaultdict(set)
+    for found in founds:
+        if found.save is not None:
+            saves[found.function].add(found.save)
+    return list(saves.values())
+
+
+def _is_abandoned(found: FoundSave, training: TrainingRecord | None) -> bool:
+    if training is None or found.save is None:
+        return False
+    return training.abandons(found.step, found.save.epoch, found.function)
+
+
+def _check_unreadable(founds: list[FoundSave], begin: Begin, training: TrainingRecord | None) -> None:
+    """Raise OSError if the job may need a checkpoint that cannot be read."""
+    usable = [found for found in founds if found.usable and not _is_abandoned(found, training)]
+    for found in newest_first(found for found in founds if found.unsure and not found.bad):
+        is_awaited = found.may_pass and found.step == begin.ckpt_step
+        if not is_awaited and (_is_abandoned(found, training) or _is_superseded(found, usable)):
+            continue
+        problem = f"step {found.step} cannot be read ({found.why}); to do without it, move {found.path} away"
+        if found.may_pass:
+            raise OSError(problem)
+        raise UnreadableCheckpoint(problem)
+
+
+def _is_superseded(found: FoundSave, usable: list[FoundSave]) -> bool:
+    """Whether a newer checkpoint is usable. An unknown function counts as the first, on which all others depend."""
+    if found.save is None:
+        groups = [saves - abandoned_by_rollback(saves) for saves in _by_function(usable)]
+        return bool(groups) and all(max(saves).step > found.step for saves in groups)
+    age = (found.save.epoch, found.save.round, found.step)
+    saves = (other.save for other in usable if other.function == found.function and other.save is not None)
+    return any((save.epoch, save.round, save.step) > age for save in saves)
