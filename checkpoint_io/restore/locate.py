@@ -506,8 +506,11 @@ def _read_durable_keys(home: Location) -> tuple[bytes, ...]:
     try:
         return read_keys(home)
     except NoKey as error:
-        if isinstance(error.__cause__, OSError) and error.__cause__.errno in OUTAGE:
-            raise error.__cause__ from None
+        cause = error.__context__
+        while isinstance(cause, NoKey):
+            cause = cause.__context__
+        if isinstance(cause, OSError) and cause.errno in OUTAGE:
+            raise cause from None
         raise
 
 
