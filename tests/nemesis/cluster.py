@@ -1,0 +1,238 @@
+"""The nodes of one run, their network and storage, and the job on them. Only for use inside the sandbox."""
+
+import json
+import os
+import subprocess
+import threading
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+
+from perdure.controller.history.records import LIVE_SUFFIX
+
+from ..faults.test_network_faults import Network
+from ..gpu.machines import PYTHON as CUDA_PYTHON
+from ..stubcuda.machine import StubMachine
+from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm
+from . import linux
+from .history import History, Logged, Note
+from .node import TEMPLATES, Node, Process
+from .sandbox import ROOT
+from .schedule import STEP_S, TIMEOUT_S
+from .storage import DurableDisk, FaultyBucket, RunDirectory
+
+HERE = Path(__file__).resolve().parent
+ENDLESS = 1_000_000
+"""The number of steps until the run asks the job to finish."""
+
+SETTINGS = {
+    "soft-timeout": TIMEOUT_S,
+    "hard-timeout": TIMEOUT_S + 4,
+    "heartbeat-interval": 2,
+    "heartbeat-timeout": TIMEOUT_S + 2,
+    "barrier-timeout": 60,
+    "takeover-timeout": TIMEOUT_S,
+    "replacement-timeout": 600,
+    "most-recent-k": 3,
+}
+TOO_COSTLY = ("and reaching it again only", "is worth a wait of", "takes longer than computing its steps again")
+"""How the log reports that the job has given up a step because of its measurements."""
+
+
+class CpuPopen(PreloadingPopen):
+    """Forks all programs of a run from one template."""
+
+    imports = (*WITH_TORCH, str(CHECKOUT), TEMPLATES)
+
+
+class GpuPopen(CpuPopen):
+    python = str(CUDA_PYTHON)
+
+
+class Cluster:
+    """Builds the cluster of `history.setup`. The traces and the output of the agents go to `folder`.
+
+    This process stands for a login node: it is on the same network, and shares the run directory.
+    """
+
+    def __init__(self, history: History, folder: Path) -> None:
+        self.history = history
+        self.setup = history.setup
+        self.folder = folder
+        self.steps = ENDLESS
+        self._trace = _Lines(folder / "trace")
+        self._prepare_root()
+        self.network = Network(*self.setup.nodes)
+        self._name_hosts()
+        self.run_dir = RunDirectory(ROOT)
+        namespaces = {name: f"/run/netns/{self.network.space(name)}" for name in self.setup.nodes}
+        if self.setup.has_bucket:
+            self.durable = FaultyBucket(ROOT / "bucket", namespaces.values())
+        else:
+            self.durable = DurableDisk(ROOT / "durable")
+        self.env = os.environ | self.durable.env | {"PYTHONPATH": str(CHECKOUT)}
+        self.popen = CpuPopen
+        if self.setup.has_gpus:
+            self.gpus = StubMachine(ROOT / "gpus", network=True)
+            self.env |= self.gpus.environment(CHECKOUT)
+            self.popen = GpuPopen
+        self._perdure = Path(self.popen.python).with_name("perdure")
+        self.nodes = [self._make_node(name, namespace) for name, namespace in namespaces.items()]
+
+    def _prepare_root(self) -> None:
+        assert os.getppid() == 1, "a cluster must be built in a sandbox"
+        for place in (ROOT.parent, "/dev/shm"):
+            linux.mount("sandbox", place, kind="tmpfs", options="mode=755")
+        for name in ("home", "local", "orders", "tmp"):
+            (ROOT / name).mkdir(parents=True)
+        os.chdir(ROOT)
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+
+    def _name_hosts(self) -> None:
+        addresses = [f"{self.network.address(name)} {name}\n" for name in self.setup.nodes]
+        (ROOT / "hosts").write_text("".join([f"127.0.0.1 localhost {os.uname().nodename}\n", *addresses]))
+        linux.mount(ROOT / "hosts", "/etc/hosts", flags=linux.BIND)
+        with suppress(FileNotFoundError):  # it may be a link into /run
+            linux.mount(os.devnull, "/etc/resolv.conf", flags=linux.BIND)
+
+    def _make_node(self, name: str, namespace: str) -> Node:
+        return Node(
+            name,
+            folder=ROOT / name,
+            network=namespace,
+            local=ROOT / "local",
+            popen=self.popen,
+            env=self.env,
+            output=self.folder / f"{name}.output",
+            exits=self.history.exits,
+        )
+
+    # ---- running programs -----------------------------------------------------------------------------------------
+
+    def start_agent(self, node: Node) -> None:
+        setup = self.setup
+        options = SETTINGS | {
+            "job": "nemesis",
+            "run-dir": self.run_dir.path,
+            "nnodes": len(self.nodes),
+            "node-rank": self.nodes.index(node),
+            "nproc": setup.ranks_per_node,
+            "active-world-size": setup.world_size,
+            "granularity": setup.granularity,
+            "save": self.durable.location("save"),
+            "save-interval": setup.save_interval,
+        }
+        if setup.local_interval is not None:
+            options["non-persistent-local-ckpt-dir"] = ROOT / "local"
+            options["non-persistent-save-interval"] = setup.local_interval
+            options["replication"] = setup.replication
+        flags = [f"--{name}={value}" for name, value in options.items()]
+        node.start_agent([self._perdure, "run", *flags, *self._trainer(self.steps, STEP_S, self._trace.path)])
+
+    def _trainer(self, steps: int, step_s: float, trace: Path) -> list:
+        device = "cpu"
+        if self.setup.has_gpus:
+            device = "cuda"
+        return ["--", self.popen.python, HERE / "trainer.py", self.setup.model, device, steps, step_s, trace]
+
+    def start_command(self, *words) -> subprocess.Popen:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        return self.popen([self._perdure, *words, self.run_dir.path], env=self.env, text=True, **streams)
+
+    def run_reference(self, steps: int) -> list[Note]:
+        """Train without pauses, faults or checkpoints, and return the notes that have bits."""
+        trace = _Lines(self.folder / "reference")
+        options = [f"--nproc={self.setup.world_size}", f"--run-dir={ROOT / 'reference'}", "--no-respawn"]
+        self._run([self._perdure, "run", *options, *self._trainer(steps, 0, trace.path)])
+        return [note for note in map(_decode_note, trace.read_new()) if note.bits]
+
+    def read_checkpoints(self, steps: set[int]) -> dict[int, str]:
+        """Return the `History.stored_bits` of those steps that have a checkpoint."""
+        shards = 1
+        if self.setup.model == "fsdp":
+            shards = self.setup.world_size
+        found = [f"{step}={location}" for step in steps if (location := self.durable.find_checkpoint(step))]
+        printed = self._run([self.popen.python, HERE / "reader.py", shards, *found])
+        return msgspec.json.decode(printed, type=dict[int, str])
+
+    def _run(self, command) -> str:
+        done = run_warm(command, popen=self.popen, env=self.env | {"PERDURE_NODE": "login"})
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    # ---- observing the job ----------------------------------------------------------------------------------------
+
+    def read_trace(self) -> list[Note]:
+        """Add the trainer's new notes to the history, and return all."""
+        with self._trace.lock:
+            self.history.notes += map(_decode_note, self._trace.read_new())
+        return self.history.notes
+
+    def read_log(self) -> None:
+        """Add the log's lines about checkpoints to the history. A lost line only weakens the oracle."""
+        for path in self.run_dir.files.glob("**/perdure.jsonl"):
+            with suppress(FileNotFoundError):  # a new attempt has just archived the file
+                for line in path.read_bytes().splitlines():
+                    self._record(line)
+        for lines in (self.history.commits, self.history.local_saves):
+            lines.sort(key=lambda logged: logged.at)
+
+    def _record(self, line: bytes) -> None:
+        try:
+            entry = json.loads(line)
+        except ValueError:  # it is being written, or a full disk has torn it
+            return
+        logged = Logged(datetime.fromisoformat(entry["time"]).timestamp(), entry.get("step", 0))
+        if entry["event"] == "checkpoint":
+            self.history.commits.append(logged)
+        elif entry["event"] == "local_save":
+            self.history.local_saves.append(logged)
+        elif any(words in entry["text"] for words in TOO_COSTLY):
+            self.history.too_costly.append(logged)
+
+    def _live_status(self) -> dict:
+        """Return the status that a controller has published last, or an empty one."""
+        statuses = [{"at": 0.0}]
+        for path in self.run_dir.files.glob(f"history/*{LIVE_SUFFIX}"):
+            with suppress(FileNotFoundError):
+                statuses.append(json.loads(path.read_bytes()))
+        return max(statuses, key=lambda status: status["at"])
+
+    def is_whole(self, since: float) -> bool:
+        """Whether a controller has reported after `since` that a round runs, and that all agents are connected."""
+        status = self._live_status()
+        if status["at"] < since or status["phase"] != "running" or status["waiting_for"] or status["stopping"]:
+            return False
+        return status["agents"] == len(self.nodes) and not status["disconnected_agents"]
+
+    def processes(self, words: str) -> list[Process]:
+        """Return the job's processes whose command line contains `words`."""
+        return [process for node in self.nodes for process in node.processes() if words in process.command]
+
+    def controllers(self) -> list[Process]:
+        """Return the controller, and any that stands by."""
+        return self.processes(" controller ")
+
+
+def _decode_note(line: bytes) -> Note:
+    return msgspec.json.decode(line, type=Note)
+
+
+class _Lines:
+    """A file that grows."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.lock = threading.Lock()
+        self._offset = 0
+        path.write_bytes(b"")
+
+    def read_new(self) -> list[bytes]:
+        with open(self.path, "rb") as file:
+            file.seek(self._offset)
+            data = file.read()
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        return complete.splitlines()

@@ -1,0 +1,229 @@
+"""Decides how many steps a restart may lose. Pure.
+
+A *floor* is a step whose state is known to have survived, so the next round must not resume from a lower one. There
+are three sources: the ranks' memory, the durable tier, and checkpoints that may be on the local tier only.
+
+Each floor rests on evidence, and never on an assumption about speed. Where the evidence leaves open whether a state
+has survived, there is no floor. A slow machine can therefore hide a lost step, but cannot cause a false alarm.
+"""
+
+from math import inf
+from typing import NamedTuple
+
+from .history import Action, History, Note, Point, Round
+from .schedule import BUCKET_OUTAGES, DIRECTORY_OUTAGES, LOCAL_OUTAGES, RUN_DIR_FAULTS, TIMEOUT_S, Kind
+
+DURABLE_OUTAGES = DIRECTORY_OUTAGES | BUCKET_OUTAGES
+NODE_FAULTS = {Kind.KILL_AGENT, Kind.FREEZE_AGENT, Kind.LOSE_NODE, Kind.PARTITION}
+PROCESS_FAULTS = {Kind.KILL_RANK, Kind.KILL_SPARE, Kind.FREEZE_RANK}
+WRITER_FAULTS = {Kind.KILL_WRITER, Kind.FREEZE_WRITER}
+DAEMON_FAULTS = {Kind.KILL_DAEMON, Kind.FREEZE_DAEMON}
+INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, Kind.TERMINATE}
+"""These end a round, but destroy no rank's state."""
+FREEZES = {Kind.FREEZE_RANK, Kind.FREEZE_AGENT, Kind.FREEZE_WRITER, Kind.FREEZE_DAEMON}
+SHORT_FREEZE_S = TIMEOUT_S / 2
+"""A shorter freeze expires no timeout, so it must cost nothing."""
+
+
+class Floor(NamedTuple):
+    """A step that has survived, with the evidence."""
+
+    step: int
+    why: str
+
+
+NO_FLOOR = Floor(0, "nothing is known to have survived")
+
+
+class Restart:
+    """The time from the end of the round `before` until the next round is entered at `until`, or the job gives up."""
+
+    def __init__(self, history: History, earlier: list[Round], until: float) -> None:
+        """earlier: all rounds so far, of which `before` is the last."""
+        self.history = history
+        self.earlier = earlier
+        self.before = earlier[-1]
+        self.until = until
+        unsettled = history.unsettled(self.before.whole_until, until)
+        self.actions = [action for action in _harmful(unsettled) if action.end > self.before.entered]
+        """The actions that may have ended the round, or have disturbed the restart."""
+        self.rollbacks = _of_kind(unsettled, {Kind.ROLLBACK})
+        self.damaged = {action.step for action in self._earlier_actions(Kind.DAMAGE)}
+
+    def floor(self) -> Floor:
+        """Return the highest floor."""
+        floors = [*self._in_memory(), *self._durable(), *self._maybe_local()]
+        floor = max((floor for floor in floors if floor.step not in self.damaged), default=NO_FLOOR)
+        for rollback in self.rollbacks:
+            if is_disturbed(self.history, rollback):
+                return NO_FLOOR
+            if rollback.code == 0 or self._has_followed(rollback):
+                floor = min(floor, Floor(rollback.step, "a rollback has asked for it"))
+        return floor
+
+    def _has_followed(self, rollback: Action) -> bool:
+        """Whether a round has resumed from the step of a rollback, which can happen although the command fails."""
+        entries = [note for note in self.history.notes if note.point is Point.ENTER and note.step == rollback.step]
+        return any(rollback.start < note.at <= self.until for note in entries)
+
+    def _earlier_actions(self, kind: Kind) -> list[Action]:
+        return _of_kind(self.history.during(-inf, self.until), {kind})
+
+    # ---- the ranks' memory: docs/rescue.md ------------------------------------------------------------------------
+
+    def _in_memory(self) -> list[Floor]:
+        boundaries = self._last_boundaries()
+        if not boundaries or not self._can_be_saved(boundaries):
+            return []
+        step = boundaries[0].step
+        blows = self._blows(boundaries)
+        if len(blows) > 1 and any(self._may_interrupt_rescue(blow, step) for blow in blows):
+            return []
+        lost = self._lost_ranks(blows)
+        if not lost:
+            return [Floor(step, "all ranks had finished it, and have survived")]
+        if self._have_replicas(lost, boundaries, blows):
+            return [Floor(step, f"all ranks had finished it, and replicas of the ranks {sorted(lost)} have survived")]
+        return []
+
+    def _last_boundaries(self) -> list[Note]:
+        """Return each rank's FINISH of the last step that all have finished, unless an update may have changed it."""
+        world_size = self.history.setup.world_size
+        finished = self.before.at_point(Point.FINISH)
+        last_steps = {note.rank: note.step for note in finished if note.step > self.before.resumed_step}
+        if len(last_steps) < world_size:
+            return []
+        step = min(last_steps.values())
+        if len({note.rank for note in self._updates_after(step)}) == world_size:
+            return []
+        return [note for note in finished if note.step == step]
+
+    def _can_be_saved(self, boundaries: list[Note]) -> bool:
+        """Whether the manual promises to save the step, provided that its state has survived."""
+        step = boundaries[0].step
+        kinds = {action.kind for action in self.actions}
+        if Kind.GPU_ERROR in kinds:
+            return False  # the state may be wrong
+        furthest = max((round.highest_step(Point.UPDATE) for round in self.earlier[:-1]), default=-inf)
+        if Kind.RAISE in kinds and step <= furthest + 1:
+            return False  # the state may be the cause of a failure that repeats
+        if any(line.step == step and line.at > self.before.entered for line in self.history.too_costly):
+            return False
+        if any(action.hits_controller for action in self.actions) and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS}:
+            return False  # the next controller may be cut off from all ranks, or may have no journal
+        outages = {action.kind for action in self.actions if action.end > boundaries[0].at}
+        has_local_tier = self.history.setup.local_interval is not None and not outages & LOCAL_OUTAGES
+        return has_local_tier or not outages & DURABLE_OUTAGES
+
+    def _blows(self, boundaries: list[Note]) -> list[Action]:
+        """Return the actions that hit the round's ranks, or the writers of their last step."""
+        nodes = {note.node for note in boundaries}
+        pids = {note.pid for note in boundaries}
+        return [
+            action
+            for action in self.actions
+            if action.kind in INTERRUPTIONS
+            or (action.kind in PROCESS_FAULTS and action.pid in pids)
+            or (action.kind in NODE_FAULTS and not nodes.isdisjoint(action.nodes))
+            or (action.kind in WRITER_FAULTS and action.end > boundaries[0].at)
+        ]
+
+    def _may_interrupt_rescue(self, blow: Action, step: int) -> bool:
+        """Whether a blow may have hit a rank that the controller relied on.
+
+        A rank offers its state only after it has left the round, or while it waits to begin the next update.
+        """
+        if blow.kind in (Kind.RAISE, Kind.HANG):
+            return False
+        if blow.kind not in (Kind.KILL_RANK, Kind.KILL_SPARE):
+            return True
+        offers = [*self.before.at_point(Point.LEAVE), *self._updates_after(step)]
+        return any(note.pid == blow.pid for note in offers)
+
+    def _updates_after(self, step: int) -> list[Note]:
+        return [note for note in self.before.at_point(Point.UPDATE) if note.step > step]
+
+    def _lost_ranks(self, blows: list[Action]) -> set[int]:
+        """Return the ranks that may have been unable to save their own state.
+
+        A process has survived if it appears in a later round. The job may have given up its node in between, though.
+        """
+        seen_later = {note.pid for note in self.history.notes if note.at >= self.until}
+        lost = set()
+        for blow in blows:
+            for rank, note in self.before.last_notes.items():
+                is_node_hit = blow.kind in NODE_FAULTS and note.node in blow.nodes
+                is_gone = blow.kind in PROCESS_FAULTS and note.pid == blow.pid and note.pid not in seen_later
+                if is_node_hit or is_gone:
+                    lost.add(rank)
+        return lost
+
+    def _have_replicas(self, lost: set[int], boundaries: list[Note], blows: list[Action]) -> bool:
+        """Whether the survivors had received the state of the `lost` ranks.
+
+        Two replicas keep the state of each DDP rank, at least one of them on another node.
+        """
+        setup = self.history.setup
+        if setup.model != "ddp" or len(lost) == setup.world_size or len(lost) > 2:
+            return False
+        leaves = [note.at for note in self.before.at_point(Point.LEAVE)]
+        cuts = [blow.start for blow in _of_kind(blows, {Kind.PARTITION, Kind.LOSE_NODE})]
+        receiving_until = min([*leaves, *cuts], default=inf)
+        return all(note.at < receiving_until for note in boundaries if note.rank in lost)
+
+    # ---- checkpoints: docs/checkpoints.md -------------------------------------------------------------------------
+
+    def _durable(self) -> list[Floor]:
+        """Return the latest commit, unless a damaged one has displaced it, and those exempt from retention."""
+        floors = []
+        commits = [line for line in self.history.commits if line.at < self.before.whole_until]
+        for commit in commits[-1:]:
+            successors = {line.step for line in self.history.commits if commit.at < line.at < self.until}
+            if successors.isdisjoint(self.damaged) and not self._may_be_abandoned(commit.step, commit.at):
+                floors.append(Floor(commit.step, "the log has reported its commit"))
+        moved_until = max((move.settled for move in self._earlier_actions(Kind.MOVE)), default=-inf)
+        for kept in self._earlier_actions(Kind.CHECKPOINT):
+            is_in_home = kept.start > moved_until  # a later attempt does not search a former directory
+            is_acknowledged = kept.code == 0 and kept.end < self.before.whole_until
+            if is_acknowledged and is_in_home and not self._may_be_abandoned(kept.step, kept.start):
+                floors.append(Floor(kept.step, "`perdure checkpoint --keep` has acknowledged it"))
+        return floors
+
+    def _maybe_local(self) -> list[Floor]:
+        """Return the checkpoint that the round resumed from and its latest local one, if all their shards remain."""
+        before = self.before
+        floors = []
+        threats = NODE_FAULTS | DAEMON_FAULTS | {Kind.DRAIN, Kind.GPU_ERROR, Kind.DAMAGE}
+        is_written = not before.at_point(Point.UNWRITTEN)
+        if is_written and not self._has_happened(threats, since=before.entered):
+            floors.append(Floor(before.resumed_step, "the previous round had resumed from it"))
+        saves = [line for line in self.history.local_saves if before.entered < line.at < before.whole_until]
+        for save in saves[-1:]:
+            if not self._has_happened(threats, since=save.at) and not self._may_be_abandoned(save.step, save.at):
+                floors.append(Floor(save.step, "the log has reported it as complete on the local tier"))
+        return floors
+
+    def _has_happened(self, kinds: set[Kind], *, since: float) -> bool:
+        return bool(_of_kind([*self.actions, *_harmful(self.history.during(since, self.until))], kinds))
+
+    def _may_be_abandoned(self, step: int, saved_at: float) -> bool:
+        """Whether a rollback before this restart may have abandoned a checkpoint."""
+        rollbacks = [action for action in self._earlier_actions(Kind.ROLLBACK) if action not in self.rollbacks]
+        return any(rollback.step < step and saved_at < rollback.settled for rollback in rollbacks)
+
+
+def is_disturbed(history: History, rollback: Action) -> bool:
+    """Whether the checkpoint of a rollback may have been lost after the job had accepted it.
+
+    Damage from before the command does not count, because the job must find that before it abandons anything.
+    """
+    others = [action for action in history.during(rollback.start, rollback.settled) if action is not rollback]
+    return bool(_of_kind(_harmful(others), NODE_FAULTS | DAEMON_FAULTS | {Kind.DAMAGE, Kind.DRAIN, Kind.ROLLBACK}))
+
+
+def _harmful(actions: list[Action]) -> list[Action]:
+    return [action for action in actions if action.kind not in FREEZES or action.end - action.start > SHORT_FREEZE_S]
+
+
+def _of_kind(actions: list[Action], kinds: set[Kind]) -> list[Action]:
+    return [action for action in actions if action.kind in kinds]

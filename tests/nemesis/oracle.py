@@ -1,0 +1,171 @@
+"""Finds the broken promises in the history of a run. Pure."""
+
+import signal
+from collections.abc import Iterator
+from math import inf
+from typing import NamedTuple
+
+from perdure.protocol.exit_codes import ExitCode
+
+from .floors import Restart, is_disturbed
+from .history import Action, Exit, History, Point
+from .schedule import COMMANDS, OUTAGES, RUN_DIR_FAULTS, Kind
+
+
+class Violation(NamedTuple):
+    """A broken promise. `at` is when it became visible."""
+
+    at: float
+    rule: str
+    detail: str
+
+
+def violations(history: History) -> list[Violation]:
+    """Return all violations, the earliest first."""
+    checks = (_lost_steps, _rollbacks, _commands, _exit_codes, _progress, _bits, _stored_checkpoints, _leftovers)
+    return sorted(violation for check in checks for violation in check(history))
+
+
+def report(history: History) -> str:
+    """Describe the violations of a run, and the actions and rounds that led to them. Empty if there is none."""
+    found = violations(history)
+    if not found:
+        return ""
+    origin = min((action.start for action in history.actions), default=0.0)
+    timeline = [(action.start, action.describe(origin)) for action in history.actions]
+    for round in history.rounds():
+        steps = f"resumes from step {round.resumed_step}, and finishes step {round.highest_step(Point.FINISH)}"
+        timeline.append((round.entered, f"{round.entered - origin:8.2f}{' ' * 15}round {round.name} {steps}"))
+    for exit in history.exits:
+        timeline.append((exit.at, f"{exit.at - origin:8.2f}{' ' * 15}agent {exit.node} exits with {exit.code}"))
+    lines = [f"seed {history.seed}: {history.setup}"]
+    lines += [text for at, text in sorted(timeline) if at <= found[-1].at]
+    lines += [f"VIOLATION in seed {history.seed}: {violation.rule}: {violation.detail}" for violation in found]
+    return "\n".join(lines)
+
+
+def _lost_steps(history: History) -> Iterator[Violation]:
+    """Each round resumes at least from the highest step that has survived."""
+    rounds = history.rounds()
+    for index, round in enumerate(rounds[1:], 1):
+        floor = Restart(history, rounds[:index], round.entered).floor()
+        if round.resumed_step < floor.step:
+            detail = f"round {round.name} resumes from step {round.resumed_step}, not {floor.step}: {floor.why}"
+            yield Violation(round.entered, "lost steps", detail)
+
+
+def _rollbacks(history: History) -> Iterator[Violation]:
+    """After a rollback has succeeded, the job trains from its step, and never returns to the abandoned ones."""
+    rollbacks = [action for action in history.actions if action.kind is Kind.ROLLBACK]
+    rounds = history.rounds()
+    for rollback in rollbacks:
+        if rollback.code != 0 or is_disturbed(history, rollback):
+            continue
+        next_start = min((other.start for other in rollbacks if other.start > rollback.start), default=inf)
+        later = [round for round in rounds if rollback.start < round.entered < next_start]
+        if not any(round.resumed_step == rollback.step and round.at_point(Point.BEGIN) for round in later):
+            detail = f"the command has succeeded, but no round trains from step {rollback.step}"
+            yield Violation(rollback.settled, "rollback", detail)
+            continue
+        while later[0].resumed_step != rollback.step:
+            del later[0]
+        furthest = rollback.step
+        for round in later:
+            if round.resumed_step > furthest:
+                detail = f"round {round.name} resumes from step {round.resumed_step}, which a rollback had abandoned"
+                yield Violation(round.entered, "rollback", detail)
+                break
+            furthest = max(furthest, round.highest_step(Point.UPDATE))
+
+
+def _commands(history: History) -> Iterator[Violation]:
+    """A command succeeds or is refused, without a traceback. Without other actions, it can save a checkpoint."""
+    for action in history.actions:
+        if action.kind not in COMMANDS or action.code is None:
+            continue
+        allowed = {0, 1}
+        if action.kind is Kind.CHECKPOINT and _is_alone(history, action):
+            allowed = {0}
+        if action.code not in allowed or "Traceback" in action.text:
+            yield Violation(action.end, "command", f"exit code {action.code}: {action.text}")
+
+
+def _is_alone(history: History, action: Action) -> bool:
+    return history.unsettled(action.start, action.end) == [action]
+
+
+def _exit_codes(history: History) -> Iterator[Violation]:
+    """An agent exits only for a reason that the actions have given it."""
+    for exit in history.exits:
+        if exit.code not in _allowed_codes(history, exit):
+            yield Violation(exit.at, "exit code", f"the agent of {exit.node} exits with {exit.code}")
+
+
+def _allowed_codes(history: History, exit: Exit) -> set[int]:
+    actions = history.unsettled(exit.at, exit.at)
+    kinds = {action.kind for action in actions}
+    allowed = set()
+    if any(action.kind in (Kind.KILL_AGENT, Kind.LOSE_NODE) and exit.node in action.nodes for action in actions):
+        allowed.add(-signal.SIGKILL)
+    if Kind.TERMINATE in kinds:
+        allowed |= {ExitCode.TERMINATED, -signal.SIGTERM}  # a starting agent has no handler yet
+    if kinds & OUTAGES and kinds & {Kind.KILL_AGENT, Kind.LOSE_NODE}:
+        allowed.add(ExitCode.USAGE)  # an agent may refuse to start with a directory that it cannot write
+    if kinds & RUN_DIR_FAULTS and any(action.hits_controller for action in actions):
+        allowed |= {ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST}  # the journal may be incomplete
+    rounds = [round for round in history.rounds() if round.entered < exit.at]
+    if rounds and len(rounds[-1].at_point(Point.END)) == history.setup.world_size:
+        allowed.add(ExitCode.COMPLETED)
+    if rounds and not Restart(history, rounds, exit.at).floor().step:
+        allowed.add(ExitCode.CHECKPOINTS_SPENT)
+    return allowed
+
+
+def _progress(history: History) -> Iterator[Violation]:
+    if history.stuck:
+        yield Violation(inf, "no progress", f"the deadline has passed without {history.stuck}")
+
+
+def _reference_bits(history: History) -> dict[tuple[int, int], str]:
+    """Return the bits of each rank after each step of the undisturbed job."""
+    return {(note.rank, note.step - 1): note.bits for note in history.reference if note.bits}
+
+
+def _bits(history: History) -> Iterator[Violation]:
+    """Before each step and at the end, each rank has the parameters of the undisturbed job."""
+    if not history.reference:
+        return
+    reference = _reference_bits(history)
+    for note in history.notes:
+        if note.bits and note.bits != reference[note.rank, note.step - 1]:
+            detail = f"rank {note.rank} has other parameters after step {note.step - 1} in round {note.round}"
+            yield Violation(note.at, "wrong bits", detail)
+            return
+
+
+def promised_steps(history: History) -> set[int]:
+    """Return the steps whose durable checkpoints must exist at the end: the last one, and those to be kept."""
+    steps = {action.step for action in history.actions if action.kind is Kind.CHECKPOINT and action.code == 0}
+    steps -= {action.step for action in history.actions if action.kind is Kind.DAMAGE}
+    if history.setup.has_bucket:  # there, a checkpoint has no name of its own once its step is saved again
+        rollbacks = [action.step for action in history.actions if action.kind is Kind.ROLLBACK]
+        steps = {step for step in steps if step <= min(rollbacks, default=inf)}
+    if any(exit.code == ExitCode.COMPLETED for exit in history.exits):
+        steps.add(history.last_step)
+    return steps
+
+
+def _stored_checkpoints(history: History) -> Iterator[Violation]:
+    """The promised checkpoints are intact, and have the parameters of the undisturbed job."""
+    if not history.reference:
+        return
+    reference = _reference_bits(history)
+    for step in sorted(promised_steps(history)):
+        found = history.stored_bits.get(step, "nothing")
+        if found != reference[0, step]:
+            yield Violation(inf, "stored checkpoint", f"reading step {step} gives {found}, not {reference[0, step]}")
+
+
+def _leftovers(history: History) -> Iterator[Violation]:
+    if history.leftovers:
+        yield Violation(inf, "leftovers", ", ".join(history.leftovers))

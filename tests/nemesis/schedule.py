@@ -1,0 +1,221 @@
+"""Draws a job's setup and its actions from a seed.
+
+The actions come in *episodes* of one to four that overlap. The job must recover before the next episode begins. A seed
+fixes the actions and their delays, but not the instructions at which they arrive, so its runs differ.
+"""
+
+import enum
+from collections.abc import Iterator
+from random import Random
+from typing import NamedTuple
+
+import msgspec
+
+STEP_S = 0.4
+"""The time that the trainer sleeps in each step."""
+TIMEOUT_S = 10
+"""After this time, the job treats a rank as hung or a node as lost. A busy machine stalls a process for less."""
+
+
+class Kind(enum.Enum):
+    """A kind of action. actions.py describes each."""
+
+    RAISE = "raise_error"
+    HANG = "hang"
+    GPU_ERROR = "gpu_error"
+    GPU_NETWORK_ERROR = "gpu_network_error"
+
+    KILL_RANK = "kill_rank"
+    KILL_SPARE = "kill_spare"
+    KILL_FORK_SERVER = "kill_fork_server"
+    KILL_WRITER = "kill_writer"
+    KILL_DAEMON = "kill_daemon"
+    KILL_CONTROLLER = "kill_controller"
+    FREEZE_RANK = "freeze_rank"
+    FREEZE_FORK_SERVER = "freeze_fork_server"
+    FREEZE_WRITER = "freeze_writer"
+    FREEZE_DAEMON = "freeze_daemon"
+    FREEZE_CONTROLLER = "freeze_controller"
+
+    KILL_AGENT = "kill_agent"
+    FREEZE_AGENT = "freeze_agent"
+    LOSE_NODE = "lose_node"
+    PARTITION = "partition"
+    TERMINATE = "terminate"
+
+    FILL_LOCAL = "fill_local"
+    READ_ONLY_LOCAL = "read_only_local"
+    FILL_DURABLE = "fill_durable"
+    READ_ONLY_DURABLE = "read_only_durable"
+    BUCKET_REFUSES = "bucket_refuses"
+    BUCKET_HANGS = "bucket_hangs"
+    BUCKET_LOSES_REPLIES = "bucket_loses_replies"
+    BUCKET_DOWN = "bucket_down"
+    FILL_RUN_DIR = "fill_run_dir"
+    FREEZE_RUN_DIR = "freeze_run_dir"
+    REMOVE_RUN_FILE = "remove_run_file"
+    DAMAGE = "damage"
+
+    CHECKPOINT = "checkpoint"
+    SET = "set"
+    MOVE = "move"
+    ROLLBACK = "rollback"
+    ROLLBACK_TO_DAMAGED = "rollback_to_damaged"
+    RELOAD = "reload"
+    DRAIN = "drain"
+    STACKS = "stacks"
+
+
+WEIGHTS = {
+    Kind.RAISE: 6,
+    Kind.KILL_RANK: 6,
+    Kind.LOSE_NODE: 6,
+    Kind.READ_ONLY_LOCAL: 3,
+    Kind.KILL_CONTROLLER: 3,
+    Kind.PARTITION: 3,
+    Kind.DAMAGE: 3,
+    Kind.CHECKPOINT: 3,
+    Kind.GPU_ERROR: 2,
+    Kind.GPU_NETWORK_ERROR: 2,
+    Kind.KILL_WRITER: 2,
+    Kind.KILL_DAEMON: 2,
+    Kind.FILL_LOCAL: 2,
+    Kind.FILL_DURABLE: 2,
+    Kind.READ_ONLY_DURABLE: 2,
+    Kind.SET: 2,
+    Kind.ROLLBACK: 2,
+    Kind.ROLLBACK_TO_DAMAGED: 2,
+}
+"""How much more often than the others a kind is drawn."""
+
+NEEDS_GPUS = {Kind.GPU_ERROR, Kind.GPU_NETWORK_ERROR}
+LOCAL_OUTAGES = {Kind.FILL_LOCAL, Kind.READ_ONLY_LOCAL}
+DIRECTORY_OUTAGES = {Kind.FILL_DURABLE, Kind.READ_ONLY_DURABLE}
+BUCKET_OUTAGES = {Kind.BUCKET_REFUSES, Kind.BUCKET_HANGS, Kind.BUCKET_LOSES_REPLIES, Kind.BUCKET_DOWN}
+RUN_DIR_FAULTS = {Kind.FILL_RUN_DIR, Kind.FREEZE_RUN_DIR, Kind.REMOVE_RUN_FILE}
+OUTAGES = LOCAL_OUTAGES | DIRECTORY_OUTAGES | BUCKET_OUTAGES | RUN_DIR_FAULTS
+COMMANDS = {Kind.CHECKPOINT, Kind.SET, Kind.MOVE, Kind.ROLLBACK, Kind.RELOAD, Kind.DRAIN, Kind.STACKS}
+
+
+class Setup(msgspec.Struct, frozen=True, kw_only=True):
+    """A job and its cluster."""
+
+    model: str = "ddp"
+    """Either "ddp", whose ranks are replicas of each other, or "fsdp", whose ranks are not."""
+    training_nodes: int = 2
+    spare_nodes: int = 0
+    ranks_per_node: int = 1
+    granularity: str = "node"
+    save_interval: int | str = 12
+    local_interval: int | str | None = 3
+    """None if the job has no local tier."""
+    replication: int = 0
+    has_bucket: bool = False
+    has_gpus: bool = False
+
+    @property
+    def world_size(self):
+        return self.training_nodes * self.ranks_per_node
+
+    @property
+    def nodes(self):
+        return [f"n{index}" for index in range(self.training_nodes + self.spare_nodes)]
+
+
+class Planned(NamedTuple):
+    """One action of an episode."""
+
+    number: int
+    """Counts the actions of the seed, from 1."""
+    kind: Kind
+    delay_s: float
+    """The time since the start of the previous action, or since the beginning of the episode's step."""
+    duration_s: float
+    """How long the fault lasts, if it is of a kind that passes."""
+    seed: int
+    """Draws the target among those that exist at the time."""
+
+
+class Episode(NamedTuple):
+    """Actions that overlap."""
+
+    follows_checkpoint: bool
+    """Whether the episode begins in the step after a periodic checkpoint, while that is being written or is new."""
+    actions: list[Planned]
+
+
+def draw_setup(seed: int) -> Setup:
+    random = Random(f"setup {seed}")
+    training_nodes, spare_nodes, ranks_per_node = random.choice([(2, 0, 1), (2, 1, 1), (2, 1, 1), (3, 0, 1), (2, 0, 2)])
+    local_interval = random.choice([None, 2, 3, 5, "auto"])
+    replication = 0
+    if local_interval is not None:
+        replication = random.choice([0, 0, 1])
+    (extra,) = random.choices(["none", "bucket", "gpus"], [6, 1, 1])  # the CUDA environment lacks obstore
+    return Setup(
+        model=random.choice(["ddp", "ddp", "ddp", "fsdp"]),
+        training_nodes=training_nodes,
+        spare_nodes=spare_nodes,
+        ranks_per_node=ranks_per_node,
+        granularity=random.choice(["node", "rank"]),
+        save_interval=random.choice([8, 12, "auto"]),
+        local_interval=local_interval,
+        replication=replication,
+        has_bucket=extra == "bucket",
+        has_gpus=extra == "gpus",
+    )
+
+
+def possible_kinds(setup: Setup) -> list[Kind]:
+    impossible = set()
+    if not setup.has_gpus:
+        impossible |= NEEDS_GPUS
+    if not setup.spare_nodes:
+        impossible |= {Kind.KILL_SPARE, Kind.DRAIN}
+    if setup.local_interval is None:
+        impossible |= LOCAL_OUTAGES
+    if setup.has_bucket:
+        impossible |= DIRECTORY_OUTAGES
+    else:
+        impossible |= BUCKET_OUTAGES
+    return [kind for kind in Kind if kind not in impossible]
+
+
+def draw_episodes(seed: int, actions: int) -> Iterator[Episode]:
+    """Yield episodes until they have at least that many actions. A longer schedule begins with the shorter one."""
+    random = Random(f"episodes {seed}")
+    kinds = possible_kinds(draw_setup(seed))
+    number = 0
+    while number < actions:
+        planned = []
+        delay_s = random.choice([0.0, random.uniform(0, STEP_S), random.uniform(0, STEP_S)])
+        for kind in _draw_kinds(random, kinds):
+            number += 1
+            planned.append(Planned(number, kind, delay_s, _draw_duration_s(random, kind), random.getrandbits(32)))
+            delay_s = random.uniform(0, random.choice([0.02, 0.2, 0.6, 1.5]))
+        yield Episode(follows_checkpoint=random.random() < 0.5, actions=planned)
+
+
+def _draw_kinds(random: Random, kinds: list[Kind]) -> list[Kind]:
+    """Draw the kinds of one episode. Outages come first, so that the other actions meet them.
+
+    Only KILL_RANK may repeat, because the job rightly blames its checkpoint or its script for a repeated failure.
+    """
+    left = list(kinds)
+    drawn = []
+    for _ in range(random.choice([1, 1, 2, 2, 2, 3, 3, 4])):
+        (kind,) = random.choices(left, [WEIGHTS.get(kind, 1) for kind in left])
+        drawn.append(kind)
+        if kind is not Kind.KILL_RANK:
+            left.remove(kind)
+    if random.random() < 0.75:
+        drawn.sort(key=lambda kind: kind not in OUTAGES)
+    return drawn
+
+
+def _draw_duration_s(random: Random, kind: Kind) -> float:
+    if kind in OUTAGES:
+        return random.choice([1, 2, 2, 3, 3, 7])
+    if kind in (Kind.KILL_AGENT, Kind.LOSE_NODE, Kind.DRAIN):
+        return random.choice([0, 0, 0, 2, 1.6 * TIMEOUT_S])
+    return random.choice([0.5, 1, 2, 1.6 * TIMEOUT_S])

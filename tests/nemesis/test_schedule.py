@@ -1,0 +1,51 @@
+"""The schedules that seeds give."""
+
+import pytest
+
+from .actions import Injection
+from .schedule import Kind, draw_episodes, draw_setup, possible_kinds
+
+FIXED_SEEDS = {
+    "nodes": (6536, 8, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_LOCAL}),
+    "bucket": (8255, 5, {Kind.BUCKET_DOWN, Kind.PARTITION, Kind.ROLLBACK_TO_DAMAGED}),
+    "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
+}
+"""The seeds of CI, each with its number of actions and the kinds that it was chosen for."""
+
+
+def kinds_of(seed, actions):
+    return [planned.kind for episode in draw_episodes(seed, actions) for planned in episode.actions]
+
+
+@pytest.mark.parametrize("name", FIXED_SEEDS)
+def test_a_fixed_seed_has_the_actions_that_it_was_chosen_for(name):
+    """A change to the drawing changes every seed. Then search for others."""
+    seed, actions, kinds = FIXED_SEEDS[name]
+    assert kinds <= set(kinds_of(seed, actions))
+
+
+def test_the_fixed_seeds_have_each_kind_of_cluster():
+    setups = [draw_setup(seed) for seed, _, _ in FIXED_SEEDS.values()]
+    assert {setup.model for setup in setups} == {"ddp", "fsdp"}
+    assert {setup.ranks_per_node for setup in setups} == {1, 2}
+    assert any(setup.spare_nodes for setup in setups)
+    assert any(setup.has_bucket for setup in setups)
+    assert any(setup.has_gpus for setup in setups)
+
+
+def test_a_longer_schedule_begins_with_the_shorter_one():
+    shorter = list(draw_episodes(7, 10))
+    assert list(draw_episodes(7, 30))[: len(shorter)] == shorter
+
+
+def test_seeds_reach_every_kind_but_only_where_it_is_possible():
+    reached = set()
+    for seed in range(40):
+        kinds = set(kinds_of(seed, 80))
+        assert kinds <= set(possible_kinds(draw_setup(seed)))
+        reached |= kinds
+    assert reached == set(Kind)
+
+
+def test_every_kind_can_be_carried_out():
+    assert [kind for kind in Kind if not hasattr(Injection, kind.value)] == []

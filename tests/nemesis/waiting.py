@@ -1,0 +1,18 @@
+"""The one way in which a run waits for the job."""
+
+import time
+
+DEADLINE_S = 180.0
+"""Far longer than any recovery, which takes at most a few of the job's timeouts."""
+
+
+class Stuck(Exception):
+    """A deadline has passed. The message names what was awaited."""
+
+
+def wait_until(condition, what, *, poll_s=0.05):
+    end = time.monotonic() + DEADLINE_S
+    while not condition():
+        if time.monotonic() > end:
+            raise Stuck(what)
+        time.sleep(poll_s)
