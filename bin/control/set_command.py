@@ -12,6 +12,7 @@ from ...protocol.control.operator_request import Action
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import excerpt, printable
 from ...protocol.settings import KNOBS
+from ..configuration import MAX_VALUE
 from . import live_job
 
 EXAMPLE = "write for example soft_timeout=10m"
@@ -60,6 +61,8 @@ def _values(args: argparse.Namespace) -> dict[str, Value]:
 def _parsed(name: str, text: str) -> Value:
     if refusal := refusal_of(name):
         raise ValueError(refusal)
+    if len(text) > MAX_VALUE:
+        raise ValueError(f"{name}={excerpt(text)}: a value must not be longer than {MAX_VALUE} characters; shorten it")
     try:
         value = parse(KNOBS[name], text, text=True, context=PathContext(os.getcwd(), dict(os.environ)))
     except Unusable as error:

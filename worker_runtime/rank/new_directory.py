@@ -19,7 +19,7 @@ def check_directory(question: StepQuestion, former: str | None, *, is_first_rank
         new = location_of(question.directory)
         why = ""
         if is_first_rank and not question.is_own:
-            why = _occupant(new)
+            why = _nesting(new, former) or _occupant(new)
         if not why:
             why = unwritable(question.directory, question.needed_bytes)
         if why or not is_first_rank or former is None:
@@ -28,6 +28,13 @@ def check_directory(question: StepQuestion, former: str | None, *, is_first_rank
         return "", real_path(new)
     except (OSError, ValueError) as error:
         return shortened(clean(str(error)), USER_TEXT_LIMIT), ""
+
+
+def _nesting(directory: Location, former: str | None) -> str:
+    """Refuse a directory inside the former one, which the user may delete after the move."""
+    if former is not None and real_path(directory).startswith(real_path(location_of(former)).rstrip("/") + "/"):
+        return f"{directory} is inside {former}, and would be deleted with it: choose a directory beside it"
+    return ""
 
 
 def _occupant(directory: Location) -> str:

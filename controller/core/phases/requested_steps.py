@@ -172,8 +172,11 @@ def _take_check(job: JobState, pending: PendingRequest, directory: str, answers:
             where = f"rank {rank} on {job.round.assignments[rank].node}"
             return job.conclude(pending, f"{where} cannot save to {directory}: {answer.objection}")
     real_path = answers[0].real_path
-    if directory in job.saves.moves.left or real_path in job.saves.moves.left_paths:
-        return job.conclude(pending, f"the training has left {directory}: choose a new directory beside it")
+    moves = job.saves.moves
+    if directory in moves.left or any(f"{real_path}/".startswith(f"{left}/") for left in moves.left_paths):
+        return job.conclude(
+            pending, f"the training has left {directory}, or one of its parents: choose a new directory"
+        )
     pending.real_path = real_path
     _requeue(job, pending)
     return True

@@ -50,12 +50,22 @@ def test_values_are_parsed_and_the_job_may_be_named_anywhere(sent, tmp_path, job
         ("soft_timeout 10m", "soft_timeout has no value"),
         ("save_interval=often", "save_interval=often: save_interval must be"),
         ("exit_timeout=1 exit_timeout=2", "exit_timeout is given twice"),
+        pytest.param("save=" + "x" * 100_000, "must not be longer than 4096 characters", id="long"),
         ("", "run is not of the form NAME=VALUE"),
     ],
 )
 def test_a_wrong_command_line_sends_nothing(sent, capsys, words, error):
     assert main(["set", *words.split(), "run"]) == 78
-    assert error in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert error in printed
+    assert len(printed) < 1000
+    assert not sent
+
+
+@pytest.mark.parametrize("target", ["n[0-3", "n[3-1]", "n[1-99999999]", ""])
+def test_a_malformed_host_list_is_a_wrong_command_line(sent, capsys, target):
+    assert main(["drain", target, "--run-dir", "run"]) == 78
+    assert "is not a usable host list" in capsys.readouterr().err
     assert not sent
 
 

@@ -94,6 +94,16 @@ def test_a_directory_of_a_training_is_refused(tmp_path, name):
     assert "choose an empty or new directory" in rank.ask(tmp_path).objection
 
 
+@pytest.mark.parametrize("name", ["old/iter_0000100", "old/a/b", "link/new"])
+def test_a_directory_inside_the_former_one_is_refused(tmp_path, name):
+    (tmp_path / "old").mkdir()
+    (tmp_path / "link").symlink_to(tmp_path / "old")
+    rank = Rank(tmp_path / "old")
+    rank.reach(1)
+    assert "would be deleted with it" in rank.ask(tmp_path / name).objection
+    assert not os.listdir(tmp_path / "old")
+
+
 def test_a_directory_is_refused_if_it_is_too_small_or_the_setup_is_running(tmp_path):
     assert "has not begun" in Rank().ask(tmp_path).objection
     rank = Rank()

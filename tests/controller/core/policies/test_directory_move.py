@@ -138,3 +138,6 @@ def test_a_directory_that_the_training_has_left_is_refused(name):
     core.set(save=name)
     core.reply(9, 9, real_path="/old")
     assert core.outcome().startswith(f"ERROR the training has left {name}")
+    core.set(save=f"{name}/inside")
+    core.reply(9, 9, real_path="/old/inside")
+    assert core.outcome().startswith(f"ERROR the training has left {name}/inside, or one of its parents")
