@@ -7,6 +7,7 @@ another. The `StepOrder` then names the step after the highest answer, which no 
 
 import msgspec
 
+from ..checkpoints import Resume
 from ..config.knobs import Value
 
 
@@ -17,12 +18,18 @@ class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     directory: If set, the ranks keep training, and only check and prepare this directory as the new `save`.
     needed_bytes: The size of the last checkpoint; 0 if unknown.
     is_own: The job has used `directory` before, so it need not be free of checkpoints.
+    verifies: If set, the ranks keep training, and only verify this checkpoint. Its `directory` is always named.
     """
 
     number: int
     directory: str = ""
     needed_bytes: int = 0
     is_own: bool = False
+    verifies: Resume | None = None
+
+    @property
+    def holds_ranks(self) -> bool:
+        return not self.directory and self.verifies is None
 
 
 class StepAnswer(msgspec.Struct, frozen=True, tag="step_answer", omit_defaults=True):
@@ -30,7 +37,7 @@ class StepAnswer(msgspec.Struct, frozen=True, tag="step_answer", omit_defaults=T
 
     step: The highest step for which the trainer has called `due`, `must_save` or `save` in this round, or -1.
     ignores_due: The trainer has finished steps without asking whether a checkpoint is due.
-    objection: Why the question's directory cannot be used.
+    objection: Why the question's directory or checkpoint cannot be used.
     real_path: From rank 0, that directory without symbolic links.
     """
 

@@ -85,6 +85,7 @@ from .process_hooks import registered_resets, set_current_round
 from .rehearsing import rehearsed
 from .rescuing import RescueServices, Rescuing
 from .results import Results
+from .rollback_check import verify_share
 from .round import Round, end_round
 from .setup_changes.watch import SetupWatch
 from .step_orders import StepOrders
@@ -275,7 +276,9 @@ class RoundRun:
             enter.round, self._abort, link.wake, runtime.pinged_step, last_step_of(enter)
         )
         self.stop_orders = StopOrders(self.call, runtime.stop_signal, runtime.checkpoints, link.send)
-        self.orders = StepOrders(self.call, enter.settings, enter.rank, link.send, runtime.pinged_step)
+        self.orders = StepOrders(
+            self.call, enter.settings, enter.rank, link.send, runtime.pinged_step, partial(verify_share, enter)
+        )
         self.rescuing = Rescuing(enter, self.call, runtime.rescues, self._deadlines, self._end_in_function)
         self.blocked_watch: BlockedWatch = BlockedWatch(self.call, self._deadlines, runtime.page, enter.settings)
         self._store: Any = None

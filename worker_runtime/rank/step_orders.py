@@ -17,6 +17,7 @@ from typing import Any, cast
 import msgspec
 
 from ...checkpoint_io.save_plan import SaveReason
+from ...protocol.checkpoints import Resume
 from ...protocol.config.changeable import AT_ONE_STEP
 from ...protocol.config.knobs import Value
 from ...protocol.control.rank_orders import RankOrders, StepAnswer, StepOrder, StepQuestion
@@ -33,6 +34,7 @@ class StepOrders:
 
     Args:
         pinged: Returns the last step that the rank has pinged.
+        verify_share: Verifies the rank's part of a checkpoint, and returns what is wrong with it.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class StepOrders:
         rank: int = 0,
         send: Callable[[StepAnswer], None] = lambda answer: None,
         pinged: Callable[[], int] = lambda: -1,
+        verify_share: Callable[[Resume], str] = lambda checkpoint: "",
     ) -> None:
         self.settings = settings
         """The job's settings, with the changes that have taken effect on this rank."""
@@ -49,6 +52,7 @@ class StepOrders:
         self._rank = rank
         self._send = send
         self._pinged = pinged
+        self._verify_share = verify_share
         self._at_start = settings
         self._at_once: Mapping[str, Value] = {}
         self._at_step: Mapping[str, Value] = {}
@@ -139,7 +143,7 @@ class StepOrders:
             if SAVE in order.values:
                 self._directories += ((order.step, str(order.values[SAVE])),)
             self._orders.append(order)
-        self._is_held = question is not None and not question.directory
+        self._is_held = question is not None and question.holds_ranks
         self._call.stop.wake()
         if question is not None and question.number > self._last_question:
             self._last_question = question.number
@@ -148,13 +152,18 @@ class StepOrders:
     def _answer(self, question: StepQuestion) -> None:
         has_steps = self._call.stop.passed >= 0 or self._reached >= 0
         answer = StepAnswer(question.number, self._reached, ignores_due=has_steps and not self._asks_due)
-        if not question.directory:
+        if question.holds_ranks:
             self._send(answer)
-        elif not has_steps and self._pinged() < 0:  # the setup may still write files that must move too
+        elif question.directory and not has_steps and self._pinged() < 0:  # the setup may write files that must move
             self._send(msgspec.structs.replace(answer, objection="the training has not begun yet; try again"))
         else:
-            Thread(target=self._check, args=(question, answer), name="perdure-new-directory", daemon=True).start()
+            Thread(target=self._check, args=(question, answer), name="perdure-check", daemon=True).start()
 
     def _check(self, question: StepQuestion, answer: StepAnswer) -> None:
-        objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
-        self._send(msgspec.structs.replace(answer, objection=objection, real_path=real_path))
+        """Answer a question that takes time, while the trainer goes on."""
+        if question.verifies is not None:
+            answer = msgspec.structs.replace(answer, objection=self._verify_share(question.verifies))
+        else:
+            objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
+            answer = msgspec.structs.replace(answer, objection=objection, real_path=real_path)
+        self._send(answer)

@@ -1,7 +1,8 @@
 """`perdure rollback`: interrupts the ranks, and continues from an earlier checkpoint in the same allocation.
 
 Rules:
-1. The round continues until the checkpoint is known to be usable. One that is too old for the ledger is searched first.
+1. Nothing is given up before the checkpoint is verified. The round continues while the checkpoint is searched, if it is
+   too old for the ledger, and while the ranks read its bytes.
 2. The attempt continues with a new epoch, so the result is that of a requeue with `ckpt_step` (`saves/rollback.py`).
    But the rollback takes effect at once, because no setting would repeat it in the next attempt.
 3. The steps since the newest checkpoint are not saved. Later checkpoints are abandoned, not deleted, and a rollback to
@@ -16,7 +17,8 @@ Rules:
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import SaveId
+from ....protocol.checkpoints import Resume, SaveId
+from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_epoch
 from ..saves import carried_writes, retention, rollback
@@ -38,12 +40,12 @@ def advance(job: JobState, pending: PendingRequest) -> bool:
             return _follow_round(job, pending)
         case RequestStage.RECORDING:
             return _confirm_record(job, pending)
-        case _:  # the rollback has happened, and needs a checkpoint
+        case _:  # the ranks verify the checkpoint, or the rollback has happened and needs a new one
             return requested_steps.advance(job, pending)
 
 
 def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
-    """Refuse a queued rollback, search for its checkpoint, or carry it out."""
+    """Refuse a queued rollback, search for its checkpoint, have that verified, or carry it out."""
     step = pending.request.step
     if why := _refusal(job, step):
         return job.conclude(pending, why)
@@ -63,23 +65,36 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
         why = "that checkpoint has other load options or another layout, or the framework has written a later one"
         fix = "stop the job, and start it with the framework's own option for the checkpoint"
         return job.conclude(pending, f"the trainer would not resume from step {step}, because {why}: {fix}")
-    if job.phase in IN_THE_FUNCTION:
-        job.stop.planned = pending.title
-        planned_restart.leave_round(job)
+    if pending.verified != base:
+        return _have_verified(job, pending, job.saves.records[base])
+    job.stop.planned = pending.title
+    planned_restart.leave_round(job)
     _roll_back(job, pending, base)
     return True
 
 
 def _obstacle(job: JobState, pending: PendingRequest) -> str:
     """Return what the rollback must wait for, or an empty string."""
-    is_training = job.phase in IN_THE_FUNCTION
-    if Timer.ATTACH in job.timers or job.phase is JobPhase.ABORTING or (is_training and job.round.faults.findings):
+    has_entered = job.phase in IN_THE_FUNCTION and job.round.times.entered is not None
+    if Timer.ATTACH in job.timers or not has_entered or job.round.faults.findings:
         return "the job's recovery"
     if any(save.step == pending.request.step for save in job.saves.commits):  # it may replace the base
         return f"the commit of step {pending.request.step}"
     if (oldest := job.operator.pending[0]) is not pending:
         return oldest.title
-    return job.stop.planned if is_training else ""
+    if job.round.orders.question is not None:
+        return "a later command"
+    return job.stop.planned
+
+
+def _have_verified(job: JobState, pending: PendingRequest, base: CheckpointRecord) -> bool:
+    directory = job.former_directory(base.save) or job.settings.save or ""
+    is_local = base.local_is_good(job.daemons.reachable())
+    checkpoint = Resume(base.save, base.world_size, durable=base.durable_is_good, local=is_local, directory=directory)
+    requested_steps.put_question(job, StepQuestion(0, verifies=checkpoint))
+    pending.move_to(RequestStage.CHECKING)
+    pending.wait(job.now, job.settings.save_timeout)
+    return True
 
 
 def _is_unloadable(job: JobState, save: SaveId) -> bool:

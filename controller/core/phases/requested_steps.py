@@ -8,6 +8,8 @@ Rules:
 4. The wait for the checkpoint ends after `save_timeout`, unless it is being written, which has its own deadlines.
 """
 
+from msgspec.structs import replace
+
 from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.config.changeable import AT_ONE_STEP, INTERVALS
 from ....protocol.config.knobs import Value
@@ -103,19 +105,22 @@ def _refusal(job: JobState, pending: PendingRequest) -> str:
 
 def _ask(job: JobState, pending: PendingRequest) -> None:
     """Ask the ranks to check the request's new directory if that is still to do, or else for their steps."""
-    job.operator.questions += 1
-    number = job.operator.questions
     directory = pending.request.values.get(SAVE)
     if isinstance(directory, str) and directory and not pending.real_path:
         sizes = (record.durable.nbytes for record in reversed(job.saves.records.values()) if record.durable_is_good)
-        question = StepQuestion(number, directory, next(sizes, 0), directory_move.is_own(job, directory))
+        put_question(job, StepQuestion(0, directory, next(sizes, 0), directory_move.is_own(job, directory)))
         pending.move_to(RequestStage.CHECKING)
         pending.wait(job.now, CHECK_S)
     else:
-        question = StepQuestion(number)
+        put_question(job, StepQuestion(0))
         pending.move_to(RequestStage.AGREEING)
         pending.wait(job.now, ANSWER_S)
-    job.round.orders.question = question
+
+
+def put_question(job: JobState, question: StepQuestion) -> None:
+    """Send `question` to the ranks, with the next number."""
+    job.operator.questions += 1
+    job.round.orders.question = replace(question, number=job.operator.questions)
     job.touch_all()
 
 
@@ -146,7 +151,7 @@ def _collect_answers(job: JobState, pending: PendingRequest) -> bool:
     if len(answers) < job.round.size:
         return _fail_for_silence(job, pending, question, job.round.assignments.keys() - answers.keys())
     if pending.stage is RequestStage.CHECKING:
-        return _take_check(job, pending, question.directory, answers)
+        return _take_check(job, pending, question, answers)
     return _order(job, pending, question, list(answers.values()))
 
 
@@ -159,18 +164,28 @@ def _fail_for_silence(job: JobState, pending: PendingRequest, question: StepQues
     text = f"{wording.ranks(silent)} did not answer"
     if question.directory:
         text += f" about {question.directory}"
+    if question.verifies is not None:
+        text += f" about step {question.verifies.step}"
     text += f" within {pending.limit_s:g} s"
     if not pending.is_applied:
         text += ", so nothing has changed"
     return _fail(job, pending, f"{text}; see {job.recommended('stacks')}")
 
 
-def _take_check(job: JobState, pending: PendingRequest, directory: str, answers: dict[int, StepAnswer]) -> bool:
-    """Refuse a new directory that the ranks have checked, or queue the request again to agree on its step."""
+def _take_check(job: JobState, pending: PendingRequest, question: StepQuestion, answers: dict[int, StepAnswer]) -> bool:
+    """Refuse a new directory or a rollback's checkpoint that the ranks have checked, or queue the request again."""
+    directory = question.directory
     for rank, answer in answers.items():
         if answer.objection:
             where = f"rank {rank} on {job.round.assignments[rank].node}"
+            if question.verifies is not None:
+                why = f"{where} cannot read step {question.verifies.step}: {answer.objection}; nothing has changed"
+                return job.conclude(pending, f"{why}; choose another step from {job.recommended('checkpoints')}")
             return job.conclude(pending, f"{where} cannot save to {directory}: {answer.objection}")
+    if question.verifies is not None:
+        pending.verified = question.verifies.save
+        _requeue(job, pending)
+        return True
     real_path = answers[0].real_path
     moves = job.saves.moves
     if directory in moves.left or any(f"{real_path}/".startswith(f"{left}/") for left in moves.left_paths):
@@ -323,7 +338,7 @@ def _describe_stored(job: JobState, pending: PendingRequest, save: SaveId) -> st
 
 
 def _fail(job: JobState, pending: PendingRequest, why: str) -> bool:
-    if pending.request.action is Action.ROLLBACK:
+    if pending.is_applied and pending.request.action is Action.ROLLBACK:
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed, a requeue would undo the rollback"
     elif pending.is_applied and (home := job.saves.moves.home):
         why = f"{pending.changes}, but {why}. Until a checkpoint is committed there, a requeue would resume from {home}"

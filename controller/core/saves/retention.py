@@ -204,7 +204,9 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 
 
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether a rank may still be reading the checkpoint, or its quarantine may still be lifted."""
+    """Whether a rank may still be reading the checkpoint, a rollback names it, or its quarantine may be lifted."""
+    if any(pending.request.step == record.step and not pending.is_applied for pending in job.operator.pending):
+        return True
     suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
     if job.stop.request is None:
         suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)

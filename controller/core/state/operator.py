@@ -18,13 +18,13 @@ class RequestStage(str, Enum):
 
     checkpoint, set:   QUEUED -> AGREEING -> SAVING
     set save=...:      QUEUED -> CHECKING -> QUEUED -> AGREEING -> SAVING
-    rollback:          QUEUED -> RESTARTING -> RECORDING, or from RESTARTING on like a checkpoint
+    rollback:          QUEUED -> CHECKING -> QUEUED -> RESTARTING -> RECORDING, or from RESTARTING on like a checkpoint
     """
 
     QUEUED = "queued"
     """It waits until the job can take its next step. A fault returns a request for a checkpoint to this stage."""
     CHECKING = "checking"
-    """The ranks are checking a new directory."""
+    """The ranks are checking a new directory, or the checkpoint of a rollback."""
     AGREEING = "agreeing"
     """The ranks are reporting their steps, to agree on the one at which they act."""
     SAVING = "saving"
@@ -69,6 +69,8 @@ class PendingRequest:
     """That of a new `save`, once the ranks have checked it."""
     first_save: SaveId = _NOT_AGREED
     """While SAVING, the earliest checkpoint that fulfils it. While RESTARTING, the step and round that follow it."""
+    verified: SaveId | None = None
+    """The checkpoint of a rollback, once the ranks have found it intact."""
     needs_checkpoint: bool = False
     """Whether later attempts follow a rollback only once a new checkpoint is committed."""
     kept: SaveId | None = None

@@ -19,6 +19,12 @@ def trained(steps=(10, 20, 30), **knobs):
     return core
 
 
+def ask(core, step):
+    """Ask for a rollback, and let the ranks find its checkpoint intact."""
+    core.ask(Action.ROLLBACK, step=step)
+    core.reply(35, 35)
+
+
 def come_back(core):
     assert core.phase is JobPhase.PLANNING
     core.gate(*core.states)
@@ -28,7 +34,7 @@ def come_back(core):
 
 
 def roll_back(core, step, *, is_recorded=True):
-    core.ask(Action.ROLLBACK, step=step)
+    ask(core, step)
     come_back(core)
     assert core.outcome() is None
     core.stored = core.orders("n0").training if is_recorded else None
@@ -98,12 +104,15 @@ def test_unfinished_checkpoints_of_the_abandoned_steps_are_deleted():
     assert core.pruned("n0", Tier.DURABLE) == [40, 50]
 
 
-def test_a_request_during_a_recovery_applies_to_the_next_round():
+def test_a_request_during_a_recovery_waits_for_the_next_round_to_verify_its_checkpoint():
     core = trained()
     core.fault("n1/0")
     core.ask(Action.ROLLBACK, step=10)
     core.settle()
-    assert (core.index, core.resumed) == (1, (10, "durable"))
+    assert core.resumed == (30, "durable")
+    core.reply(35, 35)
+    come_back(core)
+    assert (core.index, core.resumed) == (2, (10, "durable"))
 
 
 @pytest.mark.parametrize("is_found", [True, False])
@@ -116,6 +125,7 @@ def test_a_checkpoint_that_the_ledger_has_forgotten_is_searched_while_the_ranks_
     core.take_stock("n0", included_step=1)
     assert core.orders("n1").search is None
     if is_found:
+        core.reply(35, 35)
         come_back(core)
         assert core.resumed == (1, "durable")
     else:
@@ -150,7 +160,7 @@ def test_a_rollback_that_the_home_has_not_stored_is_no_success():
 @pytest.mark.parametrize("respawn", [True, False])
 def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
     core = trained(respawn=respawn, min_world_size=1, granularity="rank")
-    core.ask(Action.ROLLBACK, step=10)
+    ask(core, 10)
     core.gate("n0/0")
     core.fail_over()
     assert (core.phase, core.order("n1").kill) == (JobPhase.PLANNING, ())
@@ -165,7 +175,7 @@ def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
 
 def test_a_stop_before_the_next_round_misses_no_checkpoint():
     core = trained()
-    core.ask(Action.ROLLBACK, step=10)
+    ask(core, 10)
     core.stop(code=0)
     assert core.ending[0] == 0
 
@@ -177,6 +187,7 @@ def test_an_earlier_request_for_a_checkpoint_finishes_first():
     core.reply(35, 35)
     assert core.phase is JobPhase.RUNNING
     core.published(36)
+    core.reply(36, 36)
     assert (core.outcome(0), core.phase) == (
         "step 36 is committed in /old, and is exempt from most_recent_k",
         JobPhase.PLANNING,
@@ -207,7 +218,7 @@ def test_a_rollback_to_a_former_directory_takes_effect_with_a_checkpoint_in_the_
     core = trained()
     core.move("/new", 40)
     core.published(40)
-    core.ask(Action.ROLLBACK, step=10)
+    ask(core, 10)
     come_back(core)
     core.reply(-1, -1)
     assert (core.resumed, core.outcome(), core.orders("n0").training.rollbacks) == ((10, "durable"), None, ())
@@ -228,7 +239,7 @@ def test_a_directory_without_a_checkpoint_cannot_record_a_rollback():
 def test_a_rollback_to_the_local_tier_takes_effect_with_a_durable_checkpoint():
     core = trained(non_persistent_local_ckpt_dir="/local")
     core.written(25, Tier.LOCAL)
-    core.ask(Action.ROLLBACK, step=25)
+    ask(core, 25)
     come_back(core)
     core.reply(-1, -1)
     core.written(26, Tier.LOCAL)
@@ -245,6 +256,7 @@ def test_a_commit_of_the_requested_step_finishes_first():
     core.ask(Action.ROLLBACK, step=30)
     assert core.phase is JobPhase.RUNNING
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, Tier.DURABLE))
+    core.reply(35, 35)
     come_back(core)
     assert core.resume().save == save
 
