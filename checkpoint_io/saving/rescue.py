@@ -21,15 +21,18 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from ...protocol.checkpoints import Tier
+from ...protocol.host.directory_trial import TRIAL_S, within
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..save_plan import SaveReason
 from ..state.flatten import Flat, is_same_view
 from ..state.layout import PAGE, Layout, build_layout
 from ..state.ownership import writers_of
 from ..state.values import dump_each
+from ..storage.location import location_of, storage
 from ..writer.messages import WriteSave
 from ..writer.transfer import Transfer
 from .buffers import describe_layout
+from .handle import Saving
 from .pipeline import Pipeline
 from .staging import Staging
 from .staging_buffer import StagingBuffer, StagingError
@@ -44,10 +47,15 @@ class Rescues:
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
+        self._streamed: set[tuple[int, Tier]] = set()
+        """The rank and tier of each shard that the attempts at the latest rescue have streamed."""
 
     def with_staging(self, offer: RescueOffer) -> RescueOffer:
-        """Add to `offer` whether its step can be staged."""
+        """Add to `offer` whether its step can be staged, and to which tiers it is being written."""
         pipeline = self._pipeline
+        for saving in pipeline.pending.unfinished():
+            if saving.step == offer.step and saving.save.round == offer.round:
+                offer = replace(offer, writing=tuple(tier for tier in Tier if not saving.wait_for(tier, 0.0)))
         staging = pipeline.buffers.staging
         if staging is None or not pipeline.writer.serves_readers:
             return offer
@@ -78,24 +86,37 @@ class Rescues:
         context = pipeline.current_context()
         pipeline.overlap.finish()
         pipeline.end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
+        if order.attempt == 0:
+            self._streamed.clear()
         own_checkpoint = pipeline.pending.get(context.save_id(order.step))
         staging = None
-        if order.stages and own_checkpoint is None:
+        if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
             staging = pipeline.buffers.staging
-        shards = RescueWriter(pipeline, order, began, writers, nodes or {}, staging)
-        if order.stages:
-            ranks = ranks[::-1]  # so that no small shard waits behind the staged one
-        for rank in ranks:
-            tiers = list(order.tiers)
-            if rank == context.rank and own_checkpoint is not None:
-                tiers = [tier for tier in tiers if tier not in own_checkpoint.tiers]
+        shards = RescueWriter(pipeline, order, began, writers, nodes or {}, staging, self._streamed)
+        for rank in reversed(ranks):  # so that no small shard waits behind this rank's own
+            tiers = [tier for tier in order.tiers if (rank, tier) not in self._streamed]
+            if rank == context.rank and own_checkpoint is not None and not order.starts_over:
+                covered = self._covered_tiers(own_checkpoint, order, began)
+                tiers = [tier for tier in tiers if tier not in covered]
             if tiers:
                 shards.write(rank, pipeline.flatten(state_of(rank), rank), tiers)
-        if order.stages or own_checkpoint is None:
-            return
+
+    def _covered_tiers(self, own_checkpoint: Saving, order: RescueOrder, began: float) -> frozenset[Tier]:
+        """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless the order stages."""
+        wait = partial(own_checkpoint.wait_for, order.tiers[0])
         left_s = began + order.total_s - monotonic()
-        if not pipeline.await_writer(partial(own_checkpoint.wait_for, order.tiers[0]), order.limit_s, left_s):
+        if not order.stages and not self._pipeline.await_writer(wait, order.limit_s, left_s):
             raise TimeoutError(f"its own checkpoint was not written within {monotonic() - began:.3g} s")
+        return own_checkpoint.tiers.difference(own_checkpoint.failures)
+
+    def _is_writable(self, tier: Tier) -> bool:
+        """Test the local disk. A staged write fails only once the state is gone, and no other tier can take it."""
+        directory = self._pipeline.settings.local
+        staging = self._pipeline.buffers.staging
+        if tier is not Tier.LOCAL or directory is None or staging is None:
+            return True
+        check = partial(storage(location_of(directory)).check_space, staging.layout.buffer_bytes)
+        return not within(TRIAL_S, check, "no answer")
 
 
 class _Division(NamedTuple):
@@ -120,8 +141,12 @@ class RescueWriter:
         writers: Sequence[int],
         nodes: Mapping[int, int],
         staging: Staging | None,
+        streamed: set[tuple[int, Tier]],
     ) -> None:
-        """staging: the buffers that may take this rank's own shard; None if it is streamed too."""
+        """staging: the buffers that may take this rank's own shard; None if it is streamed too.
+        streamed: receives the rank and tier of each shard that is streamed.
+        """
+        self._streamed = streamed
         self._pipeline = pipeline
         self._context = pipeline.current_context()
         self._settings = pipeline.settings_of(order.step)
@@ -136,6 +161,7 @@ class RescueWriter:
 
     def write(self, rank: int, flat: Flat, tiers: Sequence[Tier]) -> None:
         """Write the shard of `rank` and report it."""
+        self._transfer.advance()  # the wait for an earlier write has had its own deadline
         layout = build_layout(flat, rank, self._context.world_size, atomic=self._is_atomic)
         known = self._known_checksums(flat)
         order = self._order(rank, flat)
@@ -155,6 +181,7 @@ class RescueWriter:
                 stream.contents.assign(list(division.writers.values()))
             for tier in tiers:
                 self._pipeline.send_report(stream.write(tier))
+                self._streamed.add((rank, tier))
 
     def _known_checksums(self, flat: Flat) -> dict[str, bytes]:
         return {

@@ -196,6 +196,10 @@ class ShardWriter:
             self._is_orphan = True
             self._changed.notify_all()
         self._offer(lambda save: True)
+        with self._changed:  # the rank may have announced a shard that it has not lived to send
+            for task in [task for task in self._tasks if not task.dropped]:
+                for tier in task.unanswered:
+                    self._report_to_agent(task.order.report(SaveEvent.PROGRESS, tier))
         self._buffers.clear()
         linger_s = 0.0
         if any(task.order.omitted and not task.dropped for task in self._offered):

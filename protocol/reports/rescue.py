@@ -1,6 +1,7 @@
 """The messages of a *rescue*: the checkpoint of the last finished step that surviving ranks save after a fault.
 
 Each survivor sends a `RescueOffer` and waits. When the controller has all offers, it sends one `RescueOrder` to all.
+After its write, a survivor offers the step again, until an order has nothing to write.
 """
 
 from math import inf
@@ -44,6 +45,8 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     refusal: Why the state must not be saved, as a phrase that follows "rank N"; empty if it may be.
     staging_bytes: The size of the staging buffer that has the step or can take it; 0 if there is none.
     has_chunks: The rank writes parts of DTensors, so the shard of a dead replica is as large as its own.
+    writing: The tiers to which the rank is still writing the trainer's checkpoint of `step`.
+    attempt: The number of the order that the rank waits for, from 0.
     """
 
     round: int
@@ -54,19 +57,23 @@ class RescueOffer(msgspec.Struct, frozen=True, tag="rescue_offer", omit_defaults
     refusal: str = ""
     staging_bytes: int = 0
     has_chunks: bool = False
+    writing: tuple[Tier, ...] = ()
+    attempt: int = 0
 
 
 class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults=True):
     """The controller's decision on the offers of `round`.
 
     step: The step to save; -1 to save nothing.
-    tiers: Where to write the shards, in order.
+    tiers: Where to write the shards, in order; empty if nothing is left to write.
     absent: The ranks that write no shard themselves.
     stand_ins: Pairs of an absent rank and the replica that writes its shard.
-    joins: The trainer's own checkpoint of `step` is unfinished, and only its missing shards are written.
+    joins: The trainer or an earlier attempt has begun the checkpoint, and only its missing shards are written.
     limit_s: How long writing may make no progress.
     total_s: How long writing may take in all.
     stages: The ranks leave their shards with their writer processes, and do not wait for the disk.
+    starts_over: With `joins`, the tier has no shard of the checkpoint, whatever a rank has written there before.
+    attempt: The number of the order within the round, from 0.
     """
 
     round: int
@@ -78,3 +85,10 @@ class RescueOrder(msgspec.Struct, frozen=True, tag="rescue_order", omit_defaults
     limit_s: float = 0.0
     total_s: float = inf
     stages: bool = False
+    starts_over: bool = False
+    attempt: int = 0
+
+    @property
+    def fills_gaps(self) -> bool:
+        """Whether other shards exist. It is unknown which tensors they have, so a new shard cannot refer to them."""
+        return self.joins and not self.starts_over

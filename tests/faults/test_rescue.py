@@ -56,12 +56,12 @@ def test_fsdp_loses_no_step_while_all_processes_survive(start):
     assert reasons(job) == ["no surviving replica has the state of rank 1"]
 
 
-def test_a_torn_update_and_a_second_fault_fall_back_to_the_last_checkpoint(start):
+def test_a_death_during_a_rescue_loses_no_step_but_a_torn_update_does(start):
     second = [("forward", "raise", 1), ("rescue", "kill", 0)]
     job = start("ddp", [[("forward", "kill", 1)], second, [("update", "raise", 0)]])
     assert_same_bits(job)
-    assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, 2, 2, 2]
-    assert reasons(job) == ["the shards of rank 0 were not written", "rank 0 did not finish the update of step 5"]
+    assert [each.more["step"] for each in job.events("resumed", rank=0)] == [0, 2, 4, 4]
+    assert reasons(job) == ["rank 0 did not finish the update of step 7"]
 
 
 @pytest.mark.release

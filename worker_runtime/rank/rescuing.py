@@ -2,8 +2,8 @@
 
 `Round.update` keeps that step's state available (`rescue/updates.py`). After the abort, and before the process groups
 and the model are freed, the rank sends an offer to the controller and waits for its order. It then writes its own shard
-and those of the dead replicas that it stands in for. Any error only loses the rescue: the job then resumes from the
-last checkpoint.
+and those of the dead replicas that it stands in for. Whatever the outcome, it offers the step again, and keeps the
+state until the controller has nothing left to order.
 """
 
 from collections import deque
@@ -129,6 +129,7 @@ class Rescuing:
         self._orders: SimpleQueue[RescueOrder] = SimpleQueue()
         self._order: RescueOrder | None = None
         """None until this rank has made its offer."""
+        self._offered = RescueOffer(enter.round)
 
     # ---- in the training function ---------------------------------------------------------------------------------
 
@@ -259,13 +260,16 @@ class Rescuing:
         order = self._order
         if order is None:
             order = self._ask(has_raised=has_raised)
-        if order.step < 0 or self.rank in order.absent:
-            return
-        try:
-            self._write(self._updates, order, is_cut_short=is_cut_short)
-        except Exception as error:
-            why = _for_log(str(error) or type(error).__name__)
-            self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
+        while order.tiers and self.rank not in order.absent:
+            try:
+                self._write(self._updates, order, is_cut_short=is_cut_short)
+            except Exception as error:
+                why = _for_log(str(error) or type(error).__name__)
+                self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
+            offer = msgspec.structs.replace(self._offered, attempt=order.attempt + 1)
+            order = self._await_order(self._services.checkpoints.with_staging(offer))
+            if order is None:  # other ranks may still be writing, and a replica can stand in for this one
+                return
 
     def _write(self, updates: "Updates", order: RescueOrder, *, is_cut_short: bool) -> None:
         """is_cut_short: this rank has the state of a deferred save, and not that of the step's boundary."""
@@ -278,9 +282,7 @@ class Rescuing:
         dead_replicas = [absent for absent, stand_in in order.stand_ins if stand_in == self.rank]
         replicas = updates.replicas(on_this_node=order.tiers == (Tier.LOCAL,))
         writers = sorted(set(replicas).difference(order.absent))
-        if order.joins:
-            # A rank that has reached the boundary has usually begun its shard of a periodic checkpoint. It is unknown
-            # which tensors that shard has, so the few missing shards cannot refer to it.
+        if order.fills_gaps:
             writers = []
         rescues = self._services.checkpoints.current.saver.rescues
         rescues.write(order, [self.rank, *dead_replicas], updates.state_of, writers, replicas)
@@ -300,18 +302,24 @@ class Rescuing:
     def _ask(self, *, has_raised: bool = False) -> RescueOrder:
         """Send the offer, and return the controller's order. Without one, return an order to save nothing."""
         self._order = RescueOrder(self._enter.round)
-        offer = self._offer(has_raised=has_raised)
-        if offer == RescueOffer(self._enter.round):  # this rank has nothing to offer
+        self._offered = self._offer(has_raised=has_raised)
+        if self._offered == RescueOffer(self._enter.round):  # this rank has nothing to offer
             return self._order
+        order = self._await_order(self._offered)
+        if order is None:
+            text = f"the controller has not ordered within {self._patience_s:g} s what to save at the fault"
+            self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
+        else:
+            self._order = order
+        return self._order
+
+    def _await_order(self, offer: RescueOffer) -> RescueOrder | None:
         self._services.send(offer)
         until = monotonic() + self._patience_s
         while monotonic() < until:
             with suppress(Empty):
-                self._order = self._orders.get(timeout=POLL_S)
-                return self._order
-        text = f"the controller has not ordered within {self._patience_s:g} s what to save at the fault"
-        self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
-        return self._order
+                return self._orders.get(timeout=POLL_S)
+        return None
 
     def _offer(self, *, has_raised: bool) -> RescueOffer:
         assert self._updates is not None

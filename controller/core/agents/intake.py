@@ -16,7 +16,6 @@ from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
-from ....protocol.reports.rescue import RescueOrder
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
@@ -214,11 +213,11 @@ def _record_rescue(job: JobState, record: SlotRecord) -> None:
     if state.round != round.index or not (state.can_rescue or state.rescue) or record not in round.rank_of:
         return
     round.rescue.is_possible = True
-    if state.rescue is None or round.rescue.order is not None:
+    if state.rescue is None or state.rescue.attempt != round.rescue.next_attempt:
         return
     round.rescue.offers[round.rank_of[record]] = state.rescue
     if job.phase is JobPhase.PLANNING:  # a planned restart, which has its own checkpoint
-        round.rescue.order = RescueOrder(round.index)
+        round.rescue.decline(round.index)
         job.touch_all()
 
 

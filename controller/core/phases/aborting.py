@@ -29,9 +29,7 @@ def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
-    late = set(round.to_settle)
-    if round.rescue.order is None:
-        late.difference_update(round.rescue.offers)
+    late = round.to_settle.difference(round.rescue.offers)
     intake.give_up(job, late, f"did not leave the training function {limit}")
     if round.to_settle:  # these have offered a rescue and waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)

@@ -8,6 +8,7 @@ Rules:
 4. Each resilient function commits a step at most once.
 5. Each checkpoint produces one log line, however many ranks report on it.
 6. A checkpoint below the step that its round resumes from never completes (`lower_steps.py`).
+7. A rescue may write a shard again that has failed or is lost. Other versions of a local shard are then deleted.
 """
 
 from msgspec.structs import replace
@@ -252,6 +253,11 @@ def _note_rank_report(job: JobState, record: CheckpointRecord, report: SaveRepor
 
 def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
     """Record that a node has a checkpoint shard, either its own or a replica."""
+    # A restore compares digests only if the job has seen the checkpoint, and reports its fetched shards without one.
+    known = record.local.digests.get(report.rank)
+    is_other_version = record.seen and known and report.digest and report.digest != known
+    if is_other_version and not _replace_shard(job, record, report):
+        return
     holders = record.local.holders.setdefault(report.rank, [])
     if report.node in holders:
         return
@@ -260,6 +266,24 @@ def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> 
     if len(holders) == 1 and record.seen and job.settings.replication:
         shard_replication.order_first(job, record, report.rank)
     _end_replication(job, report)
+
+
+def _replace_shard(job: JobState, record: CheckpointRecord, report: SaveReport) -> bool:
+    """Choose between two versions of a local shard, and delete the other. Return whether the reported one counts."""
+    order = job.round.rescue.order
+    is_rescued = False
+    if order is not None and order.step == record.step and _round_of(job, report) is not None:
+        writer = dict(order.stand_ins).get(report.rank, report.rank)
+        is_rescued = report.node == job.round.assignments[writer].node
+    if not is_rescued:
+        if report.node not in record.local.held:  # a deletion would take the node's other shards along
+            orders.prune_local(job, record.save, report.node)
+        return False
+    for node in [node for node in record.local.holders.get(report.rank, ()) if node != report.node]:
+        record.leave_node(node)
+        orders.prune_local(job, record.save, node)
+    record.local.digests[report.rank] = report.digest
+    return True
 
 
 def _end_replication(job: JobState, report: SaveReport) -> bool:
@@ -358,7 +382,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     if report.tier is outcomes.storing_tier(job) and report.why != GIVEN_UP:
         outcomes.note_shard_failed(job, report)
     _note_error(job, record, report, is_replica=False)
-    if not on_tier.dropped and 0 <= report.rank < record.world_size:
+    if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
         on_tier.failed.add(report.rank)
         if on_tier.cannot_complete(record.world_size):
             retention.drop(job, record, report.tier)

@@ -19,7 +19,7 @@ from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
 
 _BUSY = (*(SKIPPED + why for why in BUSY), REPLACED, NOT_COPIED)
-_WRITER_GONE = ("the job ended before it was written", "the writer process died")
+WRITER_GONE = ("the job ended before it was written", "the writer process died")
 """How a shard fails if a fault ends its rank's processes."""
 
 
@@ -65,7 +65,7 @@ def note_shard_failed(job: JobState, report: SaveReport) -> None:
     outcomes = of(job, report.save)
     if report.why.startswith(_BUSY):
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
-    elif not (job.round.faults.findings and report.why.startswith(_WRITER_GONE)):
+    elif not (job.round.faults.findings and report.why.startswith(WRITER_GONE)):
         note_failed(job, save, f"rank {report.rank} could not write its shard: {report.why}")
 
 

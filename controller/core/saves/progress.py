@@ -10,7 +10,7 @@ from ....protocol.log_events.checkpoints import SaveProgressEvent
 from ....protocol.progress import is_log_due, report_interval_s
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
-from ..state.transfers import ShardProgress, Write
+from ..state.transfers import ShardProgress, Write, WriteKey
 from . import lead_time, outcomes, record_limits, speeds
 
 STOP_STEPS = 6
@@ -38,12 +38,20 @@ def take(job: JobState, report: SaveReport) -> None:
         speeds.note_call(job, report)
     if report.event is SaveEvent.PROGRESS:
         _advanced(job, report)
-    elif (write := round.transfers.writes.get((save, report.tier))) is not None:
-        write.shards.pop(report.rank, None)
-        if not write.shards:
-            del round.transfers.writes[save, report.tier]
+    elif (save, report.tier) in round.transfers.writes:
+        end_shard(job, (save, report.tier), report.rank)
         if report.event is SaveEvent.WRITTEN:
             _restart_deadlines(job, save.step)
+
+
+def end_shard(job: JobState, key: WriteKey, rank: int) -> None:
+    """Stop following the shard of `rank`, if it is under way."""
+    writes = job.round.transfers.writes
+    if key in writes:
+        writes[key].shards.pop(rank, None)
+        writes[key].unconfirmed.discard(rank)
+        if not writes[key].shards:
+            del writes[key]
 
 
 def steps(job: JobState) -> set[int]:
@@ -65,8 +73,12 @@ def _advanced(job: JobState, report: SaveReport) -> None:
     if is_settled or record_limits.was_deleted(job, save, tier):
         return
     write = transfers.writes.setdefault((save, tier), Write())
-    if report.staged is not None:
+    if report.staged is None:
+        write.unconfirmed.discard(report.rank)
+    else:
         write.staged[report.rank] = report.staged
+        if report.staged.writer and report.rank not in write.shards:
+            write.unconfirmed.add(report.rank)
     if not report.seconds and report.rank in write.shards:
         return  # after a fault, a rank lists its staged shards, whether or not they advance
     write.is_periodic = write.is_periodic or report.periodic

@@ -10,7 +10,7 @@ is still to come, and when the files of the first are deleted. The ranks limit t
 from ....protocol.checkpoints import SaveId, Tier
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
-from ..state.saves import CheckpointKind, CheckpointRecord, OnTier, TierState
+from ..state.saves import CheckpointKind, CheckpointRecord, TierState
 from . import outcomes, retention
 
 
@@ -47,28 +47,17 @@ def _answer(job: JobState, *, again: bool) -> None:
 
 def _clear_first_attempt(job: JobState, save: SaveId) -> bool:
     """Delete what the first attempt has left on the storing tier. Return whether the second attempt can begin."""
-    saves = job.saves
     tier = outcomes.storing_tier(job)
-    record = saves.records.get(save)
+    record = job.saves.records.get(save)
     if record is not None:
         on = record.on[tier]
         if on.state in (TierState.QUEUED, TierState.COMMITTING):
             return False
         if on.in_use and not on.dropped:
             retention.drop(job, record, tier)
-    deletions = saves.local_prunes.values() if tier is Tier.LOCAL else [saves.durable_prunes]
-    if any(save in each for each in deletions):
+    if retention.is_being_deleted(job, save, tier):
         return False
-    saves.dropped.pop((save, tier), None)
+    retention.reopen(job, save, tier)
     if record is not None:
-        _reopen(record, tier)
+        record.alone = tier
     return True
-
-
-def _reopen(record: CheckpointRecord, tier: Tier) -> None:
-    record.on[tier] = OnTier()
-    record.local = record.on[Tier.LOCAL]
-    record.durable = record.on[Tier.DURABLE]
-    record.alone = tier
-    record.reported_at = None
-    record.pending_ranks = []

@@ -49,6 +49,26 @@ def drop_again(job: JobState, report: SaveReport) -> None:
         orders.prune_local(job, report.save, report.node)
 
 
+def is_being_deleted(job: JobState, save: SaveId, tier: Tier) -> bool:
+    """Whether an agent that is not lost has yet to delete the checkpoint from `tier`."""
+    if tier is Tier.DURABLE:
+        return save in job.saves.durable_prunes
+    nodes = (node for node, saves in job.saves.local_prunes.items() if save in saves)
+    return any(not agent.lost for node in nodes for agent in job.roster.on_node(node))
+
+
+def reopen(job: JobState, save: SaveId, tier: Tier) -> None:
+    """Let the ranks write a checkpoint again whose deletion from `tier` has finished."""
+    job.saves.dropped.pop((save, tier), None)
+    record = job.saves.records.get(save)
+    if record is not None:
+        record.on[tier] = OnTier()
+        record.local = record.on[Tier.LOCAL]
+        record.durable = record.on[Tier.DURABLE]
+        record.reported_at = None
+        record.pending_ranks = []
+
+
 def drop_unfinished(job: JobState) -> None:
     """Delete the unfinished checkpoints of earlier rounds. Called when a new round is planned."""
     earlier = [record for record in job.saves.records.values() if is_over(job, record.save)]

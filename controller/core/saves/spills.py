@@ -1,14 +1,14 @@
-"""Spills checkpoints from a full local tier to the durable tier, as far as its measured speed allows.
+"""Spills checkpoints from a failing local tier to the durable tier, as far as its measured speed allows.
 
 Rules:
-1. A tier is full from a shard that fails for lack of space until a later checkpoint is complete there. Ranks keep
-   trying it. Rescues avoid it (`after_fault/rescue.py`).
+1. A tier is *failing* from a shard that cannot be written there, as on a full or read-only disk, until a later
+   checkpoint is complete there. Ranks keep trying it. Rescues avoid it (`after_fault/rescue.py`).
 2. After each local checkpoint that fails so, the controller names a later one that also goes to the durable tier: a
    *spill*. Spills keep that tier busy for at most half of the time, and stay clear of its periodic checkpoints.
 3. A spill is kept like a rescue, until there is a newer checkpoint. So it neither displaces one nor accumulates.
 4. A rank that receives the order too late saves only locally, and the spill then counts as skipped.
 
-A full durable tier needs no order, because every checkpoint goes to the local tier first.
+A failing durable tier needs no order, because every checkpoint goes to the local tier first.
 """
 
 import math
@@ -32,14 +32,14 @@ _NO_SPACE = ("ENOSPC", "EDQUOT")
 
 def note_failed(job: JobState, report: SaveReport) -> None:
     """Handle a rank's failure to write its own shard."""
-    known = job.speeds.full.get(report.tier)
+    known = job.speeds.failing.get(report.tier)
     is_known = known is not None and (known.round, known.step) >= (report.save.round, report.save.step)
     if is_known or not any(name in report.why for name in _NO_SPACE):
         return
-    job.speeds.full[report.tier] = report.save
+    job.speeds.failing[report.tier] = report.save
     transfers = job.round.transfers
     if report.tier is Tier.LOCAL and (step := _next_spill(job, report.save.step)):
-        text = f"the local tier of {report.node} is full: step {step} also goes to the durable tier"
+        text = f"the local tier of {report.node} is full or failing: step {step} also goes to the durable tier"
         job.log(TierSpillEvent(text, level="debug" if transfers.spills else "warning"))
         transfers.spills = (*transfers.spills, step)[-LISTED:]
         job.touch_all()
@@ -56,7 +56,7 @@ def _next_spill(job: JobState, step: int) -> int:
     # Continuous checkpoints leave the tier no time, and a framework decides by itself what its directory holds.
     if settings.save is None or every is None or isinstance(durable_every, str) or settings.trainer_save_dir:
         return 0
-    if job.phase is not JobPhase.RUNNING or not settings.async_save or Tier.DURABLE in job.speeds.full:
+    if job.phase is not JobPhase.RUNNING or not settings.async_save or Tier.DURABLE in job.speeds.failing:
         return 0
     step_s = speeds.step_s(job)
     write_s = speeds.write_s(job, Tier.DURABLE)
@@ -76,8 +76,8 @@ def missed_spill(job: JobState, report: SaveReport) -> SaveReport | None:
 
 def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Handle a checkpoint of the current round that is complete on `tier`."""
-    full = job.speeds.full.get(tier)
-    if full is not None and (record.save.round, record.step) >= (full.round, full.step):
-        del job.speeds.full[tier]
+    failed = job.speeds.failing.get(tier)
+    if failed is not None and (record.save.round, record.step) >= (failed.round, failed.step):
+        del job.speeds.failing[tier]
     if tier is Tier.DURABLE and record.step in job.round.transfers.spills and not record.is_last:
         record.kind = CheckpointKind.SPILL

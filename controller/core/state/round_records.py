@@ -3,6 +3,8 @@
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from ....protocol.checkpoints import SaveId
 from ....protocol.control.rank_orders import StepOrder, StepQuestion
 from ....protocol.faults import GIL_HELD, RECOVERY_FAILED, Fault
@@ -17,6 +19,7 @@ from .replicas import ReplicaMismatch
 from .roster import AgentRecord
 from .saves import Age, CheckpointRecord
 from .stragglers import Straggler
+from .transfers import WriteKey
 from .verdicts import CaseKey, Verdict
 
 
@@ -217,9 +220,15 @@ class RoundRescue:
     is_possible: bool = False
     """Whether the trainer marks its updates."""
     offers: dict[int, RescueOffer] = field(default_factory=dict[int, RescueOffer])
-    """The offer of each rank that has sent one."""
+    """The offers that wait for the next order, by rank."""
     order: RescueOrder | None = None
-    """The decision; None until it is made."""
+    """The latest decision; None until the first is made."""
+    attempts: list[RescueOrder] = field(default_factory=list[RescueOrder])
+    """The orders that had something to write."""
+    needs_durable: bool = False
+    """Whether the step must reach the durable tier, if that is possible."""
+    unsettled: WriteKey | None = None
+    """The checkpoint and tier on which the next order awaits a report, until `Timer.WRITE`."""
     is_periodic: bool = False
     """Whether the rescue takes the place of a periodic checkpoint."""
     is_checked: bool = False
@@ -242,6 +251,14 @@ class RoundRescue:
                 del self.ranks_by_step[before]
         self.step_of[rank] = step
         self.ranks_by_step.setdefault(step, set()).add(rank)
+
+    def decline(self, round: int) -> None:
+        """Answer the offers with an order that has nothing to write."""
+        self.order = replace(self.order or RescueOrder(round), tiers=(), attempt=self.next_attempt)
+
+    @property
+    def next_attempt(self) -> int:
+        return 0 if self.order is None else self.order.attempt + 1
 
     @property
     def step(self) -> int:

@@ -183,7 +183,7 @@ class CheckpointKind(str, Enum):
     PRECAUTION = "precaution"
     """The next step was expected to evaluate or save; see `checkpoint_io/saving/precautions.py`."""
     SPILL = "spill"
-    """It also went to the durable tier, because the local tier was full; see `saves/spills.py`."""
+    """It also went to the durable tier, because the local tier was failing; see `saves/spills.py`."""
 
 
 @dataclass(slots=True)

@@ -32,6 +32,8 @@ class Write:
     """The checkpoint's age when its progress was last logged."""
     staged: dict[int, StagedShard] = field(default_factory=dict[int, StagedShard])
     """The shards that writer processes had at a fault, even if they are written by now."""
+    unconfirmed: set[int] = field(default_factory=set[int])
+    """Dead ranks that had announced their shards, until their writer processes report that they have received them."""
 
 
 @dataclass(slots=True)
@@ -100,6 +102,6 @@ class Speeds:
     """The same for the next attempt; 0 if `preempt_time` is enough."""
     step_s: dict[int, float] = field(default_factory=dict[int, float])
     """The mean duration of a step between the last two checkpoints, by resilient function."""
-    full: dict[Tier, SaveId] = field(default_factory=dict[Tier, SaveId])
-    """The checkpoint that found a tier full, until a later one is complete there."""
+    failing: dict[Tier, SaveId] = field(default_factory=dict[Tier, SaveId])
+    """The checkpoint that could not be written to a tier, until a later one is complete there."""
     forgone: ForgoneWork = _NOTHING_FORGONE

@@ -20,7 +20,7 @@ from ....protocol.messages.agent_rank import (
     TrainOn,
 )
 from ....protocol.messages.controller_agent import Directive, Phase, Report, SlotAssignment, Stage
-from ....protocol.reports.rescue import AskRescuable, RescueOrder
+from ....protocol.reports.rescue import AskRescuable, RescueOffer, RescueOrder
 from ....protocol.settings import Settings
 from .actions import Action, LocateRank, SendToRank
 from .slot import LocalSlot
@@ -44,7 +44,7 @@ def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> l
             actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
     actions += _pass_on_orders(local, directive)  # first, because an order may name the directory for a rescue
     if local.state.rescue is not None:
-        actions += _answer_offer(local, local.state.rescue.round, directive)
+        actions += _answer_offer(local, local.state.rescue, directive)
     if directive.phase is Phase.END:
         return [*actions, *_finish(local, directive)]
     if _may_leave_function(local, directive):
@@ -78,15 +78,15 @@ def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
     return []
 
 
-def _answer_offer(local: LocalSlot, round: int, directive: Directive) -> list[Action]:
+def _answer_offer(local: LocalSlot, offer: RescueOffer, directive: Directive) -> list[Action]:
     """Send the controller's order to a rank that has offered a rescue, or decline if the job is past its round."""
-    if directive.round == round and directive.phase in (Phase.RUN, Phase.ABORT):
+    if directive.round == offer.round and directive.phase in (Phase.RUN, Phase.ABORT):
         order = directive.rescue
     else:
-        order = RescueOrder(round)
-    if order is None or local.rescued >= round:
+        order = RescueOrder(offer.round, attempt=offer.attempt)
+    if order is None or order.attempt < offer.attempt or local.rescued >= (offer.round, offer.attempt):
         return []
-    local.rescued = round
+    local.rescued = (offer.round, offer.attempt)
     return [_send(local, order)]
 
 

@@ -68,8 +68,8 @@ class LocalSlot:
     """The checkpoints of this round that the process was ordered to cancel."""
     asked_rescuable: int = NO_ROUND
     """The last round for which the process was sent `AskRescuable`."""
-    rescued: int = NO_ROUND
-    """The last round for which the process was sent the answer to its offer of a rescue."""
+    rescued: tuple[int, int] = (NO_ROUND, 0)
+    """The round and attempt of the process's last offer of a rescue that has been answered."""
     finish_sent: bool = False
     """Whether the process was notified that the job is over."""
 

@@ -73,7 +73,7 @@ def of_rescue(job: JobState, step: int, tier: Tier) -> Tradeoff:
 
 def durable_rescue_pays(job: JobState, step: int) -> bool:
     """Whether a rescue that the local tier can take should also replace a missed durable checkpoint."""
-    if job.settings.non_persistent_local_ckpt_dir is None or Tier.LOCAL in job.speeds.full:
+    if job.settings.non_persistent_local_ckpt_dir is None or Tier.LOCAL in job.speeds.failing:
         return True
     cost_s = speeds.write_s(job, Tier.DURABLE) or 0.0
     return cost_s <= ALWAYS_PAYS_S or cost_s <= _durable_worth_s(job, step)

@@ -3,9 +3,11 @@
 Rules:
 1. Each rank must provide the step, by itself or through a replica that has a backup of its state.
 2. A rescue goes to the local tier. It also goes to the durable tier if the job may end, if a node is leaving, or if the
-   fault has prevented a periodic durable checkpoint, which frequent faults would otherwise starve. It avoids a full
-   tier.
-3. If the trainer has begun to save the same step, the survivors complete that checkpoint instead.
+   fault has prevented a periodic durable checkpoint, which frequent faults would otherwise starve. A tier that is
+   failing, or has lost shards of the step, comes last.
+3. The survivors write the shards that the tier lacks, for whatever reason: the trainer may have begun, skipped or
+   failed to save the same step. They keep their state until none is lacking, or they have tried every tier. After a
+   further death they try the tiers again.
 4. A rescue that is large or slow is only staged, and its write is carried into the next round. It then does not hold
    up the restart, unless the shard of a dead rank is large, because a replica streams that.
 """
@@ -18,8 +20,8 @@ from .....protocol.checkpoints import SaveId, Tier
 from .....protocol.reports.rescue import RescueOffer, RescueOrder
 from ...state import wording
 from ...state.job_state import JobState
-from ...state.saves import CheckpointRecord
-from .. import lower_steps, resumable, speeds
+from ...state.transfers import WriteKey
+from .. import lower_steps, record_limits, resumable, retention, speeds
 from . import costs, writes
 
 STAGED_BYTES = 8 << 20
@@ -31,6 +33,14 @@ class NoRescue(Exception):
     """A step is not saved at the fault. The message says why."""
 
 
+class Unsettled(Exception):
+    """The plan depends on a report about the write `key`; see `writes.is_unsettled`."""
+
+    def __init__(self, key: WriteKey) -> None:
+        super().__init__(key)
+        self.key = key
+
+
 class RescuePlan(NamedTuple):
     """How the survivors can save one step."""
 
@@ -39,10 +49,13 @@ class RescuePlan(NamedTuple):
     """Whether the ranks idle until it is written."""
     is_periodic: bool
     """Whether it takes the place of a periodic checkpoint."""
+    needs_durable: bool
 
 
 def offered_steps(job: JobState) -> list[int]:
-    """Return the steps that the waiting survivors offer to save, highest first."""
+    """Return the steps that the waiting survivors offer to save, highest first. A rescue keeps its step."""
+    if job.round.rescue.attempts:
+        return [job.round.rescue.step]
     steps: set[int] = set()
     for rank in job.round.to_settle:
         offer = job.round.rescue.offers[rank]
@@ -50,41 +63,81 @@ def offered_steps(job: JobState) -> list[int]:
     return sorted((step for step in steps if step >= 0), reverse=True)
 
 
-def plan(job: JobState, step: int) -> RescuePlan | None:
-    """Return how the waiting survivors can save `step`, or None if it is saved already. Raises NoRescue."""
-    round = job.round
-    settings = job.settings
-    is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
-    needs_durable = settings.save is not None and (is_overdue or costs.may_lose_local_tier(job))
+def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
+    """Return how the waiting survivors can save `step`, or None if it is saved already.
+
+    Raises:
+        NoRescue: If no tier is left.
+        Unsettled: Only with `may_wait`.
+    """
+    rescue = job.round.rescue
+    save = SaveId(step, job.epoch, job.round.index)
+    offers = _offers_of(job, step)
+    if rescue.attempts:
+        joins = rescue.attempts[0].joins
+        is_periodic = rescue.is_periodic
+        needs_durable = rescue.needs_durable
+    else:
+        joins = _has_trainer_begun(job, save, offers.values())
+        is_overdue = _is_durable_overdue(job, step) and costs.durable_rescue_pays(job, step)
+        is_periodic = joins or is_overdue
+        needs_durable = job.settings.save is not None and (is_overdue or costs.may_lose_local_tier(job))
     if resumable.usable_step(job, durable=needs_durable) >= step or lower_steps.is_below_resume(job, step):
         return None
+    finished = [tier for tier in Tier if _is_finished(job, (save, tier), offers)]
+    if Tier.DURABLE in finished or (finished and not needs_durable):
+        return None
 
-    offers = _offers_of(job, step)
-    save = SaveId(step, job.epoch, round.index)
-    record = job.saves.records.get(save)
-    joins = _has_trainer_begun(job, save, offers.values())
-    tiers = _tiers(job, record, needs_durable=needs_durable, joins=joins)
+    refusal = NoRescue("no tier is left to try")
+    for tier in _preferred_tiers(job, save, prefers_durable=joins and needs_durable):
+        if tier in finished or _was_tried(job, tier, offers, finished):
+            continue
+        if may_wait and writes.is_unsettled(job, (save, tier)):
+            raise Unsettled((save, tier))
+        tiers = (tier,)
+        if tier is Tier.LOCAL and needs_durable and not joins and not rescue.attempts:
+            tiers = (Tier.LOCAL, Tier.DURABLE)
+        try:
+            order = _order(job, save, tiers, offers, joins=joins)
+        except NoRescue as error:
+            refusal = error
+            continue
+        has_large_shards = order.fills_gaps or any(offer.has_chunks for offer in offers.values())
+        holds_up_restart = not order.stages or (bool(order.stand_ins) and has_large_shards)
+        return RescuePlan(order, holds_up_restart, is_periodic, needs_durable)
+    raise refusal
 
+
+def _order(
+    job: JobState, save: SaveId, tiers: tuple[Tier, ...], offers: Mapping[int, RescueOffer], *, joins: bool
+) -> RescueOrder:
+    """Return the order to write the shards that the first of `tiers` lacks. Raises NoRescue."""
+    round = job.round
+    settings = job.settings
+    tier = tiers[0]
+    if retention.is_being_deleted(job, save, tier):
+        raise NoRescue(f"its failed checkpoint has not been deleted from the {tier.value} tier")
+    covered = writes.written_ranks(job, (save, tier)) | writes.staged_ranks(job, (save, tier))
     absent = tuple(rank for rank in round.assignments if rank not in offers)
-    covered = writes.staged_ranks(job, (save, tiers[0]))
-    if record is not None:
-        covered.update(record.on[tiers[0]].digests)
-    stand_ins = _stand_ins([rank for rank in absent if rank not in covered], offers, step)
-
-    stages = _is_staged(job, tiers, offers.values(), joins=joins)
-    streams_large_shard = bool(stand_ins) and (joins or any(offer.has_chunks for offer in offers.values()))
-    order = RescueOrder(
+    stand_ins = _stand_ins([rank for rank in absent if rank not in covered], offers, save.step)
+    is_being_written = any(tier in offer.writing for offer in offers.values())  # as of the offers, which may be old
+    is_empty = record_limits.was_deleted(job, save, tier) or not (covered or is_being_written)
+    record = job.saves.records.get(save)
+    # After a failure, other ranks' writes may be about to fail too, which a staged rescue would not wait to see.
+    has_failed = bool(round.rescue.attempts) or (record is not None and bool(record.on[tier].failed) and not is_empty)
+    return RescueOrder(
         round=round.index,
-        step=step,
+        step=save.step,
         tiers=tiers,
         absent=absent,
         stand_ins=stand_ins,
-        joins=joins,
+        joins=joins or not is_empty,
         limit_s=min(settings.barrier_timeout, settings.save_timeout),
         total_s=settings.save_timeout if settings.save_is_total else inf,
-        stages=stages,
+        stages=not has_failed and _is_staged(job, tiers, offers.values(), joins=joins),
+        starts_over=joins and is_empty,
+        attempt=round.rescue.next_attempt,
     )
-    return RescuePlan(order, holds_up_restart=not stages or streams_large_shard, is_periodic=joins or is_overdue)
 
 
 def _offers_of(job: JobState, step: int) -> dict[int, RescueOffer]:
@@ -128,32 +181,46 @@ def _is_staged(job: JobState, tiers: tuple[Tier, ...], offers: Collection[Rescue
     return any((speeds.write_s(job, tier) or 0.0) >= STAGED_S for tier in tiers)
 
 
-def _tiers(job: JobState, record: CheckpointRecord | None, *, needs_durable: bool, joins: bool) -> tuple[Tier, ...]:
-    """Return the tiers to write. A checkpoint that the trainer has begun is completed on one tier only."""
-    settings = job.settings
-    avoids_local = settings.save is not None and job.speeds.full.keys() == {Tier.LOCAL}
-    if settings.non_persistent_local_ckpt_dir is None or avoids_local:
-        tier = Tier.DURABLE
-    elif joins:
-        tier = _tier_to_complete(job, record, needs_durable=needs_durable)
-    elif needs_durable:
-        return (Tier.LOCAL, Tier.DURABLE)
-    else:
-        return (Tier.LOCAL,)
-    if record is not None and (record.on[tier].failed or record.on[tier].dropped):
-        raise NoRescue("a rank has failed to write its checkpoint, or has skipped it")
-    return (tier,)
+def _is_finished(job: JobState, key: WriteKey, offers: Mapping[int, RescueOffer]) -> bool:
+    """Whether each shard is written on a tier, or an attempt has left it with a writer process."""
+    ranks = writes.written_ranks(job, key)
+    if attempts := job.round.rescue.attempts:
+        staged = writes.staged_ranks(job, key)
+        if not attempts[-1].stages:  # the survivors have waited for their writes in vain
+            staged.difference_update(offers)
+        ranks |= staged
+    return len(ranks) == job.round.size
 
 
-def _tier_to_complete(job: JobState, record: CheckpointRecord | None, *, needs_durable: bool) -> Tier:
-    if record is not None and not record.local.held.keys() <= job.daemons.reachable():
-        # The controller has recorded the digests of the shards on a lost node, so those cannot be written again.
-        if job.settings.save is None:
-            raise NoRescue("its checkpoint has shards on a lost node")
-        return Tier.DURABLE
-    if needs_durable and (Tier.DURABLE not in job.speeds.full or costs.may_lose_local_tier(job)):
-        return Tier.DURABLE
-    return Tier.LOCAL
+def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> list[Tier]:
+    """Return the job's tiers, best first."""
+    directories = {Tier.LOCAL: job.settings.non_persistent_local_ckpt_dir, Tier.DURABLE: job.settings.save}
+    tiers = [tier for tier, directory in directories.items() if directory is not None]
+    if prefers_durable:
+        tiers.reverse()
+    avoided = set(job.speeds.failing)
+    if _has_lost_shards(job, save):
+        avoided.add(Tier.LOCAL)
+    if costs.may_lose_local_tier(job):
+        avoided.discard(Tier.DURABLE)
+    tiers.sort(key=lambda tier: tier in avoided)
+    if job.round.rescue.attempts:
+        return [job.round.rescue.attempts[0].tiers[0]]
+    return tiers
+
+
+def _has_lost_shards(job: JobState, save: SaveId) -> bool:
+    """Whether a node has left with local shards of `save`. If it returns, they would conflict with their rewrites."""
+    record = job.saves.records.get(save)
+    if record is None or record.local.dropped:
+        return False
+    return len(writes.written_ranks(job, (save, Tier.LOCAL))) < len(record.local.digests)
+
+
+def _was_tried(job: JobState, tier: Tier, offers: Mapping[int, RescueOffer], finished: Collection[Tier]) -> bool:
+    """Whether the same survivors have tried `tier`. They reach an order's second tier only by finishing its first."""
+    orders = (order for order in job.round.rescue.attempts if len(order.absent) + len(offers) == job.round.size)
+    return any(tier is order.tiers[0] or (tier in order.tiers and order.tiers[0] in finished) for order in orders)
 
 
 def _is_durable_overdue(job: JobState, step: int) -> bool:

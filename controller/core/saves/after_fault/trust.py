@@ -35,7 +35,7 @@ def objection_to_rescue(job: JobState, step: int) -> str:
     for rank, offer in sorted(round.rescue.offers.items()):
         if offer.refusal:
             return f"rank {rank} {offer.refusal}"
-    if round.faults.findings:
+    if round.faults.findings and not round.rescue.attempts:
         cause = round.faults.attribute().cause.fault
         if quarantine.may_come_from_state(cause):
             return _repetition(job, step, cause)
@@ -45,7 +45,7 @@ def objection_to_rescue(job: JobState, step: int) -> str:
 def depends_on_signal(job: JobState, step: int) -> bool:
     """Whether the rescue of `step` depends on the signal of a dying rank. `barrier_timeout` bounds the wait for it."""
     round = job.round
-    if step < 0 or not round.faults.findings:
+    if step < 0 or not round.faults.findings or round.rescue.attempts:
         return False
     if job.stop.request is not None or Timer.BARRIER not in job.timers:
         return False

@@ -32,12 +32,15 @@ from ...state.phase import JobPhase, Timer
 from ...state.resume_plan import ResumePlan
 from ...state.roster import SlotRecord
 from ...state.transfers import WriteKey
-from .. import carried_writes, choose, ledger, progress, resumable, resume_wait, retention
+from .. import carried_writes, choose, ledger, progress, record_limits, resumable, resume_wait, retention
 from . import costs, rescue, trust, writes
-from .rescue import NoRescue
+from .rescue import NoRescue, Unsettled
 
 LONGEST_WRITE_S = 86_400.0
 """Limits the next round's wait for a write whose worth is unknown, and which keeps advancing."""
+
+SETTLE_S = 15.0
+"""How long a rescue waits for a deletion, or for the writer process of a dead rank."""
 
 _OVERDUE = "it takes longer than computing its steps again"
 
@@ -46,37 +49,48 @@ _OVERDUE = "it takes longer than computing its steps again"
 
 
 def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
-    """Decide on the rescue, once every rank has offered a step, has left the round without an offer, or is dead.
+    """Decide on the rescue's next attempt, once every rank has offered a step, has left the round, or is dead.
 
     Args:
-        may_wait: Whether the decision may wait for the signal of a dying rank.
+        may_wait: Whether the decision may wait for the signal of a dying rank, or for an unsettled write.
     """
     round = job.round
-    offers = round.rescue.offers
-    if round.rescue.order is not None or not offers:
-        return False
-    if len(round.to_settle) > len(offers) or not round.to_settle <= offers.keys():
+    state = round.rescue
+    offers = state.offers
+    if state.unsettled is not None:
+        may_wait = may_wait and job.is_pending(Timer.WRITE)
+        if may_wait and writes.is_unsettled(job, state.unsettled):
+            return False
+    if not offers or len(round.to_settle) > len(offers) or not round.to_settle <= offers.keys():
         return False
     newest = max(offer.step for offer in offers.values())
     if may_wait and trust.depends_on_signal(job, newest):
         return False
 
-    round.rescue.order = RescueOrder(round.index)  # saves nothing
-    job.touch_all()
+    plan = None
     try:
-        plan = _best_rescue(job, newest)
+        plan = _best_rescue(job, newest, may_wait=may_wait)
+    except Unsettled as unsettled:
+        state.unsettled = unsettled.key
+        job.arm(Timer.WRITE, SETTLE_S)
+        return False
     except NoRescue as refusal:
-        if newest < 0 or resumable.usable_step(job) < newest:
+        if not state.attempts and (newest < 0 or resumable.usable_step(job) < newest):  # or else see `check_rescue`
             _log_no_rescue(job, newest, str(refusal))
+    if plan is None:
+        state.decline(round.index)
     else:
-        if plan is not None:
-            _order_rescue(job, plan)
+        _order_rescue(job, plan)
+    state.offers = {}
+    state.unsettled = None
+    job.timers.pop(Timer.WRITE, None)
+    job.touch_all()
     if job.speeds.forgone.round != round.index:  # a step that was only too costly to save may be rescued next time
         job.saves.furthest_offer = max(job.saves.furthest_offer, (job.completed, newest))
     return False
 
 
-def _best_rescue(job: JobState, newest: int) -> rescue.RescuePlan | None:
+def _best_rescue(job: JobState, newest: int, *, may_wait: bool) -> rescue.RescuePlan | None:
     """Return the rescue of the highest step that is possible and pays, or None if that step is saved already.
 
     Raises:
@@ -87,7 +101,7 @@ def _best_rescue(job: JobState, newest: int) -> rescue.RescuePlan | None:
     why = "no rank that has finished a step has survived"
     for step in rescue.offered_steps(job):
         try:
-            plan = rescue.plan(job, step)
+            plan = rescue.plan(job, step, may_wait=may_wait)
             if plan is not None and plan.holds_up_restart:
                 _refuse_unless_it_pays(job, plan.order)
         except NoRescue as error:
@@ -110,7 +124,10 @@ def _refuse_unless_it_pays(job: JobState, order: RescueOrder) -> None:
 def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
     order = plan.order
     job.round.rescue.order = order
+    job.round.rescue.attempts.append(order)
     job.round.rescue.is_periodic = plan.is_periodic
+    job.round.rescue.needs_durable = plan.needs_durable
+    _forget_failures(job, order)
     job.arm(Timer.BARRIER, order.limit_s + job.settings.barrier_timeout)
 
     tiers = [tier.value for tier in order.tiers]
@@ -122,12 +139,26 @@ def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
     job.log(RescueEvent(text, step=order.step, tiers=tiers, from_replicas=absent))
 
 
+def _forget_failures(job: JobState, order: RescueOrder) -> None:
+    """Let the checkpoint complete although earlier writes of its shards have failed, or will never finish."""
+    save = SaveId(order.step, job.epoch, order.round)
+    tier = order.tiers[0]
+    checkpoints = job.round.checkpoints
+    checkpoints.cancelled = tuple(other for other in checkpoints.cancelled if other != save)
+    if record_limits.was_deleted(job, save, tier):
+        retention.reopen(job, save, tier)
+    elif save in job.saves.records:
+        job.saves.records[save].on[tier].failed.clear()
+    for rank, _ in order.stand_ins:
+        progress.end_shard(job, (save, tier), rank)
+
+
 def check_rescue(job: JobState) -> None:
     """Log if the rescue of a round whose ranks have all left is incomplete. Delete it if a health check has failed."""
     round = job.round
-    order = round.rescue.order
-    if order is None or order.step < 0:
+    if not round.rescue.attempts:
         return
+    order = round.rescue.attempts[-1]
     record = job.saves.records.get(SaveId(order.step, job.epoch, round.index))
     round.rescue.is_checked = True
     if why := trust.failed_health_check(round):

@@ -5,6 +5,7 @@ from ...state.job_state import JobState
 from ...state.roster import ALIVE
 from ...state.round import RoundState
 from ...state.transfers import WriteKey
+from .. import retention
 
 MAX_FAILED_RESTORES = 2
 """After this many from memory, the trainer is taken to read shards of other nodes, and no write is carried again."""
@@ -41,8 +42,29 @@ def staged_ranks(job: JobState, key: WriteKey) -> set[int]:
     write = job.round.transfers.writes.get(key)
     if write is None:
         return set()
-    ranks = write.shards.keys() & write.staged.keys()
+    ranks = (write.shards.keys() & write.staged.keys()) - write.unconfirmed
     return {rank for rank in ranks if not job.round.assignments[rank].agent.lost}
+
+
+def written_ranks(job: JobState, key: WriteKey) -> set[int]:
+    """Return the ranks whose shards are written, and have not been lost since."""
+    save, tier = key
+    record = job.saves.records.get(save)
+    if record is None or record.on[tier].dropped:
+        return set()
+    if tier is Tier.LOCAL:
+        reachable = job.daemons.reachable()
+        lost = {rank for node, ranks in record.local.held.items() if node not in reachable for rank in ranks}
+        return record.local.digests.keys() - lost
+    if record.on[tier].complete:
+        return set(range(record.world_size))
+    return set(record.on[tier].digests)
+
+
+def is_unsettled(job: JobState, key: WriteKey) -> bool:
+    """Whether it is not known yet if a dead rank's shard will be written, or the checkpoint is still being deleted."""
+    write = job.round.transfers.writes.get(key)
+    return (write is not None and bool(write.unconfirmed)) or retention.is_being_deleted(job, *key)
 
 
 def can_be_carried(job: JobState, key: WriteKey) -> bool:

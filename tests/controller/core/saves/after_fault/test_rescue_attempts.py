@@ -1,0 +1,114 @@
+"""The survivors of a fault write what a tier lacks, and keep their state until some tier has the step."""
+
+from functools import partial
+
+import pytest
+
+from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED, SaveEvent, StagedShard
+
+from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
+from .test_rescue import leave, offer, start
+
+SURVIVORS = ("n0/0", "n2/0")
+BACKUP = {"step": 7, "backups": ((1, 7),)}
+
+
+def order_of(job):
+    return job.order("n0").rescue
+
+
+def fail(job, step, why, rank=1):
+    report = job.save_report(job.save(step), SaveEvent.FAILED, LOCAL, rank, f"host{rank}", why=why, alone=True)
+    job.report_saves(f"n{rank}", report)
+
+
+def test_the_survivors_leave_once_the_step_is_written():
+    job = start()
+    job.fault("n1/0")
+    offer(job, step=7)
+    job.written(7, LOCAL)
+    offer(job, step=7, attempt=1)
+    assert (order_of(job).attempt, order_of(job).tiers) == (1, ())
+
+
+def test_a_second_death_is_made_up_for_by_a_replica():
+    job = start()
+    job.fault("n0/0")
+    offer(job, **BACKUP)
+    job.written(7, LOCAL, [0, 2])
+    job.gone("n1/0")
+    offer(job, *SURVIVORS, **BACKUP, attempt=1)
+    assert (order_of(job).tiers, order_of(job).stand_ins, order_of(job).fills_gaps) == ((LOCAL,), ((1, 0),), True)
+
+
+def test_a_survivor_that_waits_for_the_next_order_is_not_killed():
+    job = start()
+    job.fault("n0/0")
+    offer(job, **BACKUP)
+    offer(job, *SURVIVORS, **BACKUP, attempt=1)
+    job.wait()
+    assert [kill.slot for agent in job.nodes for kill in job.order(agent).kill] == ["n1/0"]
+    assert (order_of(job).attempt, order_of(job).stand_ins) == (1, ((1, 0),))
+
+
+def test_a_skipped_shard_is_written_by_the_rescue():
+    job = start()
+    fail(job, 7, SKIPPED + "a test")
+    job.fault("n1/0")
+    offer(job, step=7, saving=True, writing=(LOCAL,))
+    assert (order_of(job).tiers, order_of(job).fills_gaps) == ((LOCAL,), True)
+    fail(job, 7, GIVEN_UP, rank=0)
+    job.written(7, LOCAL, [2, 1, 0])
+    leave(job)
+    assert job.resumed == (7, "local")
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_checkpoint_that_is_being_deleted_is_written_again_afterwards_or_elsewhere(is_deleted):
+    job = start()
+    save = job.written(7, LOCAL, [0, 2])
+    fail(job, 7, SKIPPED + "a test")
+    job.fault("n1/0")
+    offer(job, step=7, saving=True, writing=(LOCAL,))
+    assert order_of(job) is None
+    if is_deleted:
+        for number in (0, 2):
+            job.report_saves(f"n{number}", job.save_report(save, SaveEvent.PRUNED, LOCAL, node=f"host{number}"))
+        assert (order_of(job).tiers, order_of(job).starts_over) == ((LOCAL,), True)
+        job.written(7, LOCAL)
+        leave(job)
+        assert job.resumed == (7, "local")
+    else:
+        job.wait()
+        assert (order_of(job).tiers, order_of(job).starts_over) == ((DURABLE,), True)
+
+
+@pytest.mark.parametrize("news", [SaveEvent.PROGRESS, SaveEvent.FAILED, None])
+def test_an_announced_shard_counts_only_if_its_writer_confirms_it(news):
+    job = start()
+    save = job.save(7)
+    job.report_saves("n1", job.save_report(save, SaveEvent.PROGRESS, LOCAL, 1, "host1", staged=StagedShard(writer=9)))
+    job.gone("n1/0")
+    offer(job, *SURVIVORS, **BACKUP, saving=True, writing=(LOCAL,))
+    assert order_of(job) is None
+    if news is None:
+        job.wait()
+    else:
+        job.report_saves("n1", job.save_report(save, news, LOCAL, 1, "host1", why=GIVEN_UP))
+    assert order_of(job).stand_ins == (() if news is SaveEvent.PROGRESS else ((1, 0),))
+
+
+def test_a_fetched_shard_without_a_digest_is_no_other_version():
+    job = start(active_world_size=2)
+    save = job.written(7, LOCAL)
+    job.report_saves("n2", job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host2", digest=b""))
+    assert (job.state.saves.records[save].local.holders[1], job.pruned("n2", LOCAL)) == (["host1", "host2"], [])
+
+
+def test_a_later_job_accepts_both_versions_of_a_shard_that_was_written_again():
+    job = SavingHarness((1, 1))
+    shard = partial(job.found, 7, event=SaveEvent.WRITTEN, tier=LOCAL)
+    job.stock["n0"] = [shard(rank=0, node="host0", digest=b"old")]
+    job.stock["n1"] = [shard(rank=rank, node="host1", digest=b"new") for rank in (0, 1)]
+    job.open()
+    assert (job.resumed, job.pruned("n1", LOCAL)) == ((7, "local"), [])
