@@ -15,26 +15,26 @@ import math
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import REPLACED, RETRY_STEPS, SaveEvent, SaveReport, Tier
+from ....protocol.checkpoints import GIVEN_UP, REPLACED, RETRY_STEPS, SKIPPED, SaveEvent, SaveReport, Tier
 from ....protocol.log_events.checkpoints import TierSpillEvent
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.saves import CheckpointKind, CheckpointRecord
-from . import speeds
+from . import outcomes, speeds
 
 SPACING = 2.0
 """The least distance between a spill and other durable checkpoints, in write times."""
 NOTICE_S = 1.0
 """The time that the order has to reach all ranks."""
 LISTED = 8
-_NO_SPACE = ("ENOSPC", "EDQUOT")
+_NO_STORAGE_ERRORS = (SKIPPED, GIVEN_UP, *outcomes.WRITER_GONE)
 
 
 def note_failed(job: JobState, report: SaveReport) -> None:
     """Handle a rank's failure to write its own shard."""
     known = job.speeds.failing.get(report.tier)
     is_known = known is not None and (known.round, known.step) >= (report.save.round, report.save.step)
-    if is_known or not any(name in report.why for name in _NO_SPACE):
+    if is_known or report.why.startswith(_NO_STORAGE_ERRORS):
         return
     job.speeds.failing[report.tier] = report.save
     transfers = job.round.transfers

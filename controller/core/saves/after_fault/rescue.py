@@ -204,8 +204,6 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     if costs.may_lose_local_tier(job):
         avoided.discard(Tier.DURABLE)
     tiers.sort(key=lambda tier: tier in avoided)
-    if job.round.rescue.attempts:
-        return [job.round.rescue.attempts[0].tiers[0]]
     return tiers
 
 

@@ -1,0 +1,50 @@
+"""A rescue goes wherever it can be written."""
+
+import pytest
+
+from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED
+
+from ...harness_with_saves import DURABLE, LOCAL
+from .test_rescue import leave, offer, start
+from .test_rescue_attempts import fail, order_of
+
+
+@pytest.mark.parametrize(
+    ("why", "tier"),
+    [
+        ("EROFS, Read-only file system", DURABLE),
+        ("writing made no progress for 60 s", DURABLE),
+        (SKIPPED + "a test", LOCAL),
+        (GIVEN_UP, LOCAL),
+        ("the writer process died", LOCAL),
+    ],
+)
+def test_a_rescue_avoids_a_tier_after_any_error_of_its_storage(why, tier):
+    job = start()
+    fail(job, 4, why)
+    job.fault("n1/0")
+    offer(job, step=7)
+    assert order_of(job).tiers == (tier,)
+
+
+def test_a_rescue_that_fails_goes_to_the_other_tier():
+    job = start()
+    job.fault("n1/0")
+    offer(job, step=7)
+    job.written(7, LOCAL, [0, 2])
+    offer(job, step=7, attempt=1)
+    assert (order_of(job).tiers, order_of(job).fills_gaps) == ((DURABLE,), False)
+    job.published(7)
+    offer(job, step=7, attempt=2)
+    leave(job)
+    assert (job.resumed, job.logged("no_rescue")) == ((7, "durable"), [])
+
+
+def test_each_tier_is_tried_once():
+    job = start()
+    job.fault("n1/0")
+    for attempt in range(3):
+        offer(job, step=7, attempt=attempt)
+    assert (len(job.logged("rescue")), order_of(job).tiers) == (2, ())
+    leave(job)
+    assert job.logged("no_rescue") == ["step 7 is not saved at the fault: the shards of ranks 0-2 were not written"]
