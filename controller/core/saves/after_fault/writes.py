@@ -54,8 +54,7 @@ def written_ranks(job: JobState, key: WriteKey) -> set[int]:
         return set()
     if tier is Tier.LOCAL:
         reachable = job.daemons.reachable()
-        lost = {rank for node, ranks in record.local.held.items() if node not in reachable for rank in ranks}
-        return record.local.digests.keys() - lost
+        return {rank for rank in record.local.holders if not reachable.isdisjoint(record.local.usable_holders(rank))}
     if record.on[tier].complete:
         return set(range(record.world_size))
     return set(record.on[tier].digests)
