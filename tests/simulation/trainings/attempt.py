@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from math import inf
 
-from perdure.controller.core.state.commands import Command, Finished, Log
+from perdure.controller.core.state.commands import Answer, Command, Finished, Log
 from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.checkpoints import SaveId, Tier
+from perdure.protocol.control.operator_request import Action
 from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.names import Slot
 
 from ..agents import SimAgent
 from ..world import World
 from . import rules
+from .commands import Operator
 from .daemon import Daemon
 from .disks import FULL, Checkpoint, Directory
 from .trainer import Trainer, TrueRound
@@ -58,6 +60,13 @@ class Attempt(World):
         self.lost_at = -inf
         """When a process or a node was last lost."""
         self.had_storage_fault = self.has_written = False
+        self.unsteady_at = -inf
+        """When a node was last lost or drained, or a tier was last broken or repaired."""
+        self.operator = Operator(self)
+        self.is_rollback_confirmed = True
+        """Whether the operator's latest rollback, if any, has reported success."""
+        self._rolled_back_in = -1
+        """The last round before that rollback."""
         self.on_step: Callable[[], None] = lambda: None
         self.trainers: list[Trainer] = []
         """All rank processes, including dead ones."""
@@ -70,6 +79,11 @@ class Attempt(World):
 
     def covers(self, situation: str) -> None:
         self.covered.add(situation)
+
+    def disturb(self) -> None:
+        """Note that a process or a node is lost now."""
+        self.rounds[-1].is_disturbed = True
+        self.lost_at = self.clock.now
 
     # ---- the parts of the world ---------------------------------------------------------------------------------
 
@@ -97,10 +111,33 @@ class Attempt(World):
                 rules.check_quarantine(self, command.fields["step"])
                 self.covers("quarantine")
                 self.training.quarantined.add(self.rounds[-1].resume.save)
+            elif isinstance(command, Log) and command.event == "rollback" and "abandoning" in command.text:
+                self._roll_back(command)
+            elif isinstance(command, Answer):
+                self._take_answer(command)
             elif isinstance(command, Finished):
                 rules.check_end(self, command)
         if self.exit_delay_s > World.exit_delay_s and self.controller.job.state.roster.census.of[SlotStatus.DYING]:
             self.covers("late exit signal")
+
+    def _roll_back(self, line: Log) -> None:
+        self.covers("rollback")
+        training = self.training
+        training.branch += 1
+        training.rolled_back_to = training.furthest_step = training.furthest_save = line.fields["step"]
+        training.idle_attempts = self.idle_rounds = 0
+        self.is_rollback_confirmed = False
+        self._rolled_back_in = line.round
+        self.rounds[-1].is_abandoned = True
+
+    def _take_answer(self, answer: Answer) -> None:
+        request = self.operator.take(answer)
+        if request is None:
+            return
+        self.covers(f"{'failed' if answer.refusal else 'successful'} {request.action.value}")
+        rules.check_answer(self, request, answer)
+        if request.action is Action.ROLLBACK and not answer.refusal:
+            self.is_rollback_confirmed = True
 
     def round_of(self, order: Enter) -> TrueRound:
         """Return the round that a rank enters. The first rank begins it."""
@@ -110,7 +147,10 @@ class Attempt(World):
         resume = None if order.resume is None else self.training.disks.checkpoints[order.resume.save]
         round = TrueRound(order.round, order.world_size, resume, self.clock.now, resume.step if resume else 0)
         round.is_disturbed = self.clock.now < self.lost_at + UNNOTICED_S
-        rules.check_resume(self, round)
+        round.is_abandoned = round.index <= self._rolled_back_in
+        round.branch = self.training.branch - round.is_abandoned
+        if not round.is_abandoned:
+            rules.check_resume(self, round)
         self.idle_rounds += bool(self.rounds and self.rounds[-1].faults)
         if self.rounds and not self.rounds[-1].has_failed:
             self.covers("planned round")
@@ -125,7 +165,7 @@ class Attempt(World):
 
     def begin_checkpoint(self, rank: Trainer, *, is_rescue: bool) -> SaveId:
         save, training = SaveId(rank.truth.step, rank.order.epoch, rank.round), self.training
-        checkpoint = Checkpoint(save, rank.truth.size, training.name, training.branch, is_rescue, self.is_old_release)
+        checkpoint = Checkpoint(save, rank.truth.size, training.name, rank.truth.branch, is_rescue, self.is_old_release)
         training.disks.checkpoints.setdefault(save, checkpoint)
         if is_rescue:
             self.covers("rescue")

@@ -58,7 +58,8 @@ class Daemon:
         for save, ranks in self._local.shards.items() if self._local else ():
             unconfirmed = training.training_id_of(save.epoch) not in self._local.confirmed
             reports += [replace(self._shard(save, rank, Tier.LOCAL), unconfirmed=unconfirmed) for rank in sorted(ranks)]
-        scan = None if self._attempt.is_old_release else self._scan_records()
+        _, included_step = self._orders.search or (None, None)
+        scan = None if self._attempt.is_old_release else replace(self._scan_records(), included_step=included_step)
         self._agent.push(InventoryPart(f"tcp://{self._agent.node}", tuple(reports), training=scan))
 
     def _scan_records(self) -> training.TrainingScan:
@@ -119,6 +120,8 @@ class Daemon:
     def order(self, orders: DaemonOrders) -> None:
         if self._local and orders.training and not self._orders.training:
             self._evict(self._local, orders.training)
+        if orders.search not in (None, self._orders.search):
+            self._clock.after(0.05, self._scan)
         self._orders = orders
         self._store_record()
         self._wanted = [*orders.commit, *orders.prune, *orders.replicate]
@@ -136,6 +139,8 @@ class Daemon:
         match order:
             case CommitOrder():
                 reports = self._commit(order)
+            case Prune() if (self._local if order.tier is Tier.LOCAL else self._durable).is_read_only:
+                return
             case Prune():
                 reports = [self._prune(order)]
             case Replicate():

@@ -51,6 +51,7 @@ class Directory:
     confirmed: the IDs of the trainings that have completed a local checkpoint.
     capacity: the number of checkpoints that fit.
     is_failing: every write fails.
+    is_read_only: so does every deletion.
     """
 
     path: str
@@ -62,16 +63,23 @@ class Directory:
     confirmed: set[int] = field(default_factory=set)
     capacity: int | None = None
     is_failing: bool = False
+    is_read_only: bool = False
 
-    def write(self, save: SaveId, rank: int) -> str:
-        """Write a shard. Return the error, or an empty string."""
+    def error(self, save: SaveId) -> str:
+        """Return the error with which a shard of `save` would fail, or an empty string."""
         if self.is_failing:
-            return FAILING
+            return READ_ONLY if self.is_read_only else FAILING
         used = len(self.shards.keys() - {save}) + len(self.committed) + len(self.replaced)
         if self.capacity is not None and used >= self.capacity:
             return FULL
-        self.shards.setdefault(save, set()).add(rank)
         return ""
+
+    def write(self, save: SaveId, rank: int) -> str:
+        """Write a shard. Return the error, or an empty string."""
+        error = self.error(save)
+        if not error:
+            self.shards.setdefault(save, set()).add(rank)
+        return error
 
     def store_record(self, name: int, record: TrainingRecord) -> None:
         if not self.is_failing and record.replaces(self.records.get(name)):
@@ -87,6 +95,7 @@ class Directory:
 
 IN_HOME = -1
 FAILING, FULL = "EACCES: Permission denied", "ENOSPC: No space left on device"
+READ_ONLY = "EROFS: Read-only file system"
 
 
 class Disks:

@@ -14,6 +14,7 @@ from perdure.protocol.names import AgentName
 
 from .attempt import Attempt
 from .disks import Directory
+from .trainer import STEP_S
 from .training import ScriptFault, Where
 
 Incident = Callable[[Attempt], None]
@@ -38,17 +39,51 @@ def injector(attempt: Attempt, plan: list[tuple[int, Incident]]) -> Callable[[],
 
 
 def kill_rank(attempt: Attempt) -> None:
-    attempt.rounds[-1].is_disturbed, attempt.lost_at = True, attempt.clock.now
+    attempt.disturb()
     attempt.clock.chance.choice(attempt.ranks()).die(-9)
 
 
 def lose_node(attempt: Attempt) -> None:
     chance = attempt.clock.chance
-    attempt.rounds[-1].is_disturbed, attempt.lost_at = True, attempt.clock.now
+    attempt.disturb()
+    attempt.unsteady_at = attempt.clock.now
     agent = chance.choice(attempt.living())
     attempt.kill_agent(agent, chance.choice((None, 0.2, 8.0)))
     if chance.random() < 0.3:
         attempt.training.disks.local[agent.node] = Directory(f"/local/{agent.node}")
+
+
+def replace_node(attempt: Attempt) -> None:
+    """Lose a node with its disk in the step after a local checkpoint, and start another one under its name at once."""
+    clock, on_step = attempt.clock, attempt.on_step
+
+    def replace() -> None:
+        if attempt.over or not attempt.living():
+            return
+        attempt.covers("replaced node")
+        attempt.disturb()
+        attempt.unsteady_at = clock.now
+        agent = clock.chance.choice(attempt.living())
+        attempt.kill_agent(agent, 0.05)
+        attempt.training.disks.local[agent.node] = Directory(f"/local/{agent.node}")
+
+    def await_checkpoint() -> None:
+        on_step()
+        if not replaced and attempt.rounds[-1].step % 5 == 0:
+            replaced.append(clock.now)
+            clock.after(0.099, replace)
+
+    replaced: list[float] = []
+    attempt.on_step = await_checkpoint
+
+
+def kill_rank_in_hand_over(attempt: Attempt) -> None:
+    attempt.clock.chance.choice(attempt.ranks()).dies_in_hand_over = True
+
+
+def kill_rank_at_next_checkpoint(attempt: Attempt) -> None:
+    steps = -attempt.rounds[-1].step % 5
+    attempt.clock.after(steps * STEP_S, lambda: attempt.ranks() and not attempt.over and kill_rank(attempt))
 
 
 def lose_controller(attempt: Attempt) -> None:
@@ -77,21 +112,28 @@ def spoil_checkpoint(attempt: Attempt) -> None:
         kill_rank(attempt)
 
 
-def break_tier(attempt: Attempt, tier: Tier, *, is_full: bool) -> None:
+def break_tier(attempt: Attempt, tier: Tier, *, is_full: bool, is_read_only: bool = False) -> None:
     chance, training = attempt.clock.chance, attempt.training
     attempt.had_storage_fault = True
+    attempt.unsteady_at = attempt.clock.now
     local = training.disks.local[chance.choice(attempt.living()).node]
     directory = local if tier is Tier.LOCAL else training.directory or local
     if not is_full:
         directory.is_failing = True
+        directory.is_read_only = is_read_only
     else:
         directory.capacity = len(directory.shards) + len(directory.committed)
     if chance.random() < 0.4:
-        attempt.clock.after(chance.uniform(0.3, 4.0), partial(repair, directory))
+        attempt.clock.after(chance.uniform(0.3, 4.0), partial(_repair_during, attempt, directory))
+
+
+def _repair_during(attempt: Attempt, directory: Directory) -> None:
+    attempt.unsteady_at = attempt.clock.now
+    repair(directory)
 
 
 def repair(directory: Directory) -> None:
-    directory.is_failing, directory.capacity = False, None
+    directory.is_failing, directory.is_read_only, directory.capacity = False, False, None
 
 
 def _ask(attempt: Attempt, action: Action, target: str = "", code: int = 0) -> None:
@@ -113,6 +155,7 @@ def reload_syntax_error(attempt: Attempt) -> None:
 
 
 def drain(attempt: Attempt) -> None:
+    attempt.unsteady_at = attempt.clock.now
     _ask(attempt, Action.DRAIN, attempt.clock.chance.choice((attempt.living()[-1].node, "0")))
 
 
@@ -131,6 +174,31 @@ def stop(attempt: Attempt) -> None:
 def preempt(attempt: Attempt) -> None:
     _ask(attempt, Action.STOP, code=int(ExitCode.REQUEUE))
 
+
+def ask_for_checkpoint(attempt: Attempt) -> None:
+    attempt.operator.send(Action.CHECKPOINT)
+
+
+def change_setting(attempt: Attempt) -> None:
+    chance = attempt.clock.chance
+    name, choices = chance.choice(CHANGES)
+    attempt.operator.send(Action.SET, values={name: chance.choice(choices)})
+
+
+def roll_back(attempt: Attempt, *, damages: bool = False) -> None:
+    """Roll back to a step that the training has saved on any tier, and which may have been deleted since."""
+    training = attempt.training
+    own = [checkpoint for checkpoint in training.disks.checkpoints.values() if training.owns(checkpoint)]
+    if not own or attempt.is_old_release:
+        return
+    base = attempt.clock.chance.choice(training.stored() * 3 + own[-3:])
+    if damages and base is not attempt.rounds[-1].resume and not attempt.operator.unanswered:
+        base.is_damaged = True
+        attempt.operator.known_damage.add(base.save)
+    attempt.operator.send(Action.ROLLBACK, step=base.step)
+
+
+CHANGES = (("save_interval", (3, 10, 20)), ("non_persistent_save_interval", (1, 5)), ("most_recent_k", (1, 2, None)))
 
 SITUATIONS: dict[str, Incident | None] = {
     "second training": None,
@@ -161,3 +229,18 @@ INCIDENTS: list[tuple[Incident, float]] = [
     (preempt, 3),
 ]
 """The possible incidents and their relative weights."""
+
+OPERATED_INCIDENTS: list[tuple[Incident, float]] = [
+    *((incident, weight / 3) for incident, weight in INCIDENTS),
+    (ask_for_checkpoint, 1.5),
+    (change_setting, 1.5),
+    (roll_back, 2),
+    (partial(roll_back, damages=True), 1),
+    (partial(break_tier, tier=Tier.LOCAL, is_full=False, is_read_only=True), 1.5),
+    (partial(break_tier, tier=Tier.DURABLE, is_full=False, is_read_only=True), 0.5),
+    (replace_node, 1.5),
+    (kill_rank, 2),
+    (kill_rank_in_hand_over, 1),
+    (kill_rank_at_next_checkpoint, 1.5),
+]
+"""The same for `scenario.OPERATED_SEEDS`."""

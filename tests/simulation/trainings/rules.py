@@ -1,14 +1,16 @@
-"""The six rules that protect a user's work (docs/design.md), checked against what really happened.
+"""The seven rules that protect a user's work (docs/design.md), checked against what really happened.
 
 The checks read the disks, the ranks and the controller's outputs, and never the state of the core.
 """
 
 from __future__ import annotations
 
+import re
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from perdure.controller.core.state.commands import Finished
+from perdure.controller.core.state.commands import Answer, Finished
+from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
 
 from .disks import Checkpoint, Directory
@@ -29,6 +31,7 @@ class Rule(Enum):
     PLANNED = "a planned action loses no step"
     ROLLBACK = "a rollback happens once"
     STORED = "exit code 0 means that the work is stored"
+    VERIFIED = "nothing is given up before its replacement is verified"
 
 
 class Violation(AssertionError):
@@ -65,9 +68,9 @@ def check_resume(attempt: Attempt, round: TrueRound) -> None:
     training, resume, best = attempt.training, round.resume, attempt.training.best()
     require(resume is None or training.owns(resume), Rule.OWN_TRAINING, f"{training.name} resumes from {resume}")
     require(resume is None or not resume.is_trial, Rule.ROLLBACK, f"resumes from the lower step of {resume}")
-    if attempt.rounds and not (before := attempt.rounds[-1]).has_failed:
-        require(round.step >= before.step, Rule.PLANNED, f"back from step {before.step} to step {round.step}")
-    wanted = attempt.settings.ckpt_step
+    if attempt.rounds:
+        _check_lost_steps(attempt, attempt.rounds[-1], round)
+    wanted = attempt.settings.ckpt_step if training.rolled_back_to is None else training.rolled_back_to
     if wanted is not None and resume is not None and resume.branch < training.branch:
         require(resume.step <= wanted, Rule.ROLLBACK, f"resumes from the abandoned {resume}")
     if best is None or round.step >= best.step:
@@ -78,6 +81,48 @@ def check_resume(attempt: Attempt, round: TrueRound) -> None:
         return  # a shard may be on a node that the job has lost
     require(attempt.rounds, Rule.OWN_TRAINING if wanted is None else Rule.ROLLBACK, text)
     require(_failures_after_restoring(attempt, best.step), Rule.EVIDENCE, text)
+
+
+def _check_lost_steps(attempt: Attempt, before: TrueRound, round: TrueRound) -> None:
+    text = f"back from step {before.step} to step {round.step}"
+    if before.is_abandoned:
+        is_damaged = round.resume is not None and round.resume.save in attempt.operator.known_damage
+        require(not is_damaged, Rule.VERIFIED, f"{text}, which is damaged")
+    elif not before.has_failed:
+        require(round.step >= before.step, Rule.PLANNED, text)
+    elif _can_be_rescued(attempt, before):
+        attempt.covers("required rescue")
+        require(round.step >= before.step, Rule.VERIFIED, f"{text}, although a replica had the state")
+
+
+def _can_be_rescued(attempt: Attempt, round: TrueRound) -> bool:
+    """Whether a replica has outlived a fault that casts no doubt on its state, and a fast tier could take that."""
+    if round.faults or round.was_unreadable or attempt.slow_write_s is not None:
+        return False
+    if attempt.unsteady_at >= round.offered_at or not any(rank.alive for rank in round.survivors):
+        return False
+    if attempt.carries_writes and attempt.lost_at >= round.offered_at:
+        return False  # the survivors have not waited for their staged shards
+    training = attempt.training
+    if not all(each.is_intact for each in training.disks.checkpoints.values() if each.step == round.step):
+        return False
+    tiers = [[training.directory]] if training.directory else []
+    if attempt.settings.non_persistent_local_ckpt_dir:
+        tiers.append([training.disks.local[rank.agent.node] for rank in round.survivors])
+    return any(all(not each.is_failing and each.capacity is None for each in tier) for tier in tiers)
+
+
+def check_answer(attempt: Attempt, request: OperatorRequest, answer: Answer) -> None:
+    """Check that a command which reports success has had its effect."""
+    training = attempt.training
+    if answer.refusal or request.action is Action.SET:
+        return
+    if request.action is Action.ROLLBACK:
+        resumed = [round.resume.step for round in attempt.rounds if round.resume and round.branch == training.branch]
+        require(request.step in resumed, Rule.ROLLBACK, f"no round has resumed as reported: {answer.text}")
+    if committed := re.search(r"step (\d+) is committed", answer.text):
+        steps = [checkpoint.step for checkpoint in training.stored()]
+        require(max(steps, default=-1) >= int(committed[1]), Rule.STORED, f"{answer.text}, but only {steps} are")
 
 
 def _failures_after_restoring(attempt: Attempt, step: int) -> list[TrueRound]:
@@ -132,7 +177,7 @@ def check_end(attempt: Attempt, end: Finished) -> None:
         if end.code == ExitCode.NO_PROGRESS:
             require(end.safe_step >= best.step, Rule.EVIDENCE, f"step {end.safe_step} is reported instead of {best}")
         require(attempt.rounds or end.code != ExitCode.FAILED or training.has_syntax_error, Rule.ROLLBACK, text)
-    if attempt.rounds:
+    if attempt.rounds and not attempt.rounds[-1].is_abandoned:
         _check_script_errors(attempt, end.code, text)
         _check_stored(attempt, end.code, text)
 

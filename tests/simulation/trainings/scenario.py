@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from copy import deepcopy
 from itertools import combinations
+from math import inf
 from random import Random
 
 import msgspec
@@ -14,7 +15,7 @@ from perdure.protocol.exit_codes import ExitCode
 from ..world import settings_with
 from .attempt import Attempt
 from .disks import Disks
-from .incidents import INCIDENTS, SITUATIONS, Incident, injector, preempt, repair
+from .incidents import INCIDENTS, OPERATED_INCIDENTS, SITUATIONS, Incident, injector, preempt, repair
 from .rules import Rule, require
 from .training import Training
 
@@ -27,6 +28,8 @@ CARRYING_SEEDS = range(3_000_000, 4_000_000)
 """With these slow seeds, writes continue across a restart, and the next round restores from memory."""
 SEARCHING_SEEDS = range(5_000_000, 6_000_000)
 """With these seeds, each round saves trial steps before it restores."""
+OPERATED_SEEDS = range(6_000_000, 7_000_000)
+"""With these seeds, an operator also sends commands, tiers turn read-only, and faults strike at checkpoints."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -105,6 +108,7 @@ class Scenario:
             if steps := sorted(steps - {training.settings.ckpt_step}):
                 changes["ckpt_step"] = chance.choice(steps)
                 training.branch += 1
+                training.rolled_back_to = None
         elif how != "same":
             path = changes["save"] = f"/{how}{len(self.attempts)}"
             self._disks.durable[path] = (
@@ -118,7 +122,7 @@ class Scenario:
             training = Training(
                 f"t{len(self._trainings)}", self._disks, training.settings, training.steps, training.marks_updates,
                 training.saves_after_loop, branch=training.branch, inherited=inherited,
-                left_behind=set(training.left_behind),
+                left_behind=set(training.left_behind), rolled_back_to=training.rolled_back_to and inf,
             )  # fmt: skip
             self._trainings.append(training)
         training.settings = msgspec.structs.replace(training.settings, **changes)
@@ -132,6 +136,9 @@ class Scenario:
 
     def _draw_incidents(self) -> list[tuple[int, Incident]]:
         """Return the incidents of an attempt, each with the number of steps that precede it."""
+        if self._seed in OPERATED_SEEDS:
+            kinds, weights = zip(*OPERATED_INCIDENTS, strict=True)
+            return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=7)]
         chance, (kinds, weights) = self._chance, zip(*INCIDENTS, strict=True)
         plan = [(chance.randint(1, 25), kind) for kind in chance.choices(kinds, weights, k=chance.choice((0, 1, 3, 6)))]
         if "requeue" in self._favored and len(self.attempts) % 2 == 0:
@@ -150,6 +157,8 @@ class Scenario:
             attempt.slow_write_s = chance.choice((0.0, 0.5, 1.0, 3.0, 10.0, chance.uniform(0.0, 10.0)))
         if self._seed in CARRYING_SEEDS:
             attempt.carries_writes, attempt.has_standbys = True, chance.random() < 0.5
+        if self._seed in OPERATED_SEEDS:
+            attempt.carries_writes = chance.random() < 0.3
         attempt.searches = self._seed in SEARCHING_SEEDS
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)
@@ -157,6 +166,9 @@ class Scenario:
             pass
         end = attempt.controller.finished
         require(end, Rule.ENDS, f"the job still runs after {END_WITHIN_S:g} s")
+        require(not attempt.operator.unanswered, Rule.ENDS, f"no answer to {attempt.operator.unanswered}")
+        if not attempt.is_rollback_confirmed:
+            training.rolled_back_to = inf
         if attempt.stop_codes and attempt.rounds and "quarantine" in attempt.covered:
             training.left_behind |= {save for save in training.quarantined if save.step > attempt.rounds[-1].step}
         training.has_ended = end.code != ExitCode.REQUEUE

@@ -1,4 +1,4 @@
-"""The six rules hold in simulated trainings, and the simulation notices when the code that keeps one is removed."""
+"""The seven rules hold in simulated trainings, and the simulation notices when the code that keeps one is removed."""
 
 import os
 import secrets
@@ -7,15 +7,17 @@ from itertools import combinations
 import pytest
 
 from perdure.controller.core.job import RULES
-from perdure.controller.core.phases import planning, tentative_restart
+from perdure.controller.core.phases import operator_rollback, planning, tentative_restart
 from perdure.controller.core.policies import escalation
-from perdure.controller.core.saves import lower_steps, outcomes, quarantine, repeated_save, rollback
+from perdure.controller.core.saves import lower_steps, outcomes, quarantine, repeated_save, rollback, spills
+from perdure.controller.core.saves.after_fault import rescue, write_policy, writes
 from perdure.controller.core.state.budget import Budget
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol import training
+from perdure.protocol.checkpoints import Tier
 
 from .rules import Rule, Violation
-from .scenario import PAIRS, SEARCHING_SEEDS, Scenario
+from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +43,16 @@ def test_rules_hold_if_each_round_saves_trial_steps_before_it_restores() -> None
     assert any("search" in attempt.covered for attempt in attempts)
 
 
+def test_rules_hold_with_commands_read_only_tiers_and_replaced_nodes() -> None:
+    wanted = {"successful rollback", "failed rollback", "successful checkpoint", "successful set", "replaced node"}
+    wanted |= {"required rescue", "further attempt at a rescue", "rescue that starts over", "death in a hand-over"}
+    for seed in OPERATED_SEEDS[:SEARCHED_SEEDS]:
+        if seed in OPERATED_SEEDS[:30] or wanted:
+            for attempt in Scenario(seed).run().attempts:
+                wanted -= attempt.covered
+    assert not wanted
+
+
 REGRESSIONS = {
     242: "a stop after all ranks were killed",
     670: "a stop while the last checkpoint is being written",
@@ -51,6 +63,7 @@ REGRESSIONS = {
     1_001_149: "a requeue continues a fallback",
     1_000_845: "a preemption during a fallback, with most_recent_k=1",
     2_000_181: "a stop after a round that no rank has entered",
+    6_000_011: "a checkpoint is written and deleted between an offer and its order",
 }
 """Seeds that have found a bug in the core or in the checks."""
 
@@ -65,6 +78,8 @@ def test_rules_hold_with_new_seeds() -> None:
     first = secrets.randbelow(1 << 32)
     for seed in range(first, first + 4 * len(PAIRS)):
         Scenario(seed).run()
+    for _ in range(200):
+        Scenario(secrets.choice(OPERATED_SEEDS)).run()
 
 
 def test_same_seed_gives_the_same_trace() -> None:
@@ -79,6 +94,29 @@ def returns(value):
 def rule_of(function):
     """Return the entry of the core's table that calls `function`."""
     return next(rule for rule in RULES[JobPhase.RUNNING] if rule.act is function)
+
+
+def skip_verification(job, pending, base):
+    pending.verified = base.save
+    return True
+
+
+def reported_ranks(job, key, written_ranks=writes.written_ranks):
+    """Count the local shards of a node that has been replaced."""
+    save, tier = key
+    record = job.saves.records.get(save)
+    if (
+        tier is Tier.LOCAL
+        and record
+        and not record.local.dropped
+        and record.local.held.keys() <= job.daemons.reachable()
+    ):
+        return set(record.local.digests)
+    return written_ranks(job, key)
+
+
+def best_tier_only(*args, preferred_tiers=rescue._preferred_tiers, **kwargs):
+    return preferred_tiers(*args, **kwargs)[:1]
 
 
 ENDLESS_FALLBACKS = [
@@ -150,6 +188,22 @@ FAULTS = {
     "the last save stays local": (
         Rule.STORED, "(completed), and step", 1,
         [(rule_of(repeated_save.decide), "act", lambda job: repeated_save._answer(job, again=False))],
+    ),
+    "a rollback does not verify its checkpoint": (
+        Rule.VERIFIED, "which is damaged", 6_000_001,
+        [(operator_rollback, "_have_verified", skip_verification)],
+    ),
+    "a rescue keeps to a read-only tier": (
+        Rule.VERIFIED, "a replica had the state", 6_000_001,
+        [(rescue, "_preferred_tiers", best_tier_only), (spills, "note_failed", returns(None))],
+    ),
+    "a replaced node is taken to have its shards": (
+        Rule.VERIFIED, "a replica had the state", 6_000_042,
+        [(writes, "written_ranks", reported_ranks)],
+    ),
+    "a failed save prevents the rescue of its step": (
+        Rule.VERIFIED, "a replica had the state", 6_000_001,
+        [(write_policy, "_forget_failures", returns(None))],
     ),
 }  # fmt: skip
 """For each fault: its rule, a part of the violation's text, the first seed to try, and the patches that cause it.

@@ -20,6 +20,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ from perdure.protocol.checkpoints import (
     Tier,
     due_tiers,
 )
+from perdure.protocol.control.rank_orders import RankOrders
 from perdure.protocol.faults import Fault
 from perdure.protocol.messages.agent_rank import (
     AwaitsSave,
@@ -60,6 +62,7 @@ from ..agents import SimAgent
 from ..ranks import Place, SimRank
 from ..saving import BUFFERS
 from ..storage import digest_of
+from .commands import StepOrders
 from .disks import FAILING, Checkpoint
 from .slow_writer import Shard, SlowWriter
 from .training import ScriptFault, Where
@@ -85,6 +88,10 @@ class TrueRound:
     was_unreadable: a rank could not read `resume`.
     reuses_processes: a rank's process had run an earlier round.
     is_disturbed: a process or a node was lost during the round, or before the next one.
+    branch: see `Checkpoint.branch`.
+    is_abandoned: an operator's rollback has ended the round, or has followed it.
+    survivors: the ranks that have offered to save `step`.
+    offered_at: when the first of them did.
     """
 
     index: int
@@ -98,6 +105,10 @@ class TrueRound:
     was_unreadable: bool = False
     reuses_processes: bool = False
     is_disturbed: bool = False
+    branch: int = 0
+    is_abandoned: bool = False
+    survivors: list[Trainer] = field(default_factory=list)
+    offered_at: float = inf
 
     @property
     def has_failed(self) -> bool:
@@ -118,6 +129,9 @@ class Trainer(SimRank):
 
     order: Enter
     truth: TrueRound
+    step_orders: StepOrders
+    dies_in_hand_over = False
+    """Whether the rank dies after it has announced its next shard, and before its writer has received it."""
 
     def __init__(self, attempt: Attempt, agent: SimAgent, slot: Slot, generation: int) -> None:
         super().__init__(agent, slot, generation)
@@ -136,7 +150,7 @@ class Trainer(SimRank):
         self._rescue_order: RescueOrder | None = None
         self._verdict: SaveVerdict | None = None
         self._called_off = 0
-        self._is_asked = False
+        self._is_asked = self._is_requested = False
         self._spills: tuple[int, ...] = ()
         self._writing = {key: tiers for key, tiers in self._writing.items() if key[0] in carried}
         self._staged &= self._writing.keys()
@@ -144,6 +158,9 @@ class Trainer(SimRank):
         self._last_save: SaveId | None = None
         """The checkpoint for which the script has passed `last=True`."""
         self._saved: dict[int, list[Tier]] = {}
+        self._written: set[tuple[SaveId, int, Tier]] = set()
+        self._streamed: set[tuple[SaveId, int, Tier]] = set()
+        self._is_rescuing = False
         self._cancelled: set[SaveId] = set()
         self._blocked: tuple[Callable[[], object], Callable[[], None]] | None = None
 
@@ -170,6 +187,9 @@ class Trainer(SimRank):
         match message:
             case RescueOrder(round=self.round):
                 self._rescue_order = message
+                self._is_rescuing = True
+            case RankOrders(round=self.round) if self.alive:
+                self.step_orders.obey(message)
             case AskRescuable(round=self.round) if self.alive:
                 self._is_asked = True
                 self.say(Rescuable(self.round, self.step))
@@ -206,6 +226,7 @@ class Trainer(SimRank):
         self._is_reused = self.round != NO_ROUND
         self.order, self.place, self.round, self.rank = order, Place.INSIDE, order.round, order.rank
         self.truth = self.attempt.round_of(order)
+        self.step_orders = StepOrders(self)
         self.truth.reuses_processes |= self._is_reused
         self.is_before_restore = order.resume is not None
         self.say(Entered(order.round))
@@ -301,17 +322,23 @@ class Trainer(SimRank):
         self.step = self.truth.step
         if self._is_asked:
             self.say(Rescuable(self.round, self.step))
-        self._wait(lambda: self._passed is None or self._stop_order, self._in_function(self._save_if_due))
+        self._wait(self._may_pass, self._in_function(self._save_if_due))
+
+    def _may_pass(self) -> bool:
+        return (self._passed is None or self._stop_order is not None) and not self.step_orders.is_held
 
     def _save_if_due(self) -> None:
-        step, settings = self.step, self.order.settings
+        self._is_requested = self.step_orders.reach(self.step)
+        step, settings = self.step, self.step_orders.settings
         stops = self._stop_order is not None and step >= self._stop_order.step
         tiers, self._last_passed = self._tiers, step
         last = step == self.training.steps and not self.training.saves_after_loop
-        if stops or last:
+        if stops or last or self._is_requested:
             self._save(tiers, last=last)
         elif due := due_tiers(step, settings.non_persistent_save_interval, settings.save_interval):
             self._save(tiers if Tier.DURABLE in due or step in self._spills else due, last=False)
+        if not self.alive:
+            return
         if stops:
             self._confirm_stop()
         else:
@@ -321,6 +348,11 @@ class Trainer(SimRank):
         def ask() -> None:
             self.say(AwaitsSave(self.round, self.step, again=True))
             self._wait(lambda: self._verdict, self._in_function(repeat))
+            self.clock.after(self.order.settings.save_timeout, self._in_function(give_up))
+
+        def give_up() -> None:
+            self._verdict = self._verdict or SaveVerdict(self.round, self.step, again=False)
+            self._wake()
 
         def repeat() -> None:
             if self._verdict.again:
@@ -383,7 +415,10 @@ class Trainer(SimRank):
     def _save(self, tiers: list[Tier], *, last: bool) -> None:
         save = self.attempt.begin_checkpoint(self, is_rescue=False)
         self._saved[save.step], self._last_save = tiers, save if last else None
-        waits = last or (self._stop_order is not None and save.step >= self._stop_order.step)
+        if self.dies_in_hand_over and self._left is None:
+            self._die_in_hand_over(save, tiers)
+            return
+        waits = last or self._is_requested or (self._stop_order is not None and save.step >= self._stop_order.step)
         busy = len(self._writing)
         if self.attempt.slow_write_s is not None:  # the first tier releases the buffer
             busy = sum(self._tiers[0] in left for left in self._writing.values())
@@ -394,13 +429,23 @@ class Trainer(SimRank):
         else:
             self._write(save, self.rank, tiers, is_periodic=not waits)
 
+    def _die_in_hand_over(self, save: SaveId, tiers: list[Tier]) -> None:
+        """The agent reports the announced shard as staged, and as failed when the writer has exited."""
+        self.attempt.covers("death in a hand-over")
+        self.attempt.disturb()
+        shards = [SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for tier in tiers]
+        self.say(SaveReports(tuple(replace(shard, staged=StagedShard(writer=1)) for shard in shards)))
+        self.die(-signal.SIGKILL)
+        failures = SaveReports(tuple(replace(shard, event=SaveEvent.FAILED, why=GIVEN_UP) for shard in shards))
+        self.clock.after(self.clock.chance.choice((0.01, 1.0, 30.0)), partial(self.agent.push, failures))
+
     def _write(self, save: SaveId, rank: int, tiers: list[Tier], *, is_periodic: bool = False) -> None:
         seconds = 0.0
         for tier in tiers:
             self._writing.setdefault((save, rank), []).append(tier)
             if tier is Tier.DURABLE and (slow_s := self.attempt.slow_write_s) is not None:
                 needs_s = 0.001 + slow_s * self.clock.chance.uniform(0.7, 1.0)
-                writer = SlowWriter(self) if self._rescue_order else self._slow_writer  # a rescue bypasses the queue
+                writer = SlowWriter(self) if self._is_rescuing else self._slow_writer  # a rescue bypasses the queue
                 self.clock.after(seconds, partial(writer.add, Shard(save, rank, self.clock.now, needs_s, is_periodic)))
                 continue
             seconds += self.clock.chance.uniform(0.01, 0.1 if tier is Tier.LOCAL else self.attempt.write_s)
@@ -418,8 +463,9 @@ class Trainer(SimRank):
         if not left:
             del self._writing[save, rank]
         error = error or self.attempt.write(save, rank, tier, self.agent.node)
-        is_own = (save, rank) in self._staged or (rank == self.rank and tier in self._saved.get(save.step, ()))
-        if not error or is_own:  # a streamed rescue only logs errors
+        if not error:
+            self._written.add((save, rank, tier))
+        if not error or (save, rank, tier) not in self._streamed:  # a streamed rescue only logs errors
             self._report(save, rank, tier, error, **times)
         self._wake()
 
@@ -448,27 +494,64 @@ class Trainer(SimRank):
         if not self.training.marks_updates or self.step < 0:
             come_back()
             return
+        self.truth.survivors.append(self)
+        self.truth.offered_at = min(self.truth.offered_at, self.clock.now)
+        self._offer(0, come_back)
+
+    def _offer(self, attempt: int, come_back: Callable[[], None]) -> None:
         backups = tuple((rank, self.step) for rank in range(self.truth.size) if rank != self.rank)
-        offer = RescueOffer(self.round, self.step, backups=backups, saving=self.step in self._saved)
-        self.say(replace(offer, staging_bytes=STAGED_BYTES * self.attempt.carries_writes))
+        save = SaveId(self.step, self.order.epoch, self.round)
+        offer = RescueOffer(
+            self.round,
+            self.step,
+            backups=backups,
+            saving=self.step in self._saved,
+            staging_bytes=STAGED_BYTES * self.attempt.carries_writes,
+            writing=tuple(self._writing.get((save, self.rank), ())),
+            attempt=attempt,
+        )
+        self._rescue_order = None
+        self.say(offer)
         self._wait(lambda: self._rescue_order, partial(self._rescue, come_back))
 
     def _rescue(self, come_back: Callable[[], None]) -> None:
         order = self._rescue_order
         assert order is not None
-        if order.step < 0 or self.rank in order.absent:
+        if not order.tiers or self.rank in order.absent:
             come_back()
             return
         assert order.step == self.step, f"{self} has step {self.step}, and is to rescue step {order.step}"
         save = self.attempt.begin_checkpoint(self, is_rescue=True)
-        self._write(save, self.rank, [tier for tier in order.tiers if tier not in self._saved.get(self.step, ())])
-        if order.stages:
-            self._offer_shards(with_standby=False)
+        if order.attempt:
+            self.attempt.covers("further attempt at a rescue")
+        if order.starts_over:
+            self.attempt.covers("rescue that starts over")
+            self._written.discard((save, self.rank, order.tiers[0]))
         for absent, replica in order.stand_ins:
             if replica == self.rank:
-                self._write(save, absent, list(order.tiers))
-        unawaited = self._staged if order.stages else set()
-        self._wait(lambda: all(each != save for each, _ in self._writing.keys() - unawaited), come_back)
+                self._stream(save, absent, list(order.tiers))
+        self._wait(
+            lambda: order.stages or not self.is_writing(save, self.rank, order.tiers[0]),
+            partial(self._rescue_own_shard, order, save, come_back),
+        )
+
+    def _rescue_own_shard(self, order: RescueOrder, save: SaveId, come_back: Callable[[], None]) -> None:
+        unwritten = (tier for tier in order.tiers if (save, self.rank, tier) not in self._written)
+        tiers = [tier for tier in unwritten if not self.is_writing(save, self.rank, tier)]
+        is_writable = order.tiers[0] is Tier.DURABLE or not self.training.disks.local[self.agent.node].error(save)
+        if order.stages and is_writable and save.step not in self._saved:
+            self._write(save, self.rank, tiers)
+            self._offer_shards(with_standby=False)
+        else:
+            self._stream(save, self.rank, tiers)
+        self._wait(
+            lambda: not any(self.is_writing(*shard) for shard in self._streamed),
+            partial(self._offer, order.attempt + 1, come_back),
+        )
+
+    def _stream(self, save: SaveId, rank: int, tiers: list[Tier]) -> None:
+        self._streamed.update((save, rank, tier) for tier in tiers)
+        self._write(save, rank, tiers)
 
     # ---- writes that outlast the round --------------------------------------------------------------------------
 
@@ -478,7 +561,7 @@ class Trainer(SimRank):
         super().die(code)
 
     def _offer_shards(self, *, with_standby: bool) -> None:
-        is_unsaved = self.step == self.truth.step and self.step not in self._saved and not self._rescue_order
+        is_unsaved = self.step == self.truth.step and self.step not in self._saved and not self._is_rescuing
         if with_standby and is_unsaved and self.attempt.has_standbys and Tier.LOCAL in self._tiers:
             self.attempt.covers("standby checkpoint")
             self._save([Tier.LOCAL], last=False)

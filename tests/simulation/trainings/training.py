@@ -54,6 +54,7 @@ class Training:
     quarantined: the checkpoints that a job has quarantined.
     left_behind: those of them whose fallback was stopped by request, and is continued by the next attempt.
     branch: the number of rollbacks that the user has asked for.
+    rolled_back_to: the step of an operator's rollback since the last `ckpt_step`; infinite if later jobs may ignore it.
     has_ended: the latest attempt has ended without asking for a requeue.
     furthest_step, furthest_save: the highest step that was reached, and saved, since the user last submitted the job.
     idle_attempts: the consecutive failed attempts that did not raise `furthest_step`.
@@ -71,6 +72,7 @@ class Training:
     quarantined: set[SaveId] = field(default_factory=set)
     left_behind: set[SaveId] = field(default_factory=set)
     branch: int = 0
+    rolled_back_to: float | None = None
     past: AttemptCarryover = field(default_factory=AttemptCarryover)
     has_ended: bool = False
     furthest_step: int = -1
