@@ -198,9 +198,9 @@ class WriteWaitEvent(LogEvent, tag="write_wait", frozen=True, kw_only=True):
 
 
 class TierSpillEvent(LogEvent, tag="tier_takeover", frozen=True):
-    """The durable tier takes the checkpoints of a full local tier, or has stopped doing so.
+    """The durable tier takes the checkpoints of a full or failing local tier, or has stopped doing so.
 
-    Action: Free space in the local checkpoint directory.
+    Action: Free space in the local checkpoint directory, or repair its disk.
     """
 
 
