@@ -78,7 +78,7 @@ class WriteOrders:
         examples = ", ".join(referenced[:_NAMES_LOGGED])
         key = "thanks to the key in the checkpoint directory"
         if not holds_keys(location_of(self._pipeline.settings.save or "")):
-            key = "if all nodes have the same PERDURE_SIGNING_KEY or share the home directory"
+            key = "if all nodes have the same PERDURE_SIGNING_KEY or, for a bucket, share the home directory"
         self._pipeline.log(
             "info",
             f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "

@@ -286,11 +286,11 @@ def test_a_restore_reads_in_parallel_and_waits_for_the_store(s3, root, upload, m
 @pytest.mark.parametrize("secret", ["", "the secret of this user"])
 def test_write_access_is_not_enough_to_get_a_pickle_trusted(s3, root, upload, monkeypatch, tmp_path, secret):
     values = {"call": functools.partial(fractions.Fraction, 1)}
+    others = make_key(tmp_path)
     monkeypatch.setenv("PERDURE_SIGNING_KEY", secret)
     committed(root, upload(FIRST, values=values, key=make_key(root)))
     assert restored(root, FIRST, {"call": None})["call"]() == 1
     assert not [key for key in s3.keys("run/") if "key" in key]
-    others = make_key(tmp_path)
     s3.put(f"run/.perdure-key-{os.geteuid()}", (tmp_path / f".perdure-key-{os.geteuid()}").read_bytes())
     committed(root, upload(LATER, values=values, key=others))
     with pytest.raises(Untrusted):
