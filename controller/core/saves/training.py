@@ -112,8 +112,7 @@ def identify(job: JobState) -> None:
     local = {report.save for reports in state.held.values() for report in reports}
     durable = set(job.saves.records)
     record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
-    if refusal := _sibling_refusal(job, scan, record):
-        job.end(ExitCode.DIRECTORY_IN_USE, refusal)
+    if not _may_continue(job, scan, record):
         return
     record = replace(
         record, element=scan.element, epochs=(*record.epochs, *_adopted(job, scan, record, local, durable))
@@ -176,17 +175,20 @@ def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
     return replace(newest, home_age=None) if ages == {NEVER_STORED} else None
 
 
-def _sibling_refusal(job: JobState, scan: TrainingScan, record: TrainingRecord) -> str:
-    """Explain that the training belongs to another element of this job's array, or return an empty string."""
+def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> bool:
+    """Decide whether this job continues the training of another element of its array. If not, end the job."""
     if job.script.has_optional_save and job.settings.non_persistent_local_ckpt_dir is None:
-        return ""  # the directory is the trainer's, which decides what it resumes from
-    ours = scan.element
-    theirs = record.element
-    if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
-        return ""
+        return True  # the directory is the trainer's, which decides what it resumes from
+    sibling = record.sibling_of(scan.element)
+    if not sibling:
+        return True
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
-    fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
-    return f"{where} holds the training of array element {theirs}, and this job is element {ours}: {fix}"
+    if why := record.sibling_refusal(scan.element):
+        fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
+        job.end(ExitCode.DIRECTORY_IN_USE, f"{where} holds the training of array element {sibling}, and {why}: {fix}")
+        return False
+    job.log(TrainingEvent(f"continuing the unfinished training of array element {sibling} in {where}"))
+    return True
 
 
 def _adopted(
