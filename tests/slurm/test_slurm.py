@@ -311,6 +311,36 @@ def train(round):
     assert slurm("scontrol", "show", "job", array.id).count("Restarts=1") == 1
 
 
+def test_a_chain_continues_one_training_until_it_has_finished(submit: Callable[..., SlurmJob], tmp_path) -> None:
+    """The first element is stopped, the second one finishes the training, and the third is refused."""
+    trainer = """
+import os, time, perdure
+
+@perdure.resilient
+def train(round):
+    step = round.checkpointer.restore({"seen": []}) or 0
+    print(f"element {os.environ['SLURM_ARRAY_TASK_ID']} resumes: {step > 0}", flush=True)
+    if step:
+        return
+    round.checkpointer.save(step := 1, {"seen": []}, last=True).wait(100)
+    os.system("perdure stop &")
+    while not round.should_stop(step := step + 1):
+        time.sleep(0.05)
+    round.checkpointer.save(step, {"seen": []}, last=True)
+
+train()
+"""
+    options = {"options": ("--nodes=1", "--array=1-3%1"), "ranks": 1, "own_run_dir": False}
+    array = submit("python", "-c", trainer, save=tmp_path / "saves", **options)
+
+    until(lambda: not slurm("squeue", "--noheader", f"--jobs={array.id}"), array.story, within_s=400)
+    output = array.output.read_text()
+    assert re.findall(r"element (\d) resumes: (\w+)", output) == [("1", "False"), ("2", "True")]
+    assert output.count(f"continuing the unfinished training of array element {array.id}_1") == 1
+    assert "that training has finished" in output
+    assert "ExitCode=96:0" in slurm("scontrol", "show", "job", f"{array.id}_3")
+
+
 def test_a_heterogeneous_job_is_one_world(submit: Callable[..., SlurmJob]) -> None:
     more = (":", "--nodes=2", "--ntasks-per-node=2", "--cpus-per-task=4", "--no-kill")
     job = submit(options=("--nodes=1", *more), ranks=1, respawn="false")
