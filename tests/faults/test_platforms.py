@@ -1,12 +1,15 @@
-"""Jobs on a pod's volume, and on a file system whose locks stay on each node."""
+"""Jobs on a pod's volume, on hosts with two networks, and on a file system whose locks stay on each node."""
 
 import os
 import signal
 import subprocess
 
+import pytest
+
 from perdure.protocol.exit_codes import ExitCode
 
 from .harness import SCRIPT, command_line
+from .test_network_faults import Network
 from .test_slurm_steps import STEP
 
 OWN_CLASS = """
@@ -67,6 +70,37 @@ ENTERS = """
 emit("entered", master=os.environ["MASTER_ADDR"])
 wait_flag("release")
 """
+
+
+@pytest.fixture
+def two_networks():
+    """Two hosts that share one network. Each has its default route on another, private one."""
+    try:
+        network = Network("n0", "n1")
+    except RuntimeError as error:
+        pytest.skip(f"no network namespaces can be made here: {error}")
+    try:
+        for number, name in enumerate(network.names):
+            uplink = ["link add up0 type veth peer name up1", "link set up0 up", "link set up1 up"]
+            uplink += [f"addr add 172.17.{number}.2/24 dev up0", f"route add default via 172.17.{number}.1"]
+            command = ["ip", "-n", network.space(name), "-batch", "-"]
+            subprocess.run(command, input="\n".join([*uplink, ""]), text=True, check=True)
+        yield network
+    finally:
+        network.remove()
+
+
+@pytest.mark.netns
+def test_the_master_address_chooses_the_network(two_networks, launch):
+    master = two_networks.address("n0")
+
+    def options(order):
+        return ["--nnodes=2", f"--node-rank={order}", f"--master-addr={master}", "--run-dir=run", *command_line({})]
+
+    prefixes = {name: two_networks.prefix(name) for name in two_networks.names}
+    job = launch(ENTERS, head=SCRIPT, nodes=two_networks.names, launcher=options, prefixes=prefixes)
+    assert [event.more["master"] for event in job.wait_round(0).values()] == [master, master]
+    assert job.finish() == 0
 
 
 def test_a_second_step_is_a_job_of_its_own_although_it_sees_no_lock(launch):
