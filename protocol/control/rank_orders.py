@@ -19,6 +19,7 @@ class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     needed_bytes: The size of the last checkpoint; 0 if unknown.
     is_own: The job has used `directory` before, so it need not be free of checkpoints.
     verifies: If set, the ranks keep training, and only verify this checkpoint. Its `directory` is always named.
+    after_step: If set, the ranks keep training, and answer once they have finished a later step.
     """
 
     number: int
@@ -26,10 +27,11 @@ class StepQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     needed_bytes: int = 0
     is_own: bool = False
     verifies: Resume | None = None
+    after_step: int | None = None
 
     @property
     def holds_ranks(self) -> bool:
-        return not self.directory and self.verifies is None
+        return not self.directory and self.verifies is None and self.after_step is None
 
 
 class StepAnswer(msgspec.Struct, frozen=True, tag="step_answer", omit_defaults=True):

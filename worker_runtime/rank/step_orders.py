@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from threading import Thread
+from time import sleep
 from typing import Any, cast
 
 import msgspec
@@ -27,6 +28,7 @@ from .new_directory import check_directory
 
 PAUSE_S = 86_400.0
 """A rank's wait for an order is no hang. The controller limits it, and the agent does if there is no controller."""
+POLL_S = 0.02
 
 
 class StepOrders:
@@ -161,7 +163,12 @@ class StepOrders:
 
     def _check(self, question: StepQuestion, answer: StepAnswer) -> None:
         """Answer a question that takes time, while the trainer goes on."""
-        if question.verifies is not None:
+        if question.after_step is not None:
+            while max(self._reached, self._pinged()) <= question.after_step:
+                if self._call.closed:
+                    return
+                sleep(POLL_S)
+        elif question.verifies is not None:
             answer = msgspec.structs.replace(answer, objection=self._verify_share(question.verifies))
         else:
             objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)

@@ -22,7 +22,7 @@ from ..state.phase import JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
-from . import planning
+from . import operator_rollback, planning
 
 
 def on_barrier_timeout(job: JobState) -> bool:
@@ -115,7 +115,8 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     certification.drop_uncertified(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault
-    if carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause):
+    is_excused = carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
+    if is_excused or operator_rollback.undo_if_to_blame(job, blame):
         round.faults.charged = round.size
         return False
     restored_step = None

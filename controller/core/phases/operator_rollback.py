@@ -4,7 +4,8 @@ Rules:
 1. Nothing is given up before the checkpoint is verified. The round continues while the checkpoint is searched, if it is
    too old for the ledger, and while the ranks read its bytes.
 2. The attempt continues with a new epoch, so the result is that of a requeue with `ckpt_step` (`saves/rollback.py`).
-   But the rollback takes effect at once, because no setting would repeat it in the next attempt.
+   The rollback takes effect when the ranks have finished a step, because only that proves that the trainer can use the
+   checkpoint. It is undone if the checkpoint is lost before that, or may have caused a failure.
 3. The steps since the newest checkpoint are not saved. Later checkpoints are abandoned, not deleted, and a rollback to
    one of them returns to its branch.
 4. The steps after the checkpoint count as progress again.
@@ -12,7 +13,7 @@ Rules:
 6. The next round begins only when all ranks have left the abandoned one, or have been killed after `barrier_timeout`.
 7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
    attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
-   only with the commit of the next step.
+   only with the commit of a new checkpoint.
 """
 
 from msgspec.structs import replace
@@ -21,13 +22,15 @@ from ....protocol.checkpoints import Resume, SaveId
 from ....protocol.control.rank_orders import StepQuestion
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, new_epoch
-from ..saves import carried_writes, retention, rollback
+from ..saves import carried_writes, quarantine, retention, rollback
 from ..state import wording
+from ..state.blame import RootCause
 from ..state.job_state import JobState
 from ..state.operator import PendingRequest, RequestStage
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import is_inside
 from ..state.saves import CheckpointRecord, Suspicions, age_of
+from ..state.script_errors import cannot_restore
 from . import planned_restart, planning, requested_steps
 
 
@@ -162,29 +165,28 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     carried_writes.give_up_all(job, "")
     is_in_home = job.saves.records[base].durable_is_good and not job.former_directory(base)
     pending.needs_checkpoint = job.settings.save is not None and not is_in_home
-    _begin_epoch(job, base, needs_checkpoint=pending.needs_checkpoint)
+    _begin_epoch(job, base)
     _forget_abandoned_steps(job, base.step)
     job.budget.go_back(base.step, next_round)
     job.retries.go_back()
     pending.first_save = SaveId(base.step, job.epoch, next_round)
     pending.move_to(RequestStage.RESTARTING)
-    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout)
+    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + job.settings.save_timeout)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {base.step}", step=base.step))
     job.touch_all()
 
 
-def _begin_epoch(job: JobState, base: SaveId, *, needs_checkpoint: bool) -> None:
-    """Continue the attempt with a new epoch, and add the rollback to `base` to the training's record."""
+def _begin_epoch(job: JobState, base: SaveId) -> None:
+    """Continue the attempt with a new epoch, and add the pending rollback to `base` to the training's record."""
     training = job.training
     assert training.record is not None
+    training.before_rollback = (training.record.pending, training.rollbacks)
     training.first_epoch = training.first_epoch or job.epoch
     training.first_round = job.round.index + 1
     job.epoch = new_epoch(training.record.id, int(job.began_wall + job.now - job.began), job.epoch)
     made = Rollback(base.step, base.epoch, job.epoch, launched_with=(job.settings.ckpt_step, job.settings.rollback_id))
-    record = replace(training.record, epochs=(*training.record.epochs, job.epoch), revision=0, pending=made)
-    in_effect = rollback.take_effect(record)
-    training.record = record if needs_checkpoint else in_effect
-    training.rollbacks = in_effect.rollbacks
+    training.record = replace(training.record, epochs=(*training.record.epochs, job.epoch), revision=0, pending=made)
+    training.rollbacks = rollback.take_effect(training.record).rollbacks
     training.is_rollback_done = True
 
 
@@ -204,28 +206,62 @@ def _forget_abandoned_steps(job: JobState, base_step: int) -> None:
 
 
 def _follow_round(job: JobState, pending: PendingRequest) -> bool:
-    """Wait until the ranks have entered a round that resumes from the rollback's checkpoint."""
+    """Wait until the ranks have finished a step from the rollback's checkpoint."""
     round = job.round
     first = pending.first_save
-    done = f"the steps after {first.step} are abandoned"
-    if round.index >= first.round and round.times.entered is not None:
-        plan = round.resumes_from
-        text = f"{done}, and round {round.index} {plan.text if plan else 'starts without a checkpoint'}"
-        if plan is None or plan.resume.step != first.step:
-            return job.conclude(pending, f"{text} instead")
-        pending.note_applied(text)
-        pending.move_to(RequestStage.QUEUED if pending.needs_checkpoint else RequestStage.RECORDING)
-        pending.wait(job.now, job.settings.save_timeout)
-        pending.scan = None
-        job.operator.search = None
-        return True
-    if job.phase in ENDING:
-        later = "does not follow the rollback" if pending.needs_checkpoint else f"resumes from step {first.step}"
-        return job.conclude(pending, f"{done}, but the job is ending; a later job {later}")
-    if job.now < pending.until:
+    has_begun = round.index >= first.round and round.times.entered is not None
+    if has_begun and job.phase in IN_THE_FUNCTION and round.orders.question is None:
+        requested_steps.put_question(job, StepQuestion(0, after_step=first.step))
+    has_trained = round.index >= first.round and _has_trained(job)
+    if not has_trained and job.phase not in ENDING and job.now < pending.until:
         return False
-    late = f"no round has begun within {pending.limit_s:g} s"
-    return job.conclude(pending, f"{done}, but {late}; see {job.recommended('status')}")
+    round.orders.question = None
+    job.touch_all()
+    if has_trained:
+        _take_effect(job, pending)
+        return True
+    why = f"the ranks have finished no step within {pending.limit_s:g} s (see {job.recommended('status')})"
+    if job.phase in ENDING:
+        why = "it is ending before the ranks have finished a step"
+    risk = "a later job follows the rollback only if this one saves a step"
+    return job.conclude(pending, f"the job has gone back to step {first.step}, but {why}; {risk}")
+
+
+def _has_trained(job: JobState) -> bool:
+    """Whether the ranks have finished a step since the rollback, or have completed the training function."""
+    if job.completed or any(record.ours and record.was_saved for record in job.saves.records.values()):
+        return True
+    question = job.round.orders.question
+    if question is None or job.phase not in IN_THE_FUNCTION or job.round.faults.findings:
+        return False
+    return not job.roster.has_any(requested_steps.owes_an_answer, question.number)
+
+
+def _take_effect(job: JobState, pending: PendingRequest) -> None:
+    round = job.round
+    record = job.training.record
+    assert record is not None
+    assert round.resumes_from is not None
+    done = f"the steps after {pending.request.step} are abandoned"
+    pending.note_applied(f"{done}, and round {round.index} {round.resumes_from.text}")
+    if pending.needs_checkpoint:
+        pending.move_to(RequestStage.QUEUED)
+    else:
+        job.training.record = replace(rollback.take_effect(record), revision=record.revision + 1)
+        pending.move_to(RequestStage.RECORDING)
+    pending.wait(job.now, job.settings.save_timeout)
+    pending.scan = None
+    job.operator.search = None
+
+
+def undo_if_to_blame(job: JobState, blame: RootCause) -> bool:
+    """Undo a tentative rollback if its checkpoint may have caused the round's failure. Return whether it is undone."""
+    pending = job.operator.tentative_rollback
+    cause = blame.cause.fault
+    if pending is None or _has_trained(job) or not (cannot_restore(cause) or quarantine.is_suspect(job, cause)):
+        return False
+    failure = wording.describe(cause, blame.cause.rank)
+    return rollback.undo(job, pending, f"the round that resumed from step {pending.request.step} has failed: {failure}")
 
 
 def _confirm_record(job: JobState, pending: PendingRequest) -> bool:

@@ -72,6 +72,8 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         return job.end(ExitCode.BUDGET_SPENT, refusal)
     if resume_wait.begin(job):
         return False
+    if rollback.undo_if_unusable(job):
+        return True
     job.timers.pop(Timer.RESPAWN, None)
     resizing.forget_earlier_function(job)
     try:

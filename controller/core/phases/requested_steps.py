@@ -124,7 +124,7 @@ def put_question(job: JobState, question: StepQuestion) -> None:
     job.touch_all()
 
 
-def _owes_an_answer(record: SlotRecord, number: int) -> bool:
+def owes_an_answer(record: SlotRecord, number: int) -> bool:
     return record.rank is not None and (record.state.answer is None or record.state.answer.number != number)
 
 
@@ -135,7 +135,7 @@ def _collect_answers(job: JobState, pending: PendingRequest) -> bool:
         pending.move_to(RequestStage.QUEUED)
         return True
     is_running = job.phase in IN_THE_FUNCTION
-    if is_running and job.now < pending.until and job.roster.has_any(_owes_an_answer, question.number):
+    if is_running and job.now < pending.until and job.roster.has_any(owes_an_answer, question.number):
         return False
     job.round.orders.question = None
     job.touch_all()

@@ -106,8 +106,8 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 
 def drop_superseded(job: JobState, tier: Tier) -> None:
-    """Delete superseded checkpoints from `tier`, except before the first round, which may resume from any."""
-    if not job.round.assignments:
+    """Delete superseded checkpoints from `tier`, except while a round may yet resume from any of them."""
+    if not job.round.assignments or job.operator.tentative_rollback is not None:
         return
     if job.round.rescue.step >= 0 and not job.round.rescue.is_checked:
         return  # a failed health check may still delete the rescue, so the rescue must not displace anything

@@ -3,6 +3,8 @@
 A rollback takes effect when its attempt completes a checkpoint on any tier. Until then it is pending, so a job that
 only evaluates an old checkpoint abandons nothing. Afterwards no job resumes from the abandoned branch, and jobs with
 the same `ckpt_step` and `rollback_id` continue the new one. Another value of either setting asks for a new rollback.
+
+The rollback of `perdure rollback` is pending until the ranks have finished a step, and can be undone until then.
 """
 
 from msgspec.structs import replace
@@ -11,6 +13,7 @@ from ....protocol.checkpoints import SaveId
 from ....protocol.log_events.checkpoints import RollbackEvent
 from ....protocol.training import Rollback, TrainingRecord
 from ..state.job_state import JobState
+from ..state.operator import PendingRequest
 
 ROLLBACKS_KEPT = 32
 
@@ -65,3 +68,30 @@ def take_effect(record: TrainingRecord) -> TrainingRecord:
         return record
     earlier = (each for each in record.rollbacks if each.epoch <= pending.base_epoch)
     return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)
+
+
+def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
+    """Return to the branch that an operator's tentative rollback has left, and fail its request. Returns True."""
+    training = job.training
+    assert training.record is not None
+    earlier, training.rollbacks = training.before_rollback
+    training.record = replace(training.record, pending=earlier, revision=training.record.revision + 1)
+    step = max(_best_step(job), 0)
+    job.budget.go_back(step, job.round.index + 1)
+    job.log(RollbackEvent(f"{pending.title} is undone: returning to step {step}", step=step))
+    job.touch_all()
+    return job.conclude(pending, f"{why}; the rollback is undone, and the job continues from its newest checkpoint")
+
+
+def undo_if_unusable(job: JobState) -> bool:
+    """Undo a tentative rollback if the next round cannot resume from its checkpoint. Return whether it is undone."""
+    pending = job.operator.tentative_rollback
+    if pending is None or _best_step(job) == pending.request.step:
+        return False
+    return undo(job, pending, f"the checkpoint of step {pending.request.step} is damaged or out of reach")
+
+
+def _best_step(job: JobState) -> int:
+    reachable = job.daemons.reachable()
+    records = (record for record in job.saves.records.values() if not job.training.abandons(record))
+    return max((record.step for record in records if record.function == 0 and record.is_usable(reachable)), default=-1)

@@ -59,7 +59,8 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
     ledger.on_inventory(job, event)
     search = job.operator.search
     if search is not None and scan is not None and event.last and scan.included_step == search[1]:
-        job.operator.search, state.stored_epoch = None, scan.stored.age[0] if scan.stored else 0
+        job.operator.search = None
+        state.stored_epoch = scan.stored.age[0] if scan.stored and scan.stored.pending is None else 0
         job.touch_all()
     _note_progress(job, event.reports)
 

@@ -30,9 +30,9 @@ class RequestStage(str, Enum):
     SAVING = "saving"
     """The step is agreed, and its checkpoint is not stored yet."""
     RESTARTING = "restarting"
-    """The job is rolled back, and the ranks have yet to enter the next round."""
+    """The job is rolled back, and undoes that unless the ranks finish a step from the checkpoint."""
     RECORDING = "recording"
-    """That round runs, and no scan has yet found the rollback in the training's record."""
+    """They have finished it, and no scan has yet found the rollback in the training's record."""
 
 
 REQUEST_TRANSITIONS: dict[RequestStage, frozenset[RequestStage]] = {
@@ -112,6 +112,11 @@ class OperatorState:
     """The changes that later attempts inherit."""
     nccl_timeout_s: float = inf
     """See `NcclTimeout`."""
+
+    @property
+    def tentative_rollback(self) -> PendingRequest | None:
+        """The rollback that can still be undone, if any."""
+        return next((pending for pending in self.pending if pending.stage is RequestStage.RESTARTING), None)
 
     def restart_waits(self, now: float) -> None:
         for pending in self.pending:

@@ -18,6 +18,8 @@ class TrainingState:
     """The home by which it was identified, as configured."""
     rollbacks: tuple[Rollback, ...] = ()
     """The rollbacks that apply to this attempt, including its own from the first round on."""
+    before_rollback: tuple[Rollback | None, tuple[Rollback, ...]] = (None, ())
+    """The record's `pending`, and `rollbacks`, before the latest `perdure rollback`."""
     is_rollback_done: bool = False
     """Whether an earlier job has carried out the rollback that `ckpt_step` asks for."""
     first_epoch: int = 0
@@ -25,7 +27,7 @@ class TrainingState:
     first_round: int = 0
     """The first round with the current epoch."""
     stored_epoch: int = 0
-    """The epoch of the record that the latest search has found in the home."""
+    """The epoch of the record that the latest search has found in the home; 0 if its rollback is pending."""
     scans: dict[str | None, TrainingScan] = field(default_factory=dict[str | None, TrainingScan])
     """The latest scan of each home. A script may change the home after the first scan."""
     on_nodes: set[TrainingRecord] = field(default_factory=set[TrainingRecord])

@@ -113,6 +113,8 @@ class Attempt(World):
                 self.training.quarantined.add(self.rounds[-1].resume.save)
             elif isinstance(command, Log) and command.event == "rollback" and "abandoning" in command.text:
                 self._roll_back(command)
+            elif isinstance(command, Log) and command.event == "rollback" and "is undone" in command.text:
+                self._undo_rollback()
             elif isinstance(command, Answer):
                 self._take_answer(command)
             elif isinstance(command, Finished):
@@ -123,12 +125,18 @@ class Attempt(World):
     def _roll_back(self, line: Log) -> None:
         self.covers("rollback")
         training = self.training
+        self._before_rollback = (training.rolled_back_to, self.is_rollback_confirmed)
         training.branch += 1
         training.rolled_back_to = training.furthest_step = training.furthest_save = line.fields["step"]
         training.idle_attempts = self.idle_rounds = 0
         self.is_rollback_confirmed = False
         self._rolled_back_in = line.round
         self.rounds[-1].is_abandoned = True
+
+    def _undo_rollback(self) -> None:
+        self.covers("undone rollback")
+        self.training.branch -= 1
+        self.training.rolled_back_to, self.is_rollback_confirmed = self._before_rollback
 
     def _take_answer(self, answer: Answer) -> None:
         request = self.operator.take(answer)

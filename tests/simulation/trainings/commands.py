@@ -69,6 +69,7 @@ class StepOrders:
     def reach(self, step: int) -> bool:
         """Apply the orders for `step`, and return whether an operator has asked for its checkpoint."""
         self._reached = step
+        self._answer_if_trained()
         due = [order for order in self._orders.values() if order.step <= step]
         for order in due:
             del self._orders[order.number]
@@ -78,12 +79,20 @@ class StepOrders:
     def _answer(self, question: StepQuestion) -> None:
         trainer = self._trainer
         answer = StepAnswer(question.number, self._reached)
+        if question.after_step is not None:
+            self._answer_if_trained()
+            return
         if question.verifies is None:
             trainer.say(answer)
             return
         if trainer.training.disks.checkpoints[question.verifies.save].is_damaged:
             answer = replace(answer, objection="a flipped bit")
         trainer.clock.after(trainer.clock.chance.choice((0.01, 0.1, 1.0)), lambda: self._say_later(answer))
+
+    def _answer_if_trained(self) -> None:
+        question = self._question
+        if question is not None and question.after_step is not None and self._reached > question.after_step:
+            self._trainer.say(StepAnswer(question.number))
 
     def _say_later(self, answer: StepAnswer) -> None:
         if self._trainer.alive and self._trainer.truth is self._truth:

@@ -1,4 +1,4 @@
-"""`perdure rollback` abandons the later steps at once, for this attempt and for all that follow."""
+"""`perdure rollback` abandons the later steps, for this attempt and for all that follow."""
 
 import pytest
 
@@ -25,12 +25,18 @@ def ask(core, step):
     core.reply(35, 35)
 
 
-def come_back(core):
+def reenter(core):
     assert core.phase is JobPhase.PLANNING
     core.gate(*core.states)
     for slot in core.seats:
         core.report(slot, step=-1)
     core.enter(*core.seats)
+
+
+def come_back(core):
+    """Let the ranks enter the next round and finish a step."""
+    reenter(core)
+    core.reply(-1, -1)
 
 
 def roll_back(core, step, *, is_recorded=True):

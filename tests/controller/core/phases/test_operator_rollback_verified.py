@@ -1,10 +1,12 @@
-"""`perdure rollback` gives nothing up before its checkpoint is verified."""
+"""`perdure rollback` gives nothing up before its checkpoint is verified, and is undone if no step follows from it."""
+
+import pytest
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import Tier
 from perdure.protocol.control.operator_request import Action
 
-from .test_operator_rollback import trained
+from .test_operator_rollback import ask, next_attempt, reenter, roll_back, trained
 
 
 def test_the_ranks_train_on_if_one_finds_the_checkpoint_damaged():
@@ -31,4 +33,56 @@ def test_retention_spares_the_checkpoint_that_is_being_verified():
     core = trained(most_recent_k=3)
     core.ask(Action.ROLLBACK, step=10)
     core.published(40)
+    assert core.pruned("n0", Tier.DURABLE) == []
+
+
+@pytest.mark.parametrize("error", ["RestoreError", "StateMismatch", "FloatingPointError"])
+def test_a_failure_before_the_first_step_undoes_the_rollback(error):
+    core = trained(num_in_job_restarts=1)
+    ask(core, 10)
+    reenter(core)
+    assert core.outcome() is None
+    assert next_attempt(core).resumed == (30, "durable")
+    core.again(error=error)
+    assert core.outcome().startswith("ERROR the round that resumed from step 10 has failed")
+    assert core.resumed == next_attempt(core).resumed == (30, "durable")
+    core.published(40)
+    assert core.orders("n0").training.rollbacks == ()
+
+
+def test_an_undone_rollback_returns_to_the_branch_of_the_one_before():
+    core = trained()
+    roll_back(core, 10)
+    core.published(15)
+    ask(core, 30)
+    reenter(core)
+    core.again(error="RestoreError")
+    assert core.resumed == next_attempt(core).resumed == (15, "durable")
+
+
+def test_a_rollback_whose_checkpoint_is_lost_is_undone():
+    core = trained()
+    base = core.save(20)
+    ask(core, 20)
+    core.bad(base, Tier.DURABLE)
+    reenter(core)
+    assert core.outcome().startswith("ERROR the checkpoint of step 20 is damaged or out of reach")
+    assert core.resumed == (30, "durable")
+
+
+def test_a_killed_rank_does_not_undo_the_rollback():
+    core = trained(respawn=True)
+    ask(core, 10)
+    reenter(core)
+    core.gone("n1/0")
+    core.respawn("n1/0")
+    core.settle()
+    assert (core.resumed, core.outcome()) == ((10, "durable"), None)
+
+
+def test_a_late_commit_deletes_nothing_while_the_rollback_can_be_undone():
+    core = trained(most_recent_k=3)
+    late = core.written(40, Tier.DURABLE)
+    ask(core, 20)
+    core.report_saves("n0", core.found(0, save=late))
     assert core.pruned("n0", Tier.DURABLE) == []
