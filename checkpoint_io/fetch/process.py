@@ -2,7 +2,7 @@
 
 A checkpoint daemon calls this in a thread. A restoring rank runs it as a separate process, because ranks do not load
 ZeroMQ. That process executes tasks (`task.py`) one at a time, and exits, even in mid-task, when its standard input
-closes.
+closes. If the node's local tier cannot take a shard, the process fetches it into memory instead.
 
 Every byte is verified against the sidecar before any file gets its final name. The sidecar is renamed last, so a
 partial transfer never looks like a shard. Requests are pipelined to hide the round-trip time. A transfer fails at its
@@ -15,6 +15,7 @@ import errno
 import fcntl
 import os
 import secrets
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +29,7 @@ import zmq
 from ...protocol.checkpoints import SaveId, ShardPlace
 from ...protocol.host.files import start_writing, sync_directory, write_all
 from ...protocol.host.mounts import mount_of
+from ...protocol.host.syscalls import memfd_create
 from ...protocol.messages.agent_daemon import (
     FILE_LIMIT,
     LOCATIONS,
@@ -49,6 +51,7 @@ from ...protocol.transport.wire import new_context, parse_monitor_event, ping_pe
 from ..format.names import data_name, local_name, local_save, sidecar_name
 from ..format.sidecar import CHUNK, BadFormat, DataFile, Sidecar, decode_sidecar, digest_of
 from ..memory_budget import MEMORY_KINDS, STRIDE, tmpfs_shortage
+from ..writer.offers import MemoryFile
 from .task import ERROR_LIMIT, PACKET_LIMIT, FetchAnswer, FetchTask, decode_task
 from .task import encode as encode_answer
 
@@ -76,12 +79,16 @@ class FetchError(Exception):
     """A shard could not be fetched. The message names the shard, its source and the reason."""
 
 
+class StoreError(FetchError):
+    """This node could not store a shard, which may be intact at its source."""
+
+
 def fetch_shard(
     address: str,
     keys: JobKeys | None,
     save: SaveId,
     rank: int,
-    into: Path,
+    into: "Path | MemoryFiles",
     deadline_s: float,
     digest: bytes = b"",
     wanted: int | None = None,
@@ -91,7 +98,7 @@ def fetch_shard(
 ) -> int:
     """Fetch a rank's shard from the checkpoint daemon at `address`, replacing existing files. Return its byte count.
 
-    into: this node's directory on the local tier, created if necessary.
+    into: this node's directory on the local tier, created if necessary; or receives the files in memory.
     keys: None if the job is unencrypted.
     digest: the expected digest of the sidecar, if known.
     wanted: a descriptor that cancels the transfer when it becomes readable, including by EOF.
@@ -110,9 +117,14 @@ def fetch_shard(
     try:
         data = client.whole(SIDECAR)
         sidecar = _checked(data, save, rank, digest)
-        mount = mount_of(into.resolve())
-        shortage = partial(tmpfs_shortage, is_optional=is_optional) if mount and mount.kind in MEMORY_KINDS else None
-        with _Temporaries(into / local_name(save)) as files:
+        shortage = partial(tmpfs_shortage, is_optional=is_optional)
+        destination = into
+        if isinstance(destination, Path):
+            mount = mount_of(destination.resolve())
+            if mount is None or mount.kind not in MEMORY_KINDS:
+                shortage = None
+            destination = _Temporaries(destination / local_name(save))
+        with destination as files:
             for number, file in enumerate(sidecar.files):
                 _receive(client, files.new(data_name(rank, number)), number, file, advance, shortage)
             last = files.new(sidecar_name(rank))
@@ -122,8 +134,10 @@ def fetch_shard(
         return sum(file.size for file in sidecar.files)
     except BadFormat as error:
         raise FetchError(f"{client.what}: {error}") from None
-    except (OSError, zmq.ZMQError) as error:
-        raise FetchError(f"{client.what}: {error.strerror or error} ({into})") from None
+    except zmq.ZMQError as error:
+        raise FetchError(f"{client.what}: {error.strerror or error}") from None
+    except OSError as error:
+        raise StoreError(f"{client.what}: {error.strerror or error} ({into})") from None
     finally:
         client.close()
 
@@ -323,6 +337,30 @@ class _Temporaries:
             self._directory.rmdir()
 
 
+class MemoryFiles:
+    """Like `_Temporaries`, but the files have no names, and vanish with their last descriptor."""
+
+    def __init__(self) -> None:
+        self.files: list[MemoryFile] = []
+
+    def __str__(self) -> str:
+        return "memory"
+
+    def __enter__(self) -> "MemoryFiles":
+        return self
+
+    def new(self, name: str) -> int:
+        self.files.append(MemoryFile(memfd_create(f"perdure-{name}")))
+        return self.files[-1].fd
+
+    def rename_all(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is not None:
+            self.files.clear()
+
+
 def _receive(
     client: _Client,
     descriptor: int,
@@ -386,13 +424,16 @@ def find_keys(path: str, environ: Mapping[str, str]) -> JobKeys | None:
 def main() -> int:
     """Execute the rank's tasks from standard input, which is a socket, until EOF."""
     rank = sys.stdin.fileno()
-    with contextlib.suppress(ConnectionError):
+    with contextlib.suppress(ConnectionError), socket.socket(fileno=os.dup(rank)) as end:
         while packet := os.read(rank, PACKET_LIMIT):
-            os.write(rank, encode_answer(_run_task(decode_task(packet), rank)))
+            memory = MemoryFiles()
+            answer = _run_task(decode_task(packet), rank, memory)
+            socket.send_fds(end, [encode_answer(answer)], [file.fd for file in memory.files])
+            memory.files.clear()
     return 0
 
 
-def _run_task(task: FetchTask, rank: int) -> FetchAnswer:
+def _run_task(task: FetchTask, rank: int, memory: MemoryFiles) -> FetchAnswer:
     unreported, reported_at = 0, time.monotonic()
 
     def report(nbytes: int) -> None:
@@ -405,10 +446,15 @@ def _run_task(task: FetchTask, rank: int) -> FetchAnswer:
     # The rank sends nothing while it waits for the answer, so a readable socket means EOF.
     try:
         keys = find_keys(task.keys, os.environ)
-        into = Path(task.into)
         if task.locates:
             return FetchAnswer(places=locate_shard(task.address, keys, task.save, task.rank, task.deadline_s, rank))
-        nbytes = fetch_shard(task.address, keys, task.save, task.rank, into, task.deadline_s, task.digest, rank, report)
+        fetch = partial(fetch_shard, task.address, keys, task.save, task.rank)
+        try:
+            nbytes = fetch(Path(task.into), task.deadline_s, task.digest, rank, report)
+        except StoreError:
+            nbytes = fetch(memory, task.deadline_s, task.digest, rank, report, is_optional=True)
+    except StoreError as error:
+        return FetchAnswer(error=f"{task.into} is full or failing; {error}"[:ERROR_LIMIT], is_own_error=True)
     except FetchError as error:
         return FetchAnswer(error=str(error)[:ERROR_LIMIT])
     return FetchAnswer(nbytes)

@@ -1,7 +1,8 @@
 """Messages between a restoring rank and its fetch process (`python -m perdure.checkpoint_io.fetch.process`).
 
 Each message is one packet on a SOCK_SEQPACKET socket, the process's standard input. This is a separate module because
-ranks must not load ZeroMQ.
+ranks must not load ZeroMQ. If a shard was fetched into memory, the answer's packet carries the descriptors of its data
+files and then of its sidecar.
 """
 
 import msgspec
@@ -46,6 +47,8 @@ class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     places: tuple[ShardPlace, ...] = ()
     continues: bool = False
     """This is no result yet: `nbytes` more have arrived, and another answer follows."""
+    is_own_error: bool = False
+    """The error is that this node cannot store the shard, so it is no evidence against the source."""
 
 
 def encode(message: FetchTask | FetchAnswer) -> bytes:

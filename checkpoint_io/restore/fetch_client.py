@@ -23,9 +23,12 @@ from contextlib import nullcontext, suppress
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardPlace, Tier
 from ...protocol.host.children import collect, has_ended, kill, start
 from ...protocol.host.syscalls import pidfd_open
+from ...protocol.messages.agent_daemon import FILE_LIMIT
 from ..fetch.task import PACKET_LIMIT, BadFetchPacket, FetchAnswer, FetchTask, decode_answer, encode
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
+from ..writer.offers import MemoryFile
+from .locate import CannotStore
 from .read_watch import ReadProgress
 
 FETCH_S = 600.0
@@ -59,44 +62,48 @@ class Fetching:
         self._progress = ReadProgress("fetched")
         self._closed = False
 
-    def fetch(self, save: SaveId, place: ShardPlace) -> None:
-        """Copy the shard from `place` into this node's local tier. Raises OSError on failure."""
+    def fetch(self, save: SaveId, place: ShardPlace) -> tuple[MemoryFile, ...]:
+        """See `ShardLocations.fetch`. Raises OSError on failure."""
         settings = self._settings
         context = self._context
-        answer = self._ask(
+        answer, files = self._ask(
             FetchTask(place.address, save, place.rank, str(settings.local), self._limit_s, settings.keys)
         )
+        if files:
+            return files
         world_size = context.resume.world_size if context.resume is not None else 0
         # Report the new replica, so that the controller can delete it later.
         self._report(
             SaveReport(save, SaveEvent.WRITTEN, Tier.LOCAL, place.rank, settings.node, world_size, nbytes=answer.nbytes)
         )
+        return ()
 
     def locate(self, save: SaveId, rank: int, address: str) -> tuple[ShardPlace, ...]:
         """Ask the locator at `address` which nodes have the shard of `rank`. Raises OSError on failure."""
         settings = self._settings
         limit_s = min(self._limit_s, LOCATE_S)
-        return self._ask(
-            FetchTask(address, save, rank, str(settings.local), limit_s, settings.keys, locates=True)
-        ).places
+        answer, _ = self._ask(FetchTask(address, save, rank, str(settings.local), limit_s, settings.keys, locates=True))
+        return answer.places
 
-    def _ask(self, task: FetchTask) -> FetchAnswer:
+    def _ask(self, task: FetchTask) -> tuple[FetchAnswer, tuple[MemoryFile, ...]]:
         limit_s = task.deadline_s + GRACE_S
         try:
             # Pause hang detection, because the fetch has its own deadline, after which another replica is tried.
             with self._lock:
                 with self._context.pause(limit_s):
                     process = self._current_process()
-                    answer = process.ask(encode(task), limit_s)
+                    answer, files = process.ask(encode(task), limit_s)
                 while answer.continues:
                     self._progress.add(answer.nbytes)
                     with self._context.pause(limit_s):
-                        answer = process.ask(b"", limit_s)
+                        answer, files = process.ask(b"", limit_s)
         except (BadFetchPacket, _FetchFailed) as error:
             raise OSError(f"reading from {task.address} into {task.into}: {error}") from None
+        if answer.is_own_error:
+            raise CannotStore(answer.error)
         if answer.error:
             raise OSError(answer.error)
-        return answer
+        return answer, files
 
     def close(self) -> None:
         """Stop the process that fetches shards. A fetch that is running in another thread fails immediately."""
@@ -153,17 +160,21 @@ class _FetchProcess:
     def is_ready(self) -> bool:
         return not self.busy and self._pidfd >= 0 and not has_ended(self._pidfd)
 
-    def ask(self, task: bytes, limit_s: float) -> FetchAnswer:
+    def ask(self, task: bytes, limit_s: float) -> tuple[FetchAnswer, tuple[MemoryFile, ...]]:
         """Send an encoded request, if any, and wait up to `limit_s` seconds for a reply. Raises _FetchFailed."""
         self.busy = True
         try:
             self._socket.settimeout(limit_s)
             if task:
                 self._socket.send(task)
-            if packet := self._socket.recv(PACKET_LIMIT):
+            packet, descriptors, flags, _ = socket.recv_fds(self._socket, PACKET_LIMIT, FILE_LIMIT + 1)
+            files = tuple(map(MemoryFile, descriptors))
+            if packet:
                 answer = decode_answer(packet)
+                if flags & socket.MSG_CTRUNC:
+                    answer = FetchAnswer(error="the rank has too many open files", is_own_error=True)
                 self.busy = answer.continues
-                return answer
+                return answer, files
         except TimeoutError:
             self.end(0)
             raise _FetchFailed(f"no answer in {limit_s:g} s; the fetch process was killed") from None

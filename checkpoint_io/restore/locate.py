@@ -46,7 +46,7 @@ THREADS = 8
 AHEAD = 64
 """Maximum number of sidecars that are read ahead of their use."""
 
-Fetch = Callable[[SaveId, ShardPlace], None]
+Fetch = Callable[[SaveId, ShardPlace], tuple[MemoryFile, ...]]
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,8 @@ class ShardLocations:
     save: the durable tier's directory.
     local: this node's directory on the local tier.
     node: this node's name.
-    fetch: copies another node's shard into `local`, replacing existing files. Raises on failure.
+    fetch: copies another node's shard into `local`, replacing existing files. If `local` cannot take it, returns its
+        data files and its sidecar in memory instead. Raises on failure.
     on_bad: receives a report for each unusable shard.
     rank, world_size: the reader's. If the world size is unchanged, the reader's own shard is tried first.
     named: the checkpoint's directory, if the user chose it instead of the job. The digest then comes from that
@@ -87,6 +88,10 @@ class Unreadable(BadShard):
     """A file system error prevented reading the shard. The shard itself may be intact."""
 
 
+class CannotStore(OSError):
+    """The reader has no room for a shard of another node, on its disk or in memory. The shard may be intact."""
+
+
 class RestoreError(PerdureError, RuntimeError):
     """A checkpoint could not be restored. Let this propagate: the next round uses another checkpoint.
 
@@ -113,7 +118,7 @@ class FoundShard:
     digest: the digest of its sidecar.
     more: whether it holds items beyond the rank's share; see `Sidecar.extra`.
     seal, about: the seal on its values, and the digest that the seal must cover; see `directory_key`.
-    staged: its data files, if it is read from a writer process's memory.
+    staged: its data files, if they are in memory: staged by a writer process on this node, or fetched from another.
     patience_s: see `ShardLocations`.
     """
 
@@ -259,10 +264,18 @@ class Shards:
         while copies or self._ask_locators(rank, copies):
             tier, node, far, may_lack, directory, writer = copies.pop(0)
             directory = directory or (self._local if tier is Tier.LOCAL else self._durable)
-            if directory is None or tier in self._refused or not self._fetch_if_remote(far):
+            if directory is None or tier in self._refused or (fetched := self._fetch_if_remote(far)) is None:
                 continue
             try:
-                data, digest, staged = self._read_staged(writer) if writer else (*self._read(directory, rank, tier), ())
+                if writer:
+                    data, digest, staged = self._read_staged(writer)
+                elif fetched:
+                    staged = fetched[:-1]
+                    data = fetched[-1].read()
+                    digest = digest_of(data)
+                else:
+                    staged = ()
+                    data, digest = self._read(directory, rank, tier)
                 sidecar = self._decoded(data, directory, rank)
             except FileNotFoundError:
                 if not may_lack:
@@ -332,18 +345,19 @@ class Shards:
             break
         return bool(copies)
 
-    def _fetch_if_remote(self, far: ShardPlace | None) -> bool:
-        """Fetch a shard's replica if it is on another node. Return False if that fails."""
+    def _fetch_if_remote(self, far: ShardPlace | None) -> tuple[MemoryFile, ...] | None:
+        """Fetch a shard's replica if it is on another node. Return its files that are in memory, or None on failure."""
         if far is None:
-            return True
+            return ()
         if self._where.fetch is None:
-            return False
+            return None
         try:
-            self._where.fetch(self.resume.save, far)
+            return self._where.fetch(self.resume.save, far) or ()
+        except CannotStore as error:
+            self._reasons.setdefault(far.rank, []).append(f"{_text(Tier.LOCAL, far.node)}: {error}")
         except Exception as error:
             self._bad(far.rank, Tier.LOCAL, far.node, f"could not be fetched: {type(error).__name__}: {error}")
-            return False
-        return True
+        return None
 
     def _read(self, directory: Location, rank: int, tier: Tier) -> tuple[bytes, bytes]:
         """Return a sidecar's bytes and digest, from the bundle file if possible. Raises FileNotFoundError, BadShard."""
@@ -452,7 +466,7 @@ class Shards:
 
     def is_committed(self, shard: FoundShard) -> bool | None:
         """Whether the job committed this shard. None if all sidecars must be read to decide."""
-        if shard.staged:
+        if shard.staged and shard.node == self._where.node:
             return True  # it comes from this user's process, at an address that the controller has sent
         if self._where.named is not None or not self.resume.digest:
             return False

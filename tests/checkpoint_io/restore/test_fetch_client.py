@@ -21,6 +21,7 @@ from perdure.checkpoint_io.api.checkpointer import Checkpointer
 from perdure.checkpoint_io.format.names import local_name, sidecar_name
 from perdure.checkpoint_io.restore import fetch_client as fetching
 from perdure.checkpoint_io.restore.fetch_client import Fetching
+from perdure.checkpoint_io.restore.locate import CannotStore, ShardLocations, Shards
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import (
@@ -213,6 +214,31 @@ def test_a_restore_leaves_nothing_behind(site: Site) -> None:
         assert helpers() == set()
     finally:
         checkpointer.close()
+
+
+def test_a_reader_whose_disk_fails_fetches_into_memory(site: Site) -> None:
+    (site.root / "b").touch()  # no directory can be made there, even by root
+    checkpointer = Checkpointer(site.settings, site.reports.append, lambda *_: None)
+    state = {"w": torch.zeros_like(WHOLE)}
+    try:
+        checkpointer.begin(site.context)
+        assert checkpointer.restore(state) == SAVE.step
+        assert not [name for name in descriptors() if "memfd:perdure-__" in name]
+    finally:
+        checkpointer.close()
+    assert torch.equal(state["w"], WHOLE)
+    assert {(report.event, report.node) for report in site.reports} == {(SaveEvent.BAD, "n1")}, "only its own disk"
+
+
+def test_a_reader_without_any_room_does_not_blame_the_source(site: Site) -> None:
+    def fetch(save: object, place: ShardPlace) -> tuple[()]:
+        raise CannotStore("no room")
+
+    assert site.context.resume is not None
+    where = ShardLocations(local=site.root / "b", node="n1", fetch=fetch, on_bad=site.reports.append)
+    shards = Shards(site.context.resume, where)
+    assert shards.try_next_replica(0) is None
+    assert (shards.lost(), site.reports) == (["shard 0: local tier of n0: no room"], [])
 
 
 def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
