@@ -208,6 +208,8 @@ class TrainingKeeper:
             if tier is Tier.LOCAL:
                 path = directory / name_on_node(record.id)
                 had_checkpoint = self._is_confirmed
+                if tier not in self._stored:
+                    storage(directory).make()  # on a new node, this may precede the claim and the first shard
             elif training_file.real_path(directory) != record.directory:
                 return  # a later stage of the script saves elsewhere, or a symbolic link has been changed
             else:

@@ -303,3 +303,10 @@ def test_no_resume_is_not_logged_if_the_home_lists_a_checkpoint_of_the_framework
     Path("begun").mkdir()
     Path("begun/.perdure-framework-0.json").write_text('{"format": 1, "checkpoints": []}')
     assert Attempt("begun").logged("no_resume")
+
+
+def test_the_record_is_stored_on_a_node_that_has_no_local_directory_yet():
+    job = Attempt("a")
+    shutil.rmtree("local")
+    job.obey()
+    assert list(NODE.glob(".perdure-training-*.json"))
