@@ -38,7 +38,8 @@ def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -
     order = round.rescue.order
     if order is not None and order.step == record.step:
         stood_in = {rank for rank, _ in order.stand_ins}
-    carried.is_readable = _is_within_nodes(carried, stood_in)
+    is_copied_from_files = tier is Tier.DURABLE and record.step <= round.transfers.released_step
+    carried.is_readable = not is_copied_from_files and _is_within_nodes(carried, stood_in)
     job.saves.carried[key] = carried
     record.on[tier].is_carried = True
     job.touch_all()

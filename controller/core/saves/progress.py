@@ -36,6 +36,8 @@ def take(job: JobState, report: SaveReport) -> None:
     # A failure has no time of its own, but a local one follows the call closely.
     if report.seconds or (report.event is not SaveEvent.PROGRESS and report.tier is Tier.LOCAL):
         speeds.note_call(job, report)
+    if report.event is SaveEvent.WRITTEN and report.tier is Tier.LOCAL:
+        round.transfers.released_step = max(round.transfers.released_step, save.step)
     if report.event is SaveEvent.PROGRESS:
         _advanced(job, report)
     elif (save, report.tier) in round.transfers.writes:

@@ -71,6 +71,8 @@ class RoundTransfers:
     """The write that the restart waits for; see `saves/after_fault/write_policy.py`."""
     awaited_until: float = 0.0
     is_wait_over: bool = False
+    released_step: int = -1
+    """The highest step of which a rank has written its local shard, which releases its staging buffer."""
     spills: tuple[int, ...] = ()
     """The latest steps whose local checkpoints also go to the durable tier; see `saves/spills.py`."""
 

@@ -117,7 +117,7 @@ def _order(
     tier = tiers[0]
     if retention.is_being_deleted(job, save, tier):
         raise NoRescue(f"its failed checkpoint has not been deleted from the {tier.value} tier")
-    covered = writes.written_ranks(job, (save, tier)) | writes.staged_ranks(job, (save, tier))
+    covered = writes.written_ranks(job, (save, tier)) | writes.confirmed_ranks(job, (save, tier))
     absent = tuple(rank for rank in round.assignments if rank not in offers)
     stand_ins = _stand_ins([rank for rank in absent if rank not in covered], offers, save.step)
     is_being_written = any(tier in offer.writing for offer in offers.values())  # as of the offers, which may be old
@@ -185,7 +185,7 @@ def _is_finished(job: JobState, key: WriteKey, offers: Mapping[int, RescueOffer]
     """Whether each shard is written on a tier, or an attempt has left it with a writer process."""
     ranks = writes.written_ranks(job, key)
     if attempts := job.round.rescue.attempts:
-        staged = writes.staged_ranks(job, key)
+        staged = writes.confirmed_ranks(job, key)
         if not attempts[-1].stages:  # the survivors have waited for their writes in vain
             staged.difference_update(offers)
         ranks |= staged

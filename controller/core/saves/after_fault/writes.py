@@ -42,8 +42,13 @@ def staged_ranks(job: JobState, key: WriteKey) -> set[int]:
     write = job.round.transfers.writes.get(key)
     if write is None:
         return set()
-    ranks = (write.shards.keys() & write.staged.keys()) - write.unconfirmed
+    ranks = write.shards.keys() & write.staged.keys()
     return {rank for rank in ranks if not job.round.assignments[rank].agent.lost}
+
+
+def confirmed_ranks(job: JobState, key: WriteKey) -> set[int]:
+    """Return the `staged_ranks` that a rescue may rely on: their shards are known to have reached the writers."""
+    return {rank for rank in staged_ranks(job, key) if rank not in job.round.transfers.writes[key].unconfirmed}
 
 
 def written_ranks(job: JobState, key: WriteKey) -> set[int]:

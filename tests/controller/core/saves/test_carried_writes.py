@@ -231,3 +231,24 @@ def test_a_spare_on_another_node_waits_for_the_files():
     assert (job.phase, job.order("n1").carried) == (JobPhase.PLANNING, (job.save(150),))
     report(job, SaveEvent.WRITTEN)
     assert (job.seats, source(job)) == (["n0/0", "n2/0"], (150, "files"))
+
+
+def test_a_write_is_carried_although_the_writer_of_a_dead_rank_has_yet_to_confirm_its_shard():
+    job = measured(100, respawn=True)
+    job.sleep(500)
+    report(job, SaveEvent.PROGRESS, [0], staged=SERVED)
+    report(job, SaveEvent.PROGRESS, [1], staged=replace(SERVED, writer=4711))
+    assert source(kill(job)) == (150, "memory")
+
+
+def test_a_durable_write_is_not_read_from_memory_after_a_local_shard_has_released_its_buffer():
+    job = staged(**TIERS)
+    save = SaveId(150, job.state.epoch, 0)
+    job.report_saves("n0", job.save_report(save, SaveEvent.FAILED, LOCAL, 0, "host0", why="ENOSPC"))
+    job.report_saves("n1", job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host1"))
+    job.fault("n1/0")
+    job.settle()
+    assert job.phase is JobPhase.PLANNING
+    report(job, SaveEvent.WRITTEN)
+    job.settle()
+    assert source(job) == (150, "files")

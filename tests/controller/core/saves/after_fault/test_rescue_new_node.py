@@ -38,3 +38,10 @@ def test_without_a_durable_tier_the_lost_shard_is_replaced(finds_old_shard):
     local = job.state.saves.records[old.save].local
     assert (local.holders[1], local.digests[1]) == (["host0"], b"new")
     assert job.pruned("n1", LOCAL) == [7] * (finds_old_shard != "never")
+
+
+def test_a_shard_that_a_restore_has_fetched_is_no_other_version():
+    job = start()
+    save = job.written(7, LOCAL)
+    job.report_saves("n0", job.save_report(save, SaveEvent.WRITTEN, LOCAL, 1, "host0", digest=b""))
+    assert job.state.saves.records[save].local.holders[1] == ["host1", "host0"]
