@@ -7,9 +7,10 @@ marks are neither read nor written.
 
 import os
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from itertools import takewhile
 from threading import local
 
 import msgspec
@@ -38,13 +39,14 @@ class ReadProgress(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-def verify_shard(directory: Location, rank: int) -> list[str]:
-    """Return the problems of a shard; empty if it is intact."""
+def verify_shard(directory: Location, rank: int, is_wanted: Callable[[], bool] = lambda: True) -> list[str]:
+    """Return the problems of a shard; empty if it is intact. Once `is_wanted` is false, the rest is not read."""
     try:
         sidecar = read_sidecar(directory, rank).sidecar
     except (OSError, BadFormat) as error:
         return [f"rank {rank}: {error}"]
-    return [each.problem for each in _verify_data(directory, [sidecar]) if each.problem]
+    chunks = takewhile(lambda _: is_wanted(), _verify_data(directory, [sidecar]))
+    return [chunk.problem for chunk in chunks if chunk.problem]
 
 
 def verify_save(directory: Location) -> Iterator[ReadProgress]:

@@ -11,6 +11,7 @@ A rank that passes (2) without waiting has its step included in the answer, so t
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from threading import Thread
 from time import sleep
 from typing import Any, cast
@@ -36,7 +37,7 @@ class StepOrders:
 
     Args:
         pinged: Returns the last step that the rank has pinged.
-        verify_share: Verifies the rank's part of a checkpoint, and returns what is wrong with it.
+        verify_share: Verifies the rank's part of a checkpoint, while that is wanted, and returns what is wrong with it.
     """
 
     def __init__(
@@ -46,7 +47,7 @@ class StepOrders:
         rank: int = 0,
         send: Callable[[StepAnswer], None] = lambda answer: None,
         pinged: Callable[[], int] = lambda: -1,
-        verify_share: Callable[[Resume], str] = lambda checkpoint: "",
+        verify_share: Callable[[Resume, Callable[[], bool]], str] = lambda checkpoint, is_wanted: "",
     ) -> None:
         self.settings = settings
         """The job's settings, with the changes that have taken effect on this rank."""
@@ -64,6 +65,7 @@ class StepOrders:
         self._orders: deque[StepOrder] = deque()
         self._last_order = 0
         self._last_question = 0
+        self._question: StepQuestion | None = None
         self._is_held = False
         self._asks_due = False
         """Whether the trainer has asked if a checkpoint is due, so that it would notice a request."""
@@ -145,6 +147,7 @@ class StepOrders:
             if SAVE in order.values:
                 self._directories += ((order.step, str(order.values[SAVE])),)
             self._orders.append(order)
+        self._question = question
         self._is_held = question is not None and question.holds_ranks
         self._call.stop.wake()
         if question is not None and question.number > self._last_question:
@@ -163,14 +166,18 @@ class StepOrders:
 
     def _check(self, question: StepQuestion, answer: StepAnswer) -> None:
         """Answer a question that takes time, while the trainer goes on."""
+        is_open = partial(self._is_open, question)
         if question.after_step is not None:
-            while max(self._reached, self._pinged()) <= question.after_step:
-                if self._call.closed:
-                    return
+            while is_open() and max(self._reached, self._call.stop.passed, self._pinged()) <= question.after_step:
                 sleep(POLL_S)
         elif question.verifies is not None:
-            answer = msgspec.structs.replace(answer, objection=self._verify_share(question.verifies))
+            answer = msgspec.structs.replace(answer, objection=self._verify_share(question.verifies, is_open))
         else:
             objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
             answer = msgspec.structs.replace(answer, objection=objection, real_path=real_path)
-        self._send(answer)
+        if is_open():
+            self._send(answer)
+
+    def _is_open(self, question: StepQuestion) -> bool:
+        """Whether the controller still waits for this rank's answer. Once false, it stays false."""
+        return self._question == question and not self._call.closed

@@ -33,6 +33,9 @@ from ..state.saves import CheckpointRecord, Suspicions, age_of
 from ..state.script_errors import cannot_restore
 from . import planned_restart, planning, requested_steps
 
+SLOWEST_READ = 10_000_000
+"""The bytes per second and rank that the deadlines allow for, beside their timeouts. All ranks share the storage."""
+
 
 def advance(job: JobState, pending: PendingRequest) -> bool:
     """Take the rollback's next step, if any. Return whether something has changed."""
@@ -96,8 +99,14 @@ def _have_verified(job: JobState, pending: PendingRequest, base: CheckpointRecor
     checkpoint = Resume(base.save, base.world_size, durable=base.durable_is_good, local=is_local, directory=directory)
     requested_steps.put_question(job, StepQuestion(0, verifies=checkpoint))
     pending.move_to(RequestStage.CHECKING)
-    pending.wait(job.now, job.settings.save_timeout)
+    pending.wait(job.now, _read_limit_s(job, base))
     return True
+
+
+def _read_limit_s(job: JobState, base: CheckpointRecord) -> float:
+    """Return how long the ranks may take to read the checkpoint."""
+    rank_bytes = max(base.durable.nbytes, base.local.nbytes) // min(job.round.size, base.world_size)
+    return job.settings.save_timeout + rank_bytes // SLOWEST_READ
 
 
 def _is_unloadable(job: JobState, save: SaveId) -> bool:
@@ -164,6 +173,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     next_round = job.round.index + 1
     carried_writes.give_up_all(job, "")
     is_in_home = job.saves.records[base].durable_is_good and not job.former_directory(base)
+    read_s = _read_limit_s(job, job.saves.records[base])
     pending.needs_checkpoint = job.settings.save is not None and not is_in_home
     _begin_epoch(job, base)
     _forget_abandoned_steps(job, base.step)
@@ -171,7 +181,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     job.retries.go_back()
     pending.first_save = SaveId(base.step, job.epoch, next_round)
     pending.move_to(RequestStage.RESTARTING)
-    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + job.settings.save_timeout)
+    pending.wait(job.now, job.settings.barrier_timeout + job.settings.startup_timeout + read_s)
     job.log(RollbackEvent(f"{pending.title}: abandoning all steps after step {base.step}", step=base.step))
     job.touch_all()
 
@@ -241,9 +251,12 @@ def _take_effect(job: JobState, pending: PendingRequest) -> None:
     round = job.round
     record = job.training.record
     assert record is not None
-    assert round.resumes_from is not None
     done = f"the steps after {pending.request.step} are abandoned"
-    pending.note_applied(f"{done}, and round {round.index} {round.resumes_from.text}")
+    plan = round.resumes_from
+    if plan is None or plan.resume.step < pending.request.step:
+        job.conclude(pending, f"{done}, but round {round.index} has not resumed from that step")
+        return
+    pending.note_applied(f"{done}, and round {round.index} {plan.text}")
     if pending.needs_checkpoint:
         pending.move_to(RequestStage.QUEUED)
     else:

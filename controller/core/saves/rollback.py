@@ -86,7 +86,7 @@ def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
 def undo_if_unusable(job: JobState) -> bool:
     """Undo a tentative rollback if the next round cannot resume from its checkpoint. Return whether it is undone."""
     pending = job.operator.tentative_rollback
-    if pending is None or _best_step(job) == pending.request.step:
+    if pending is None or _best_step(job) >= pending.request.step:
         return False
     return undo(job, pending, f"the checkpoint of step {pending.request.step} is damaged or out of reach")
 

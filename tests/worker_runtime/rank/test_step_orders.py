@@ -4,10 +4,11 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from queue import SimpleQueue
-from threading import Event
+from threading import Event, current_thread
 
 import pytest
 
+from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.control.rank_orders import RankOrders, StepOrder, StepQuestion
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.interrupt import FunctionCall
@@ -109,3 +110,26 @@ def test_a_directory_is_refused_if_it_is_too_small_or_the_setup_is_running(tmp_p
     rank = Rank()
     rank.reach(1)
     assert "the last checkpoint took" in rank.ask(tmp_path, needed_bytes=1 << 60).objection
+
+
+def test_a_trainer_that_only_asks_whether_to_stop_shows_that_it_has_finished_a_step():
+    rank = Rank()
+    rank.call.stop.passed = 11
+    assert rank.ask(after_step=10).number == 1
+
+
+def test_a_verification_ends_without_an_answer_once_its_question_is_withdrawn():
+    rank = Rank()
+    checks = SimpleQueue()
+
+    def verify_share(checkpoint, is_wanted):
+        was_wanted = is_wanted()
+        orders.obey(RankOrders(0))
+        checks.put((was_wanted, is_wanted(), current_thread()))
+        return ""
+
+    orders = StepOrders(rank.call, Settings(), send=rank.answers.put, verify_share=verify_share)
+    orders.obey(RankOrders(0, question=StepQuestion(1, verifies=Resume(SaveId(10, 1, 0), 1))))
+    *wanted, thread = checks.get(timeout=DEADLINE_S)
+    thread.join(DEADLINE_S)
+    assert (wanted, rank.answers.empty()) == ([True, False], True)

@@ -86,3 +86,12 @@ def test_a_late_commit_deletes_nothing_while_the_rollback_can_be_undone():
     ask(core, 20)
     core.report_saves("n0", core.found(0, save=late))
     assert core.pruned("n0", Tier.DURABLE) == []
+
+
+def test_a_large_checkpoint_may_take_longer_to_verify_than_save_timeout():
+    core = trained()
+    core.state.saves.records[core.save(10)].durable.nbytes = 2 * 60 * 10**9
+    core.ask(Action.ROLLBACK, step=10)
+    core.reply(35)
+    core.wait()
+    assert core.outcome().startswith("ERROR rank 1 did not answer about step 10 within 6600 s")
