@@ -9,6 +9,7 @@ import argparse
 import functools
 import itertools
 import os
+import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -30,7 +31,7 @@ from ..protocol.config.rules import (
     violations,
 )
 from ..protocol.config.values import PathContext
-from ..protocol.host.directory_trial import TRIAL_S, within
+from ..protocol.host.directory_trial import TRIAL_S, Outage, within
 from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, SAVE, Settings
@@ -70,6 +71,8 @@ RESERVED = frozenset(
     }
 )
 """Environment variables of perdure that are not settings."""
+SERVICE_VARIABLE = re.compile(r"\w+_(SERVICE_(HOST|PORT)|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)")
+"""Matches the assignments that Kubernetes adds to a pod's environment for each Service, such as `perdure-metrics`."""
 
 NAMES = (*KNOBS, *sorted(FIELDS))
 LAUNCH_OPTIONS = frozenset(
@@ -320,6 +323,7 @@ def load(args: argparse.Namespace, environ: Mapping[str, str], directory: Path) 
     file = Source(str, excerpt(f"./{path.name}" if path.name.startswith("-") else path.name))
     builder.add(file, content, file_context)
     ours = {name: text for name, text in environ.items() if name.startswith(PREFIX) and name not in RESERVED}
+    ours = {name: text for name, text in ours.items() if not SERVICE_VARIABLE.match(f"{name}={text}")}
     builder.add(
         ENVIRONMENT, {name.removeprefix(PREFIX).lower(): unquoted(text) for name, text in ours.items()}, context
     )
@@ -328,8 +332,11 @@ def load(args: argparse.Namespace, environ: Mapping[str, str], directory: Path) 
     return builder.finish()
 
 
-def try_directories(chosen: Configuration, names: Iterable[str]) -> None:
-    """Test that the directories in the settings `names` are writable. Raises ConfigurationError."""
+def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outage: bool = True) -> None:
+    """Test that the directories in the settings `names` are writable. Raises ConfigurationError.
+
+    allows_outage: accept an error that may pass, because the job's checkpoint daemons wait for that.
+    """
     wrong: list[Violation] = []
     for name in names:
         path = getattr(chosen.settings, name)
@@ -337,8 +344,8 @@ def try_directories(chosen: Configuration, names: Iterable[str]) -> None:
             continue
         store = storage(location_of(path))
         trial = functools.partial(store.check, commits=name != "ft_state_dir")
-        why = within(TRIAL_S, trial, f"{path} has not answered for {TRIAL_S:g} s")
-        if why:
+        why = within(TRIAL_S, trial, Outage(f"{path} has not answered for {TRIAL_S:g} s"))
+        if why and not (allows_outage and isinstance(why, Outage)):
             given = f"{name} = {path} ({chosen.sources[name]})"
             fix = f"{store.wording.remedy} with {name}, or leave it out"
             if name == SAVE and (moved := _new_home(path)):

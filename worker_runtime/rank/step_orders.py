@@ -11,12 +11,15 @@ A rank that passes (2) without waiting has its step included in the answer, so t
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from threading import Thread
+from time import sleep
 from typing import Any, cast
 
 import msgspec
 
 from ...checkpoint_io.save_plan import SaveReason
+from ...protocol.checkpoints import Resume
 from ...protocol.config.changeable import AT_ONE_STEP
 from ...protocol.config.knobs import Value
 from ...protocol.control.rank_orders import RankOrders, StepAnswer, StepOrder, StepQuestion
@@ -26,6 +29,7 @@ from .new_directory import check_directory
 
 PAUSE_S = 86_400.0
 """A rank's wait for an order is no hang. The controller limits it, and the agent does if there is no controller."""
+POLL_S = 0.02
 
 
 class StepOrders:
@@ -33,6 +37,7 @@ class StepOrders:
 
     Args:
         pinged: Returns the last step that the rank has pinged.
+        verify_share: Verifies the rank's part of a checkpoint, while that is wanted, and returns what is wrong with it.
     """
 
     def __init__(
@@ -42,6 +47,7 @@ class StepOrders:
         rank: int = 0,
         send: Callable[[StepAnswer], None] = lambda answer: None,
         pinged: Callable[[], int] = lambda: -1,
+        verify_share: Callable[[Resume, Callable[[], bool]], str] = lambda checkpoint, is_wanted: "",
     ) -> None:
         self.settings = settings
         """The job's settings, with the changes that have taken effect on this rank."""
@@ -49,6 +55,7 @@ class StepOrders:
         self._rank = rank
         self._send = send
         self._pinged = pinged
+        self._verify_share = verify_share
         self._at_start = settings
         self._at_once: Mapping[str, Value] = {}
         self._at_step: Mapping[str, Value] = {}
@@ -58,6 +65,7 @@ class StepOrders:
         self._orders: deque[StepOrder] = deque()
         self._last_order = 0
         self._last_question = 0
+        self._question: StepQuestion | None = None
         self._is_held = False
         self._asks_due = False
         """Whether the trainer has asked if a checkpoint is due, so that it would notice a request."""
@@ -139,7 +147,8 @@ class StepOrders:
             if SAVE in order.values:
                 self._directories += ((order.step, str(order.values[SAVE])),)
             self._orders.append(order)
-        self._is_held = question is not None and not question.directory
+        self._question = question
+        self._is_held = question is not None and question.holds_ranks
         self._call.stop.wake()
         if question is not None and question.number > self._last_question:
             self._last_question = question.number
@@ -148,13 +157,27 @@ class StepOrders:
     def _answer(self, question: StepQuestion) -> None:
         has_steps = self._call.stop.passed >= 0 or self._reached >= 0
         answer = StepAnswer(question.number, self._reached, ignores_due=has_steps and not self._asks_due)
-        if not question.directory:
+        if question.holds_ranks:
             self._send(answer)
-        elif not has_steps and self._pinged() < 0:  # the setup may still write files that must move too
+        elif question.directory and not has_steps and self._pinged() < 0:  # the setup may write files that must move
             self._send(msgspec.structs.replace(answer, objection="the training has not begun yet; try again"))
         else:
-            Thread(target=self._check, args=(question, answer), name="perdure-new-directory", daemon=True).start()
+            Thread(target=self._check, args=(question, answer), name="perdure-check", daemon=True).start()
 
     def _check(self, question: StepQuestion, answer: StepAnswer) -> None:
-        objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
-        self._send(msgspec.structs.replace(answer, objection=objection, real_path=real_path))
+        """Answer a question that takes time, while the trainer goes on."""
+        is_open = partial(self._is_open, question)
+        if question.after_step is not None:
+            while is_open() and max(self._reached, self._call.stop.passed, self._pinged()) <= question.after_step:
+                sleep(POLL_S)
+        elif question.verifies is not None:
+            answer = msgspec.structs.replace(answer, objection=self._verify_share(question.verifies, is_open))
+        else:
+            objection, real_path = check_directory(question, self.settings.save, is_first_rank=self._rank == 0)
+            answer = msgspec.structs.replace(answer, objection=objection, real_path=real_path)
+        if is_open():
+            self._send(answer)
+
+    def _is_open(self, question: StepQuestion) -> bool:
+        """Whether the controller still waits for this rank's answer. Once false, it stays false."""
+        return self._question == question and not self._call.closed

@@ -22,16 +22,14 @@ from ..state.phase import JobPhase, Timer
 from ..state.roster import LEAVING, SlotStatus
 from ..state.round import RoundState
 from ..state.script_errors import cannot_restore, is_bug, is_deterministic_error
-from . import planning
+from . import operator_rollback, planning
 
 
 def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
-    late = set(round.to_settle)
-    if round.rescue.order is None:
-        late.difference_update(round.rescue.offers)
+    late = round.to_settle.difference(round.rescue.offers)
     intake.give_up(job, late, f"did not leave the training function {limit}")
     if round.to_settle:  # these have offered a rescue and waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)
@@ -117,7 +115,8 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     certification.drop_uncertified(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault
-    if carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause) or job.budget.excuses(cause):
+    is_excused = carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
+    if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         round.faults.charged = round.size
         return False
     restored_step = None

@@ -49,6 +49,26 @@ def drop_again(job: JobState, report: SaveReport) -> None:
         orders.prune_local(job, report.save, report.node)
 
 
+def is_being_deleted(job: JobState, save: SaveId, tier: Tier) -> bool:
+    """Whether an agent that is not lost has yet to delete the checkpoint from `tier`."""
+    if tier is Tier.DURABLE:
+        return save in job.saves.durable_prunes
+    nodes = (node for node, saves in job.saves.local_prunes.items() if save in saves)
+    return any(not agent.lost for node in nodes for agent in job.roster.on_node(node))
+
+
+def reopen(job: JobState, save: SaveId, tier: Tier) -> None:
+    """Let the ranks write a checkpoint again whose deletion from `tier` has finished."""
+    job.saves.dropped.pop((save, tier), None)
+    record = job.saves.records.get(save)
+    if record is not None:
+        record.on[tier] = OnTier()
+        record.local = record.on[Tier.LOCAL]
+        record.durable = record.on[Tier.DURABLE]
+        record.reported_at = None
+        record.pending_ranks = []
+
+
 def drop_unfinished(job: JobState) -> None:
     """Delete the unfinished checkpoints of earlier rounds. Called when a new round is planned."""
     earlier = [record for record in job.saves.records.values() if is_over(job, record.save)]
@@ -86,8 +106,8 @@ def pruned(job: JobState, report: SaveReport) -> None:
 
 
 def drop_superseded(job: JobState, tier: Tier) -> None:
-    """Delete superseded checkpoints from `tier`, except before the first round, which may resume from any."""
-    if not job.round.assignments:
+    """Delete superseded checkpoints from `tier`, except while a round may yet resume from any of them."""
+    if not job.round.assignments or job.operator.tentative_rollback is not None:
         return
     if job.round.rescue.step >= 0 and not job.round.rescue.is_checked:
         return  # a failed health check may still delete the rescue, so the rescue must not displace anything
@@ -204,7 +224,9 @@ def is_recent_history(job: JobState, record: CheckpointRecord) -> bool:
 
 
 def _may_be_in_use(job: JobState, record: CheckpointRecord) -> bool:
-    """Whether a rank may still be reading the checkpoint, or its quarantine may still be lifted."""
+    """Whether a rank may still be reading the checkpoint, a rollback names it, or its quarantine may be lifted."""
+    if any(pending.request.step == record.step and not pending.is_applied for pending in job.operator.pending):
+        return True
     suspects = job.saves.suspicions.known  # a stop ends the function without confirming anything
     if job.stop.request is None:
         suspects = job.saves.suspicions.unconfirmed(job.completed, job.budget.reached)

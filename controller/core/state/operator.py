@@ -18,21 +18,21 @@ class RequestStage(str, Enum):
 
     checkpoint, set:   QUEUED -> AGREEING -> SAVING
     set save=...:      QUEUED -> CHECKING -> QUEUED -> AGREEING -> SAVING
-    rollback:          QUEUED -> RESTARTING -> RECORDING, or from RESTARTING on like a checkpoint
+    rollback:          QUEUED -> CHECKING -> QUEUED -> RESTARTING -> RECORDING, or from RESTARTING on like a checkpoint
     """
 
     QUEUED = "queued"
     """It waits until the job can take its next step. A fault returns a request for a checkpoint to this stage."""
     CHECKING = "checking"
-    """The ranks are checking a new directory."""
+    """The ranks are checking a new directory, or the checkpoint of a rollback."""
     AGREEING = "agreeing"
     """The ranks are reporting their steps, to agree on the one at which they act."""
     SAVING = "saving"
     """The step is agreed, and its checkpoint is not stored yet."""
     RESTARTING = "restarting"
-    """The job is rolled back, and the ranks have yet to enter the next round."""
+    """The job is rolled back, and undoes that unless the ranks finish a step from the checkpoint."""
     RECORDING = "recording"
-    """That round runs, and no scan has yet found the rollback in the training's record."""
+    """They have finished it, and no scan has yet found the rollback in the training's record."""
 
 
 REQUEST_TRANSITIONS: dict[RequestStage, frozenset[RequestStage]] = {
@@ -69,6 +69,8 @@ class PendingRequest:
     """That of a new `save`, once the ranks have checked it."""
     first_save: SaveId = _NOT_AGREED
     """While SAVING, the earliest checkpoint that fulfils it. While RESTARTING, the step and round that follow it."""
+    verified: SaveId | None = None
+    """The checkpoint of a rollback, once the ranks have found it intact."""
     needs_checkpoint: bool = False
     """Whether later attempts follow a rollback only once a new checkpoint is committed."""
     kept: SaveId | None = None
@@ -110,6 +112,11 @@ class OperatorState:
     """The changes that later attempts inherit."""
     nccl_timeout_s: float = inf
     """See `NcclTimeout`."""
+
+    @property
+    def tentative_rollback(self) -> PendingRequest | None:
+        """The rollback that can still be undone, if any."""
+        return next((pending for pending in self.pending if pending.stage is RequestStage.RESTARTING), None)
 
     def restart_waits(self, now: float) -> None:
         for pending in self.pending:

@@ -32,6 +32,8 @@ class Write:
     """The checkpoint's age when its progress was last logged."""
     staged: dict[int, StagedShard] = field(default_factory=dict[int, StagedShard])
     """The shards that writer processes had at a fault, even if they are written by now."""
+    unconfirmed: set[int] = field(default_factory=set[int])
+    """Dead ranks that had announced their shards, until their writer processes report that they have received them."""
 
 
 @dataclass(slots=True)
@@ -69,6 +71,8 @@ class RoundTransfers:
     """The write that the restart waits for; see `saves/after_fault/write_policy.py`."""
     awaited_until: float = 0.0
     is_wait_over: bool = False
+    released_step: int = -1
+    """The highest step of which a rank has written its local shard, which releases its staging buffer."""
     spills: tuple[int, ...] = ()
     """The latest steps whose local checkpoints also go to the durable tier; see `saves/spills.py`."""
 
@@ -100,6 +104,6 @@ class Speeds:
     """The same for the next attempt; 0 if `preempt_time` is enough."""
     step_s: dict[int, float] = field(default_factory=dict[int, float])
     """The mean duration of a step between the last two checkpoints, by resilient function."""
-    full: dict[Tier, SaveId] = field(default_factory=dict[Tier, SaveId])
-    """The checkpoint that found a tier full, until a later one is complete there."""
+    failing: dict[Tier, SaveId] = field(default_factory=dict[Tier, SaveId])
+    """The checkpoint that could not be written to a tier, until a later one is complete there."""
     forgone: ForgoneWork = _NOTHING_FORGONE

@@ -5,6 +5,7 @@ from ...state.job_state import JobState
 from ...state.roster import ALIVE
 from ...state.round import RoundState
 from ...state.transfers import WriteKey
+from .. import retention
 
 MAX_FAILED_RESTORES = 2
 """After this many from memory, the trainer is taken to read shards of other nodes, and no write is carried again."""
@@ -43,6 +44,31 @@ def staged_ranks(job: JobState, key: WriteKey) -> set[int]:
         return set()
     ranks = write.shards.keys() & write.staged.keys()
     return {rank for rank in ranks if not job.round.assignments[rank].agent.lost}
+
+
+def confirmed_ranks(job: JobState, key: WriteKey) -> set[int]:
+    """Return the `staged_ranks` that a rescue may rely on: their shards are known to have reached the writers."""
+    return {rank for rank in staged_ranks(job, key) if rank not in job.round.transfers.writes[key].unconfirmed}
+
+
+def written_ranks(job: JobState, key: WriteKey) -> set[int]:
+    """Return the ranks whose shards are written, and have not been lost since."""
+    save, tier = key
+    record = job.saves.records.get(save)
+    if record is None or record.on[tier].dropped:
+        return set()
+    if tier is Tier.LOCAL:
+        reachable = job.daemons.reachable()
+        return {rank for rank in record.local.holders if not reachable.isdisjoint(record.local.usable_holders(rank))}
+    if record.on[tier].complete:
+        return set(range(record.world_size))
+    return set(record.on[tier].digests)
+
+
+def is_unsettled(job: JobState, key: WriteKey) -> bool:
+    """Whether it is not known yet if a dead rank's shard will be written, or the checkpoint is still being deleted."""
+    write = job.round.transfers.writes.get(key)
+    return (write is not None and bool(write.unconfirmed)) or retention.is_being_deleted(job, *key)
 
 
 def can_be_carried(job: JobState, key: WriteKey) -> bool:
