@@ -7,7 +7,7 @@ Rules:
 3. The sidecars are read only for `ckpt_step` and the best few. A restore verifies all that it reads in any case.
 4. A checkpoint that turns out to be unusable gives its place to the next one.
 5. A checkpoint that cannot be read is left out if a newer one is usable. Otherwise the scan fails, because the job
-   would discard its steps.
+   would discard its steps. A job that has begun already knows its checkpoints, and waits only for `ckpt_step`.
 """
 
 from collections import defaultdict
@@ -29,12 +29,14 @@ class UnreadableCheckpoint(OSError):
     """A checkpoint that the job needs cannot be read, and waiting does not help."""
 
 
-def scan_candidates(store: CheckpointStore, begin: Begin, training: TrainingRecord | None) -> list[FoundSave]:
+def scan_candidates(
+    store: CheckpointStore, begin: Begin, training: TrainingRecord | None, *, has_begun: bool
+) -> list[FoundSave]:
     """Clean up the store, and return all but its old committed checkpoints. Raises OSError."""
     founds = store.outline()
     outlined = {found.step: found for found in founds}
     unclear = {found.step for found in founds if found.kind is not FoundKind.COMMITTED}
-    sweep(store.root, unclear | _best_steps(founds, begin, training))
+    sweep(store.root, unclear | _best_steps(founds, begin, training) | _candidate_steps(founds, begin, training))
     verified: set[int] = set()
     inspected: set[int] = set()
     while True:
@@ -48,7 +50,7 @@ def scan_candidates(store: CheckpointStore, begin: Begin, training: TrainingReco
         inspected |= steps
         founds = [found for found in founds if found.step not in steps]
         founds += [_identified(found, outlined) for found in store.scan(steps, reads_shards=reads_shards)]
-    _check_unreadable(founds, begin, training)
+    _check_unreadable(founds, begin, training, has_begun=has_begun)
     return newest_first(found for found in founds if found.step in inspected)
 
 
@@ -90,12 +92,14 @@ def _is_abandoned(found: FoundSave, training: TrainingRecord | None) -> bool:
     return training.abandons(found.step, found.save.epoch, found.function)
 
 
-def _check_unreadable(founds: list[FoundSave], begin: Begin, training: TrainingRecord | None) -> None:
+def _check_unreadable(
+    founds: list[FoundSave], begin: Begin, training: TrainingRecord | None, *, has_begun: bool
+) -> None:
     """Raise OSError if the job may need a checkpoint that cannot be read."""
     usable = [found for found in founds if found.usable and not _is_abandoned(found, training)]
     for found in newest_first(found for found in founds if found.unsure and not found.bad):
         is_awaited = found.may_pass and found.step == begin.ckpt_step
-        if not is_awaited and (_is_abandoned(found, training) or _is_superseded(found, usable)):
+        if not is_awaited and (has_begun or _is_abandoned(found, training) or _is_superseded(found, usable)):
             continue
         problem = f"step {found.step} cannot be read ({found.why}); to do without it, move {found.path} away"
         if found.may_pass:

@@ -64,7 +64,7 @@ def local_inventory(begin: Begin) -> Inventory:
     return Inventory(tuple(reports), training=scan_node(begin, directory))
 
 
-def durable_inventory(begin: Begin) -> Inventory:
+def durable_inventory(begin: Begin, *, has_begun: bool = False) -> Inventory:
     """Remove half-deleted directories from the durable tier, and scan it. Raises OSError.
 
     Uncommitted checkpoints are reported too, because only the controller knows whether they are still being written.
@@ -72,14 +72,14 @@ def durable_inventory(begin: Begin) -> Inventory:
     training = replace(scan_home(begin), included_step=begin.ckpt_step)
     if begin.save is None:
         return Inventory(training=training)
-    founds = scan_candidates(checkpoint_store(location_of(begin.save)), begin, training.stored)
+    founds = scan_candidates(checkpoint_store(location_of(begin.save)), begin, training.stored, has_begun=has_begun)
     uncommitted = _report_uncommitted(founds)
     remark = ""
     if begin.trainer_save_dir != begin.save:  # otherwise they are the trainer's own checkpoints
         remark = _ignored_warning(begin.save, founds)
     unreadable = [found for found in founds if found.unsure and not found.bad]
     if unreadable and not remark:
-        remark = f"checkpoint daemon: ignoring old checkpoints that cannot be read, such as: {unreadable[0].why}"
+        remark = f"checkpoint daemon: ignoring checkpoints that cannot be read, such as: {unreadable[0].why}"
     return Inventory((*reports_of(founds), *uncommitted), remark, training)
 
 

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -98,7 +99,8 @@ class Scanner:
         """Cancel the previous scan, claim the directories, and report their checkpoints unless another job owns one.
 
         keeper: stores the training's record first, so that the report shows whether that is possible.
-        has_begun: the job has begun its first round, so the scan does not wait for a successful test of the tiers.
+        has_begun: the job has begun its first round, so the scan waits neither for a successful test of the tiers nor
+            for an unreadable newest checkpoint.
         """
         self._current_scan.cancel()
         self._current_scan = trio.CancelScope()
@@ -112,7 +114,7 @@ class Scanner:
                     await self._marker.update()
             if keeper is not None:
                 await keeper.store_in_home()
-            await self._scan_and_report(begin)
+            await self._scan_and_report(begin, has_begun=has_begun)
 
     async def until_checked(self) -> None:
         """Wait until no test file is in a directory. It would otherwise stay until the next job."""
@@ -149,14 +151,14 @@ class Scanner:
             return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=self._threads)
         return Outage(f"{directory} has not answered for {TRIAL_S:g} s")
 
-    async def _scan_and_report(self, begin: Begin) -> None:
+    async def _scan_and_report(self, begin: Begin, *, has_begun: bool) -> None:
         """Scan both tiers at once.
 
         The report waits for the scan of the durable tier, because an empty report would start the job from step 0. It
         waits only SCAN_S for the local disk, whose checkpoints may follow later or have replicas on other nodes.
         """
         local = _TierScan(begin.local, local_inventory)
-        durable = _TierScan(begin.home, durable_inventory)
+        durable = _TierScan(begin.home, partial(durable_inventory, has_begun=has_begun))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._scan_tier, local, begin)
             if begin.durable:

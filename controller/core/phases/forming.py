@@ -148,6 +148,9 @@ def _inventories_done(job: JobState) -> bool:
         job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
     if not job.is_due(Timer.STOCK) and not job.is_due(Timer.FORMING):
         return False
+    if job.now < job.timers.get(Timer.FORMING, -math.inf) and directories.storage_outage(job):
+        job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
+        return False
     if missing:
         give_up_inventories(job)
     else:

@@ -6,7 +6,7 @@ with a warning, provided that there is a durable tier and some other node can wr
 only causes a warning.
 
 An error that may pass never ends the training for good. The daemon repeats its test, and reports its inventory only
-afterwards. If the job would have to start without that inventory, it ends and asks to be requeued.
+afterwards. If that inventory is still missing after `forming_timeout`, the job ends and asks to be requeued.
 
 A directory that another job owns ends this job, at its start or later. The exception is the local directory of a node
 that has no rank in a running job: that node is excluded.
@@ -58,12 +58,17 @@ def _in_use(job: JobState, agent: AgentRecord, directory: UnusableDirectory) -> 
         job.override_end(ExitCode.DIRECTORY_IN_USE, text)  # its last checkpoints cannot be committed
 
 
+def storage_outage(job: JobState) -> str:
+    """Return the error of an agent that still waits for the tier that stores the work, or an empty string."""
+    waiting = [agent.storage_outage for agent in job.roster.without_inventory if agent.storage_outage]
+    return min(waiting, default="")
+
+
 def refuse_unwritable_tiers(job: JobState) -> bool:
     """End a job that is about to start if it could not write its checkpoints. Return whether it was ended."""
+    if outage := storage_outage(job):
+        return job.end(ExitCode.NOT_FORMED, f"{outage}; no checkpoint could complete", retry=True)
     present = [agent for agent in job.roster.agents.values() if not agent.lost]
-    for agent in present:
-        if agent.storage_outage and not agent.has_inventory:
-            return job.end(ExitCode.NOT_FORMED, f"{agent.storage_outage}; no checkpoint could complete", retry=True)
     bad = [agent.directory_error for agent in present if agent.directory_error]
     return len(bad) == len(present) and bool(bad) and _refuse(job, bad[0])
 

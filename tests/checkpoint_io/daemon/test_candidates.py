@@ -18,6 +18,7 @@ from perdure.checkpoint_io.format.marks import KEEP, mark_bad
 from perdure.checkpoint_io.format.names import MANIFEST, committed_name
 from perdure.checkpoint_io.format.sidecar import checkpoint_digest, decode_sidecar, digest_of, encode_sidecar
 from perdure.checkpoint_io.storage.commits import found
+from perdure.checkpoint_io.storage.commits.marker.layout import DELETED, data_directory
 from perdure.checkpoint_io.storage.location import location_of
 from perdure.protocol import checkpoints
 from perdure.protocol.checkpoints import CommitOrder, SaveEvent, SaveId
@@ -174,6 +175,25 @@ def test_in_a_directory_only_an_unreadable_newest_checkpoint_fails_the_scan(
     with pytest.raises(OSError, match="step 3 cannot be read") as raised:
         scanned(tmp_path)
     assert isinstance(raised.value, UnreadableCheckpoint) is is_final
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+def test_a_running_job_finds_an_older_step_below_an_unreadable_one(tmp_path, add, monkeypatch, number):
+    add(tmp_path, range(1, 4))
+    fail_reads(monkeypatch, committed_name(3), number)
+    search = Begin("n0", "", str(tmp_path), None, 20.0, None, True, ckpt_step=1)
+    reports = durable_inventory(search, has_begun=True).reports
+    assert {(report.save.step, report.event) for report in reports} == {(step, SaveEvent.COMMITTED) for step in (1, 2)}
+
+
+def test_an_old_checkpoint_whose_deletion_was_interrupted_is_not_committed_again(s3, add, monkeypatch):
+    monkeypatch.setattr(candidates, "VERIFIED", 1)
+    monkeypatch.setattr("perdure.checkpoint_io.storage.commits.marker.scan.REQUESTS", 1)
+    root = location_of(f"{s3.url}/run")
+    add(root, [1, 2])
+    name = root / committed_name(1)
+    (name / MANIFEST).write(DELETED + data_directory(name, SaveId(1, 7, 0)).name.encode())
+    assert ([report.save.step for report in scanned(root).reports], name.files()) == ([2], {})
 
 
 def test_an_outage_does_not_hide_the_newest_uncommitted_checkpoint(tmp_path, add, monkeypatch):

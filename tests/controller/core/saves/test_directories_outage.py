@@ -29,7 +29,10 @@ def test_the_job_starts_once_the_outage_has_passed():
 
 def test_a_lasting_outage_on_one_node_requeues_the_job():
     core = started_with(UnusableDirectory(DURABLE, "Stale file handle", is_outage=True))
-    core.wait()
+    for _ in range(100):
+        if core.phase is JobPhase.FORMING:
+            core.wait()
+    assert core.now >= core.state.settings.forming_timeout
     assert (core.state.code, bool(core.state.round.assignments)) == (ExitCode.NOT_FORMED, False)
     assert "host1: Stale file handle" in core.state.reason
 
