@@ -204,15 +204,17 @@ def host_address() -> str:
 def own_address(name: str) -> str:
     """Return the address of this host at which others reach `name`; empty if there is none. Blocks for a lookup.
 
-    A name that resolves to loopback, as a host's own often does, does not show how other hosts resolve it.
+    A name that resolves to loopback, as a host's own often does, does not show how other hosts resolve it. Neither
+    does one that resolves to all of the host's addresses, as with nss-myhostname, so `host_address` wins among several.
     """
 
     def look_up() -> str:
         with suppress(OSError, UnicodeError):
             found = socket.getaddrinfo(name, 0, type=socket.SOCK_DGRAM)
-            for family, address in sorted((entry[0], str(entry[4][0])) for entry in found):  # IPv4 first
-                if _is_own(family, address):
-                    return address
+            found.sort(key=lambda entry: entry[0])  # IPv4 first
+            own = [str(entry[4][0]) for entry in found if _is_own(entry[0], str(entry[4][0]))]
+            usual = host_address()
+            return min(own, key=lambda address: address != usual, default="")
         return ""
 
     if not name:
@@ -227,6 +229,7 @@ def _is_own(family: socket.AddressFamily, address: str) -> bool:
         return False
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.bind((address, 0))
+        probe.connect((address, 9))  # sends nothing; with ip_nonlocal_bind, only this fails for another host's address
         return True
     return False
 

@@ -103,6 +103,35 @@ def test_loopback_and_other_hosts_are_not_this_hosts_address(name: str) -> None:
     assert wire.own_address(name) == ""
 
 
+@pytest.mark.parametrize(("usual", "expected"), [("192.168.1.5", "192.168.1.5"), ("10.0.0.5", "192.168.9.5")])
+def test_a_name_with_several_addresses_does_not_lead_to_a_bridge(
+    monkeypatch: pytest.MonkeyPatch, usual: str, expected: str
+) -> None:
+    addresses = ("192.168.9.5", "172.17.0.1", "192.168.1.5")
+    found = [(socket.AF_INET, socket.SOCK_DGRAM, 0, "", (address, 0)) for address in addresses]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    monkeypatch.setattr(wire, "_is_own", lambda *_: True)
+    monkeypatch.setattr(wire, "host_address", lambda: usual)
+    assert wire.own_address("n0") == expected
+
+
+@pytest.mark.netns
+def test_another_hosts_address_is_not_own_where_any_address_can_be_bound() -> None:
+    setup = [
+        "ip link set lo up",
+        "ip link add a0 type veth peer name a1",
+        "ip link set a0 up",
+        "ip addr add 10.0.0.5/24 dev a0",
+        "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind",
+        'exec "$@"',
+    ]
+    program = "from perdure.protocol.transport.wire import own_address as own; print(own('10.0.0.5'), own('10.0.0.6'))"
+    if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
+        pytest.skip("no network namespaces can be made here")
+    command = ["unshare", "--net", "sh", "-c", " && ".join(setup), "sh", sys.executable, "-P", "-c", program]
+    assert subprocess.check_output(command, text=True).split() == ["10.0.0.5"]
+
+
 def test_a_host_without_a_default_route_has_the_address_of_an_interface(monkeypatch: pytest.MonkeyPatch) -> None:
     def no_route(*_: object) -> str:
         raise WireError("Network is unreachable")
