@@ -6,6 +6,7 @@ does so by default. The agents therefore also keep changing a heartbeat file of 
 only if its lock is free and that file stays the same for WATCH_S.
 """
 
+import errno
 import fcntl
 import hashlib
 import os
@@ -105,9 +106,12 @@ class LaunchLiveness:
             file.write(secrets.token_bytes(8))
 
     def _read_beat(self, key: str) -> bytes | None:
-        with suppress(FileNotFoundError):
+        try:
             return self._beat_path(key).read_bytes()
-        return None
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):  # the latter if another node has just removed the file
+                return None
+            raise
 
     def _beat_path(self, key: str) -> Path:
         return self._directory / f"beat-{_digest(key)[:8].hex()}"

@@ -64,6 +64,7 @@ train()
 def test_array_elements_continue_each_other_only_under_one_name(launch, tmp_path, name, codes, steps):
     def run(index):
         element = {"SLURM_JOB_ID": index, "SLURM_ARRAY_JOB_ID": "2", "SLURM_ARRAY_TASK_ID": index, "PERDURE_JOB": name}
+        element["_PERDURE_ARRAY_THROTTLE"] = "0"  # a real cluster may have an array with this ID
         return launch(SAVES, nproc=1, env=STEP | element, save=tmp_path / "saves", network_interface="lo").wait_end()
 
     assert [run("1"), run("2")] == codes
