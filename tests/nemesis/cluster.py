@@ -37,8 +37,8 @@ SETTINGS = {
     "replacement-timeout": 600,
     "most-recent-k": 3,
 }
-TOO_COSTLY = ("and reaching it again only", "is worth a wait of", "takes longer than computing its steps again")
-"""How the log reports that the job has given up a step because of its measurements."""
+TOO_SLOW = "and reaching it again only"
+"""How the log reports that a rescue would take longer than computing its steps again."""
 
 
 class CpuPopen(PreloadingPopen):
@@ -189,8 +189,8 @@ class Cluster:
             self.history.commits.append(logged)
         elif entry["event"] == "local_save":
             self.history.local_saves.append(logged)
-        elif any(words in entry["text"] for words in TOO_COSTLY):
-            self.history.too_costly.append(logged)
+        elif entry["event"] == "write_wait" or TOO_SLOW in entry["text"]:
+            self.history.slow_writes.append(logged)
 
     def _live_status(self) -> dict:
         """Return the status that a controller has published last, or an empty one."""

@@ -20,6 +20,8 @@ WRITER_FAULTS = {Kind.KILL_WRITER, Kind.FREEZE_WRITER}
 DAEMON_FAULTS = {Kind.KILL_DAEMON, Kind.FREEZE_DAEMON}
 INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, Kind.TERMINATE}
 """These end a round, but destroy no rank's state."""
+RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE}
+"""A rescue survives any combination of these. Other faults may cut it off from a rank or from a written shard."""
 FREEZES = {Kind.FREEZE_RANK, Kind.FREEZE_AGENT, Kind.FREEZE_WRITER, Kind.FREEZE_DAEMON}
 SHORT_FREEZE_S = TIMEOUT_S / 2
 """A shorter freeze expires no timeout, so it must cost nothing."""
@@ -77,7 +79,7 @@ class Restart:
             return []
         step = boundaries[0].step
         blows = self._blows(boundaries)
-        if len(blows) > 1 and any(self._may_interrupt_rescue(blow, step) for blow in blows):
+        if len(blows) > 1 and any(blow.kind not in RESCUE_SURVIVES for blow in blows):
             return []
         lost = self._lost_ranks(blows)
         if not lost:
@@ -94,7 +96,8 @@ class Restart:
         if len(last_steps) < world_size:
             return []
         step = min(last_steps.values())
-        if len({note.rank for note in self._updates_after(step)}) == world_size:
+        updating = {note.rank for note in self.before.at_point(Point.UPDATE) if note.step > step}
+        if len(updating) == world_size:
             return []
         return [note for note in finished if note.step == step]
 
@@ -107,7 +110,7 @@ class Restart:
         furthest = max((round.highest_step(Point.UPDATE) for round in self.earlier[:-1]), default=-inf)
         if Kind.RAISE in kinds and step <= furthest + 1:
             return False  # the state may be the cause of a failure that repeats
-        if any(line.step == step and line.at > self.before.entered for line in self.history.too_costly):
+        if any(line.step == step and line.at > self.before.entered for line in self.history.slow_writes):
             return False
         if any(action.hits_controller for action in self.actions) and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS}:
             return False  # the next controller may be cut off from all ranks, or may have no journal
@@ -127,21 +130,6 @@ class Restart:
             or (action.kind in NODE_FAULTS and not nodes.isdisjoint(action.nodes))
             or (action.kind in WRITER_FAULTS and action.end > boundaries[0].at)
         ]
-
-    def _may_interrupt_rescue(self, blow: Action, step: int) -> bool:
-        """Whether a blow may have hit a rank that the controller relied on.
-
-        A rank offers its state only after it has left the round, or while it waits to begin the next update.
-        """
-        if blow.kind in (Kind.RAISE, Kind.HANG):
-            return False
-        if blow.kind not in (Kind.KILL_RANK, Kind.KILL_SPARE):
-            return True
-        offers = [*self.before.at_point(Point.LEAVE), *self._updates_after(step)]
-        return any(note.pid == blow.pid for note in offers)
-
-    def _updates_after(self, step: int) -> list[Note]:
-        return [note for note in self.before.at_point(Point.UPDATE) if note.step > step]
 
     def _lost_ranks(self, blows: list[Action]) -> set[int]:
         """Return the ranks that may have been unable to save their own state.

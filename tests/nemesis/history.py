@@ -136,8 +136,8 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     commits: list[Logged] = []
     local_saves: list[Logged] = []
-    too_costly: list[Logged] = []
-    """The steps that the job gave up because it had measured that computing them again is faster than writing them."""
+    slow_writes: list[Logged] = []
+    """The steps whose write would have held up a restart, or has outlasted its round. The job may give these up."""
 
     stuck: str = ""
     """What the run was waiting for when a deadline passed."""

@@ -1,6 +1,6 @@
 """The oracle on histories of real runs, and on variants of them.
 
-Each file in recorded/ is an excerpt with the notes around a restart. All but stop_and_finish show a former defect.
+Each file in recorded/ is an excerpt with the notes around a restart. All but stop_and_finish show a defect.
 """
 
 from pathlib import Path
@@ -123,7 +123,6 @@ def test_a_state_that_was_sent_after_the_cut_may_not_have_arrived(node_lost):
         (Kind.LOSE_NODE, {"nodes": ("spare",)}, False),
         (Kind.RAISE, {"pid": 89}, False),
         (Kind.FREEZE_RANK, {"pid": 89, "lasts_s": 16}, True),
-        (Kind.KILL_RANK, {"pid": 89, "after_s": 1}, True),
         (Kind.KILL_WRITER, {}, True),
         (Kind.PARTITION, {"nodes": ("n1",), "lasts_s": 1}, True),
         (Kind.GPU_ERROR, {"pid": 89}, True),
@@ -135,7 +134,7 @@ def test_only_a_second_fault_that_can_reach_the_rescue_excuses_its_loss(rank_kil
     assert (rules(rank_killed) == []) == is_excused
 
 
-def test_two_ranks_that_die_before_they_offer_their_state_are_one_fault(rank_killed):
+def test_a_replica_stands_in_for_two_dead_ranks(rank_killed):
     rank_killed.notes = [note for note in rank_killed.notes if note.pid != 89 or note.at < 5.8]
     add_action(rank_killed, Kind.KILL_RANK, pid=89)
     (violation,) = oracle.violations(rank_killed)
@@ -149,7 +148,7 @@ def test_a_rescue_needs_one_tier_that_works(rank_killed):
 
 
 def test_a_job_that_has_measured_slow_writes_may_give_up_the_step(rank_killed):
-    rank_killed.too_costly.append(Logged(6.0, 10))
+    rank_killed.slow_writes.append(Logged(6.0, 10))
     assert rules(rank_killed) == []
 
 

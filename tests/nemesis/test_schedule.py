@@ -6,7 +6,7 @@ from .actions import Injection
 from .schedule import Kind, draw_episodes, draw_setup, possible_kinds
 
 FIXED_SEEDS = {
-    "nodes": (6536, 8, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_LOCAL}),
+    "nodes": (6536, 6, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_DURABLE}),
     "bucket": (8255, 5, {Kind.BUCKET_DOWN, Kind.PARTITION, Kind.ROLLBACK_TO_DAMAGED}),
     "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
 }

@@ -1,0 +1,41 @@
+"""Runs random faults on real jobs. A failure prints the seed, the actions and the rounds."""
+
+import secrets
+
+import pytest
+
+from . import oracle
+from .sandbox import missing_requirement, run_seed, runnable_seeds
+from .schedule import Setup, draw_setup
+from .test_schedule import FIXED_SEEDS
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+
+NEW_ACTIONS = 30
+
+
+def require(setup):
+    if reason := missing_requirement(setup):
+        pytest.skip(reason)
+
+
+def check(seed, actions, folder):
+    history = run_seed(seed, actions, folder)
+    if report := oracle.report(history):
+        command = f"python -m tests.nemesis seed {seed} --actions {actions}"
+        pytest.fail(f"{report}\nThe logs are in {folder}. To run these actions again: {command}", pytrace=False)
+    assert history.action_count > 0
+
+
+@pytest.mark.parametrize("name", FIXED_SEEDS)
+def test_a_fixed_seed(name, tmp_path):
+    seed, actions, _ = FIXED_SEEDS[name]
+    require(draw_setup(seed))
+    check(seed, actions, tmp_path / "logs")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("repetition", range(4))
+def test_a_new_seed(repetition, tmp_path):
+    require(Setup())
+    check(next(runnable_seeds(secrets.randbelow(10**9))), NEW_ACTIONS, tmp_path / "logs")
