@@ -10,7 +10,7 @@ FIXED_SEEDS = {
     "bucket": (8255, 5, {Kind.BUCKET_DOWN, Kind.PARTITION, Kind.ROLLBACK_TO_DAMAGED}),
     "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
 }
-"""The seeds of CI, each with its number of actions and the kinds that it was chosen for."""
+"""The fixed seeds, each with its number of actions and the kinds that it was chosen for."""
 
 
 def kinds_of(seed, actions):
