@@ -1,6 +1,6 @@
 """Notices that the contents of a tensor, an array, a random generator, an iterator or a bulk container have changed.
 
-A *quick* look is for every step. It waits for no device, and takes a time that does not depend on the size of the data.
+A *quick* look is for every step. It reads a tensor only after a write, and its time does not depend on the data's size.
 A *thorough* look is for a checkpoint. It reads everything up to a `_Budget`, and a sample of the rest.
 """
 
@@ -78,29 +78,40 @@ class TensorContents(Contents):
         super().__init__(node)
         self._signs = _signs(node.value)
         self._is_rewritten = False
-        """Whether a write has left the contents as they were. Only a thorough look reads the tensor after that."""
+        """Whether a write has left the contents as they were. Only a thorough look reads more than a sample then."""
         self.sample = b""
         """All bytes of a small tensor, or a sample of a large one. `read_samples` sets it."""
-        self.present_sample = b""
+        self.present_sample: bytes | None = None
+        """Set just before a look, if several tensors were read at once."""
         self._sum: int | None = None
         """The checksum of a large constant. Without one, any write counts as a change."""
         if _is_large_constant(node.value) and (not node.value.is_cpu or budget.spend_bytes(node.value.nbytes)):
             self._sum = _sum_of(node.value)
 
-    def _differs(self, *, is_thorough: bool) -> bool:
+    def was_written(self) -> bool:
         tensor = self.node.value
         signs = _signs(tensor)
-        was_written = signs != self._signs
-        if was_written and signs[1] == self._signs[1] and has_data(tensor) and _is_in_shared_memory(tensor):
-            was_written = False  # torch has moved it there for a spawned worker
-        if not is_thorough:
-            if not was_written or self._is_rewritten:
-                return False
-            (self.present_sample,) = read_samples([tensor])
-        self._signs = signs
-        self._is_rewritten = self._is_rewritten or was_written
-        if self.present_sample != self.sample:
+        if signs == self._signs:
+            return False
+        is_moved = signs[1] == self._signs[1] and has_data(tensor) and _is_in_shared_memory(tensor)
+        return not is_moved  # torch moves a tensor there for a spawned worker
+
+    def _differs(self, *, is_thorough: bool) -> bool:
+        tensor = self.node.value
+        was_written = self.was_written()
+        if not is_thorough and not was_written:
+            return False
+        present = self.present_sample
+        self.present_sample = None
+        if present is None:
+            (present,) = read_samples([tensor])
+        was_rewritten = self._is_rewritten
+        self._signs = _signs(tensor)
+        self._is_rewritten = was_rewritten or was_written
+        if present != self.sample:
             return True
+        if was_rewritten and not is_thorough:
+            return False
         if self._sum is not None:
             return has_data(tensor) and _sum_of(tensor) != self._sum
         return was_written and not (has_data(tensor) and local_of(tensor).nbytes <= SMALL_BYTES)
@@ -270,9 +281,10 @@ def watch_all(nodes: Iterable[Node]) -> list[Contents]:
 def look_at_all(watched: Iterable[Contents], *, is_thorough: bool) -> None:
     """Update `has_changed` of each."""
     unchanged = [contents for contents in watched if not contents.has_changed and (is_thorough or contents.is_quick)]
-    if is_thorough:
-        tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
-        for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
-            contents.present_sample = sample
+    tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
+    if not is_thorough:
+        tensors = [contents for contents in tensors if contents.was_written()]
+    for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
+        contents.present_sample = sample
     for contents in unchanged:
         contents.look(is_thorough=is_thorough)

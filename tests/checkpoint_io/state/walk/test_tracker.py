@@ -59,15 +59,27 @@ def test_the_python_code_of_a_step_does_not_grow_with_the_model_or_the_dataset()
     assert calls(1000, 10**8) < 2 * calls(2, 1000)
 
 
-def test_a_step_reads_no_constant_although_ddp_writes_it():
+def test_a_step_only_samples_a_constant_that_ddp_writes():
     model = nn.Module()
     model.register_buffer("mask", torch.ones(50_000), persistent=False)
     changes = settled(model=model)
     model.mask.fill_(1)
     snapshot(changes)
-    with patch.object(torch.Tensor, "cpu", side_effect=AssertionError("waits for the device")):
+    with patch.object(contents, "_sum_of", side_effect=AssertionError("reads all of it")):
         model.mask.fill_(1)
         assert snapshot(changes)["tensors"] == {}
+    assert changes.objection() == ""
+
+
+@pytest.mark.parametrize("size", [8, 50_000])
+def test_an_aborted_broadcast_into_a_constant_prevents_no_rescue(size):
+    model = nn.Module()
+    model.register_buffer("frequencies", torch.ones(size), persistent=False)
+    changes = settled(model=model)
+    for _ in range(2):
+        model.frequencies.fill_(1)
+        snapshot(changes)
+    model.frequencies.fill_(float("nan"))
     assert changes.objection() == ""
 
 
