@@ -71,6 +71,7 @@ RESERVED = frozenset(
     }
 )
 """Environment variables of perdure that are not settings."""
+SERVICE_PROTOCOLS = ("tcp://", "udp://", "sctp://")
 SERVICE_VARIABLE = re.compile(r"\w+_(SERVICE_(HOST|PORT)|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)")
 """Matches the assignments that Kubernetes adds to a pod's environment for each Service, such as `perdure-metrics`."""
 
@@ -323,7 +324,8 @@ def load(args: argparse.Namespace, environ: Mapping[str, str], directory: Path) 
     file = Source(str, excerpt(f"./{path.name}" if path.name.startswith("-") else path.name))
     builder.add(file, content, file_context)
     ours = {name: text for name, text in environ.items() if name.startswith(PREFIX) and name not in RESERVED}
-    ours = {name: text for name, text in ours.items() if not SERVICE_VARIABLE.match(f"{name}={text}")}
+    if any(text.startswith(SERVICE_PROTOCOLS) for text in ours.values()):
+        ours = {name: text for name, text in ours.items() if not SERVICE_VARIABLE.match(f"{name}={text}")}
     builder.add(
         ENVIRONMENT, {name.removeprefix(PREFIX).lower(): unquoted(text) for name, text in ours.items()}, context
     )
