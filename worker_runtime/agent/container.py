@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.host.mounts import mount_of
 from ...protocol.host.ownership import in_pod
 
@@ -49,7 +50,10 @@ def find_container(environ: Mapping[str, str], pid: int) -> Container | None:
 
 def is_in_container(directory: str) -> bool:
     """Whether `directory`, which need not exist, is on the root mount. Blocks if its file system hangs."""
-    mount = mount_of(Path(os.path.realpath(directory)))
+    path = storage(location_of(directory)).mounted_path()
+    if path is None:
+        return False
+    mount = mount_of(Path(os.path.realpath(path)))
     return mount is not None and mount.at == Path("/")
 
 

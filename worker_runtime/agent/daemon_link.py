@@ -36,7 +36,6 @@ from ...protocol.host.children import RestartLimiter, start, zombie_exit_code
 from ...protocol.host.directory_trial import TRIAL_S
 from ...protocol.host.process_id import this_process
 from ...protocol.host.syscalls import pidfd_open
-from ...protocol.host.urls import is_store_url
 from ...protocol.messages.agent_daemon import (
     BadFrame,
     Begin,
@@ -288,7 +287,7 @@ class DaemonLink:
     async def _check_container(self, begin: Begin) -> None:
         """Report a durable directory that will vanish with the container as unusable, and warn of one that may."""
         container = find_container(self._environ, os.getpid())
-        if container is None or begin.save is None or is_store_url(begin.save):
+        if container is None or begin.save is None:
             return
         with trio.move_on_after(TRIAL_S):  # the daemon reports a file system that hangs
             if not await trio.to_thread.run_sync(is_in_container, begin.save, abandon_on_cancel=True):
