@@ -52,11 +52,14 @@ phases TENTATIVE and FINAL, so it is no phase of its own.
 """
 
 import enum
+from contextlib import suppress
 from math import inf
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import NamedTuple, Protocol
 
 from ..shared.beat_page import STEP_MAX
+
+_SLEEP_S = 1.0
 
 FIRST_USUAL_CALLS = 2
 """How many calls count as part of an ordinary step until one step has been observed."""
@@ -295,8 +298,9 @@ class AgreedStop:
         return step == self._further_step
 
     def sleep(self) -> None:
-        """Wait for the next `wake`."""
-        self._wakeups.get()
+        """Wait for the next `wake`, or for a short time. A signal just before the wait would otherwise go unhandled."""
+        with suppress(Empty):
+            self._wakeups.get(timeout=_SLEEP_S)
 
     def close(self) -> None:
         """Make `passes` return False from now on, because the training function has exited."""

@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # a rank imports this module before it has torch
 JUDGED_SNAPSHOTS = 20
 FREE_S, AFFORDED_SHARE = 0.01, 0.03
 """The snapshot of a step is too slow if its CPU time is above both this time and this share of the step."""
+FREE_CHANGES_S = 0.04
+"""This much of the search for changes does not count, so that a model of many modules keeps its rescues."""
 
 
 def is_assembled(state: object) -> bool:
@@ -57,11 +59,12 @@ class AssembledStates:
         except (TypeError, ValueError, AttributeError, LookupError) as error:
             self._refuse(f"has a state that cannot be recorded in every step: {error}")
             return self._snapshots.take({})
-        self.note_cost(thread_time() - began)
+        self.note_cost(thread_time() - began, snapshot.late_s)
         return snapshot
 
-    def note_cost(self, cost_s: float) -> None:
-        """Count the CPU time of a snapshot, or of the part that the user has not asked for."""
+    def note_cost(self, cost_s: float, late_s: float) -> None:
+        """Count the CPU time of a snapshot, or of the part that the user has not asked for. It includes `late_s`."""
+        cost_s -= min(late_s, FREE_CHANGES_S)
         self._count += 1
         self._cheapest_s = min(self._cheapest_s, cost_s)
         if self._count % JUDGED_SNAPSHOTS == 0:

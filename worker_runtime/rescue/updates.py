@@ -165,7 +165,7 @@ class Updates:
         snapshot = self._assembled.take(state)
         if snapshot is None:
             snapshot = self._snapshots.take(entries_of_state(state))
-            self._assembled.note_cost(snapshot.late_s)
+            self._assembled.note_cost(snapshot.late_s, snapshot.late_s)
         return snapshot
 
     def await_device(self) -> None:
