@@ -1,6 +1,6 @@
 """Notices that the contents of a tensor, an array, a random generator, an iterator or a bulk container have changed.
 
-A *quick* look is for every step. It reads a tensor only after a write, and its time does not depend on the data's size.
+A *quick* look is for every step. It samples only buffers and written tensors, so the data's size does not matter.
 A *thorough* look is for a checkpoint. It reads everything up to a `_Budget`, and a sample of the rest.
 """
 
@@ -88,7 +88,11 @@ class TensorContents(Contents):
         if _is_large_constant(node.value) and (not node.value.is_cpu or budget.spend_bytes(node.value.nbytes)):
             self._sum = _sum_of(node.value)
 
-    def was_written(self) -> bool:
+    def needs_sample(self) -> bool:
+        """Whether a quick look reads it. DDP's broadcast leaves no sign in a buffer, and garbage if it is aborted."""
+        return self.node.keys[-2:-1] == ("_buffers",) or self._was_written()
+
+    def _was_written(self) -> bool:
         tensor = self.node.value
         signs = _signs(tensor)
         if signs == self._signs:
@@ -98,9 +102,9 @@ class TensorContents(Contents):
 
     def _differs(self, *, is_thorough: bool) -> bool:
         tensor = self.node.value
-        was_written = self.was_written()
-        if not is_thorough and not was_written:
+        if not is_thorough and not self.needs_sample():
             return False
+        was_written = self._was_written()
         present = self.present_sample
         self.present_sample = None
         if present is None:
@@ -110,7 +114,7 @@ class TensorContents(Contents):
         self._is_rewritten = was_rewritten or was_written
         if present != self.sample:
             return True
-        if was_rewritten and not is_thorough:
+        if not is_thorough and (was_rewritten or not was_written):
             return False
         if self._sum is not None:
             return has_data(tensor) and _sum_of(tensor) != self._sum
@@ -283,7 +287,7 @@ def look_at_all(watched: Iterable[Contents], *, is_thorough: bool) -> None:
     unchanged = [contents for contents in watched if not contents.has_changed and (is_thorough or contents.is_quick)]
     tensors = [contents for contents in unchanged if isinstance(contents, TensorContents)]
     if not is_thorough:
-        tensors = [contents for contents in tensors if contents.was_written()]
+        tensors = [contents for contents in tensors if contents.needs_sample()]
     for contents, sample in zip(tensors, read_samples([contents.node.value for contents in tensors]), strict=True):
         contents.present_sample = sample
     for contents in unchanged:

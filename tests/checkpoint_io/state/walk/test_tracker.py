@@ -77,9 +77,9 @@ def test_an_aborted_broadcast_into_a_constant_prevents_no_rescue(size):
     model.register_buffer("frequencies", torch.ones(size), persistent=False)
     changes = settled(model=model)
     for _ in range(2):
-        model.frequencies.fill_(1)
+        model.frequencies.data.fill_(1)
         snapshot(changes)
-    model.frequencies.fill_(float("nan"))
+    model.frequencies.data.fill_(float("nan"))
     assert changes.objection() == ""
 
 
