@@ -135,13 +135,18 @@ def _run(argv: Sequence[str] | None) -> int:
     if unknown:
         (parsers[chosen] if chosen else parser).refuse(unknown, words)
     args.own_words = words[: len(words) - len(getattr(args, "program", ()))]  # for errors that suggest another line
-    from ..protocol.config.rules import ConfigurationError  # not before the signal handlers are installed
+    # These are not imported before the signal handlers are installed.
+    from ..controller.journal.outages import RunDirectoryOutage
+    from ..protocol.config.rules import ConfigurationError
 
     try:
         return load(args.command).main(args)
     except ConfigurationError as error:
         print(f"perdure {args.command}: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
+    except RunDirectoryOutage as error:
+        print(f"perdure {args.command}: {error}", file=sys.stderr)
+        return int(ExitCode.NOT_FORMED)
 
 
 def _suggestion(word: str) -> str:

@@ -12,7 +12,6 @@ import msgspec
 
 from ..protocol.config.values import seconds_of
 from ..protocol.exit_codes import ExitCode
-from ..protocol.host.slurm import slurm_job
 
 ANSWER_S = 20.0
 """Timeout of a Slurm command in seconds. The commands retry for over a minute if slurmctld is down."""
@@ -65,19 +64,6 @@ def read_batch_script(job: str) -> str:
         return _run("scontrol", "write", "batch_script", job, "-", timeout_s=5.0)
     except NoSlurm:
         return ""
-
-
-def runs_in_turn(environ: Mapping[str, str]) -> bool:
-    """Whether this job's array is known to run one element at a time, as with `--array=1-9%1`.
-
-    Slurm sets no variable for the throttle. A generated batch script does, for a step without Slurm's commands.
-    """
-    if throttle := environ.get("_PERDURE_ARRAY_THROTTLE"):
-        return throttle == "1"
-    try:
-        return "ArrayTaskThrottle=1" in _run("scontrol", "show", "job", slurm_job(environ)).split()
-    except NoSlurm:
-        return False
 
 
 def _fields(parts: list[str]) -> dict[str, str]:

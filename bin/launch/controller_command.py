@@ -119,8 +119,11 @@ def main(args: argparse.Namespace) -> int:
         replaced_in = int(os.environ.pop(REPLACED_IN, "0"))
         is_running = bool(replaced_in or os.environ.get(RESTARTED))
         path = find_run_dir(os.environ, args.run_dir, job)
+        outage_s = chosen.settings.forming_timeout
+        if is_running:
+            outage_s = chosen.settings.controller_timeout
         with _report_if_frozen(path):
-            directory = RunDirectory.open(path, chosen.settings.controller_timeout if is_running else None)
+            directory = RunDirectory.open(path, outage_s=outage_s)
         if not directory.is_unfinished:
             # Agents test the checkpoint directories themselves, because the controller's host may not mount them.
             own = (LOCAL,) if SAVE in read_changed(path) else (SAVE, LOCAL)  # the job may have left a full disk

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...launchers.slurm_site import runs_in_turn
 from ...protocol.config.rules import ConfigurationError, Violation
+from ...protocol.host.slurm import runs_in_turn
 from ...protocol.host.urls import URL_RULE, url_fix
 from ...protocol.names import AgentName, random_job_id
 from ...protocol.training import IN_TURN

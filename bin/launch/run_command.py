@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ...protocol.config.rules import ConfigurationError, Violation, size_violations
 from ...protocol.exit_codes import ExitCode
+from ...protocol.host.files import OUTAGE
 from ...protocol.host.lookup import refresh_lookup
 from ...protocol.run_files.keys import KeysError, keys_from_environment
 from ...worker_runtime.agent import requirements
@@ -191,7 +192,8 @@ def _mount_violations(directories: list[Path]) -> list[Violation]:
 def _run_dir_violations(run_dir: Path) -> list[Violation]:
     """Return a violation if the run directory can never be created.
 
-    A missing directory is fine, because the controller creates it, or its file system is mounted later.
+    A missing directory is fine, because the controller creates it, or its file system is mounted later. So is an
+    outage of that file system, for which the job waits.
     """
     for path in (run_dir, *run_dir.parents):
         try:
@@ -201,6 +203,8 @@ def _run_dir_violations(run_dir: Path) -> list[Violation]:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
+            if error.errno in OUTAGE:
+                break
             why = f"{path}: {error.strerror}"
         rule = f"the run directory must exist or be creatable: {why}"
         return [Violation((), rule, "choose another directory with --run-dir", f"run directory {run_dir}")]

@@ -8,10 +8,12 @@ import time
 from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from ...controller.journal.outages import RunDirectoryOutage, despite_outages
 from ...controller.journal.run_directory import RunDirectoryError, scheduled_attempt
-from ...protocol.host.directory_trial import within
+from ...protocol.host.directory_trial import TRIAL_S, Outage, within
 from ...protocol.settings import Settings
 from . import joining, torchrun_options
 from .launch_registry import REGISTRY_ERRORS, LaunchRegistry
@@ -135,24 +137,10 @@ def join_allocation(
     if launch is None:
         return None
     registry = LaunchRegistry(run_dir)
-    entered = list[tuple[int, Sibling]]()
-
-    def enter() -> str:
-        try:
-            entered.append(registry.enter(launch))
-        except DirectoryTaken as error:
-            return f"{error} is running in it, and {launch.key} is another job"
-        except (RunDirectoryError, *REGISTRY_ERRORS) as error:
-            return "" if way.address else str(error)  # a node that joins by address needs no run directory
-        return ""
-
-    if why := within(REGISTER_S, enter, f"it has not responded for {REGISTER_S:g} s"):
-        fix = "give each job a usable directory of its own, with --run-dir or --job"
-        fix += "; to add nodes to a running job, pass its --job with the same settings and command"
-        raise refusal(f"run directory {run_dir}", f"the run directory cannot be used: {why}", fix)
-    if not entered:
+    entry = _register(registry, launch, settings, is_needed=not way.address)
+    if entry is None:
         return None
-    index, sibling = entered[0]
+    index, sibling = entry
     is_first_step = in_slurm_step(environ) and sibling.launch.key == launch.key
     has_leader = place.alone or torchrun_options.names_leader(args) or launch.is_partial or sibling.is_external
     if not is_first_step or has_leader or _expects_controller(args, environ, run_dir):
@@ -161,3 +149,40 @@ def join_allocation(
     turn = int(node) if node.isdecimal() and int(node) <= STANDBY_NODES and place.order and not place.local_id else 0
     standby_s = turn * STANDBY_FACTOR * settings.takeover_timeout if turn and not way.address else 0.0
     return Membership(registry, index, sibling, place.order == 0, standby_s)
+
+
+def _register(
+    registry: LaunchRegistry, launch: Launch, settings: Settings, *, is_needed: bool
+) -> tuple[int, Sibling] | None:
+    """Enter a launch, and return its sibling with the index. Raises ConfigurationError, RunDirectoryOutage.
+
+    is_needed: False for a node that joins by address. It needs no run directory, and gets None if that is unusable.
+    """
+    run_dir = registry.run_dir
+    entered = list[tuple[int, Sibling]]()
+    outage_s = 0.0
+    if is_needed:
+        outage_s = settings.forming_timeout
+
+    def enter() -> str:
+        try:
+            entered.append(despite_outages(partial(registry.enter, launch), run_dir, outage_s))
+        except DirectoryTaken as error:
+            return f"{error} is running in it, and {launch.key} is another job"
+        except RunDirectoryOutage as error:
+            if is_needed:
+                return Outage(error)
+        except (RunDirectoryError, *REGISTRY_ERRORS) as error:
+            if is_needed:
+                return str(error)
+        return ""
+
+    timeout_s = max(REGISTER_S, outage_s + TRIAL_S)
+    why = within(timeout_s, enter, Outage(f"the run directory {run_dir} has not responded for {timeout_s:g} s"))
+    if isinstance(why, Outage):
+        raise RunDirectoryOutage(why)
+    if why:
+        fix = "give each job a usable directory of its own, with --run-dir or --job"
+        fix += "; to add nodes to a running job, pass its --job with the same settings and command"
+        raise refusal(f"run directory {run_dir}", f"the run directory cannot be used: {why}", fix)
+    return next(iter(entered), None)

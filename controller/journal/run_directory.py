@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.directory_trial import TRIAL, TRIAL_S, check_writable, within
+from ...protocol.host.directory_trial import TRIAL, TRIAL_S, Outage, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
 from ...protocol.host.ownership import is_own, others_access
 from ...protocol.host.text import shell_word
@@ -30,6 +30,7 @@ from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from ..log.rotation import HISTORY_NAME
 from .format import FORMAT
 from .journal import JournalError, read_header
+from .outages import RunDirectoryOutage, despite_outages
 
 JOURNALS_KEPT = 3
 """How many archived attempts keep their journal. It has megabytes, and serves only to reproduce a crash."""
@@ -89,21 +90,37 @@ class RunDirectory:
                 pass  # the file's own reader handles this
 
     @classmethod
-    def open(cls, path: Path, timeout_s: float | None = None) -> "RunDirectory":
-        """Open the run directory. Raise RunDirectoryError if it is unusable or its file system responds too late."""
+    def open(cls, path: Path, timeout_s: float | None = None, *, outage_s: float = 0.0) -> "RunDirectory":
+        """Open the run directory.
+
+        Args:
+            timeout_s: How long its file system may take to respond.
+            outage_s: If positive, how long to wait for the end of an outage, which includes a hang.
+
+        Raises:
+            RunDirectoryError: If the directory is unusable or its file system responds too late.
+            RunDirectoryOutage: If an outage has lasted for `outage_s`.
+        """
         opened: list[RunDirectory] = []
-        wrong: list[RunDirectoryError] = []
+        wrong: list[RunDirectoryError | RunDirectoryOutage] = []
 
         def trial() -> str:
             try:
-                opened.append(cls(path))
-            except RunDirectoryError as error:
+                if outage_s:
+                    opened.append(despite_outages(lambda: cls(path), path, outage_s))
+                else:
+                    opened.append(cls(path))
+            except (RunDirectoryError, RunDirectoryOutage) as error:
                 wrong.append(error)
             return ""
 
-        timeout_s = TRIAL_S if timeout_s is None else timeout_s
+        if timeout_s is None:
+            timeout_s = TRIAL_S + outage_s
         late = f"the run directory {path} did not respond in {timeout_s:g} s: check its file system, or choose another"
-        if why := within(timeout_s, trial, late):
+        why = within(timeout_s, trial, late)
+        if why and outage_s:
+            raise RunDirectoryOutage(why)
+        if why:
             raise RunDirectoryError(why)
         if wrong:
             raise wrong[0]
@@ -234,6 +251,8 @@ def _check_ownership(path: Path) -> None:
 def _check_writable(path: Path) -> None:
     # Try a real write, because permission bits do not apply to root and do not reveal a read-only file system.
     why = check_writable(path, commits=False)
+    if isinstance(why, Outage):
+        raise RunDirectoryError(f"the run directory cannot be used: {why}") from why.error
     if why:
         raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
 

@@ -5,6 +5,7 @@ scheduler. It is steered through its options, which get the user's values back b
 checkpoint that perdure restores is a local checkpoint, whichever tier it comes from.
 """
 
+import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -14,6 +15,7 @@ import torch.distributed.checkpoint
 
 from ... import Round, report_checkpoint
 from ...checkpoint_io.format.names import committed_name
+from ...protocol.host.slurm import runs_in_turn
 from ...protocol.patching.patches import Patches
 from .checkpoint_directory import LOAD_FAILED
 from .checkpoint_option import has_foreign_manager
@@ -112,7 +114,11 @@ class CheckpointLoad:
     def _judge(self, found: ResumeCandidate) -> Verdict:
         if is_evaluation(self._config):  # it always loads what its options name
             return Verdict.FIRST_LOAD if self._origin.options else Verdict.RESUME
-        return judge(found, self._origin, is_restart=self._is_restart, last_step=self._config.train.train_iters)
+        last_step = self._config.train.train_iters
+        decide = partial(judge, found, self._origin, is_restart=self._is_restart, last_step=last_step)
+        if decide() is Verdict.REFUSE_SIBLING:  # Slurm is asked only if its answer matters
+            return decide(is_chain=runs_in_turn(os.environ))
+        return decide()
 
     def _prepare_first_load(self, search: ResumeSearch) -> None:
         round = self._round

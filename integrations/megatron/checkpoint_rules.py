@@ -67,16 +67,19 @@ def _order_of(saved: Origin) -> tuple[float, ...]:
     return ()
 
 
-def judge(found: ResumeCandidate, current: Origin, *, is_restart: bool, last_step: int | None = None) -> Verdict:
+def judge(
+    found: ResumeCandidate, current: Origin, *, is_restart: bool, last_step: int | None = None, is_chain: bool = False
+) -> Verdict:
     """Decide about the checkpoint that the chooser has found.
 
     is_restart: an earlier round of this attempt has run. This matters only if the checkpoint names no attempt.
     last_step: the step at which nothing is left to train, if the framework can end there without the whole state.
+    is_chain: the job is an element of an array that runs one element at a time.
     """
     saved = found.origin
     if saved is None:
         return Verdict.RESUME
-    if _is_siblings(saved, found.step, current):
+    if _is_siblings(saved, found.step, current, is_chain=is_chain):
         return Verdict.REFUSE_SIBLING
     if _ends_other_experiment(saved, found.step, current):
         return Verdict.FIRST_LOAD
@@ -90,15 +93,16 @@ def judge(found: ResumeCandidate, current: Origin, *, is_restart: bool, last_ste
     return Verdict.REFUSE_INEXACT
 
 
-def _is_siblings(saved: Origin, step: int, current: Origin) -> bool:
+def _is_siblings(saved: Origin, step: int, current: Origin, *, is_chain: bool) -> bool:
     """Whether another element of the job array has written a checkpoint, and this one does not simply continue it."""
     if not saved.element or not current.element:
         return False
     array, index, job = saved.element
     own_array, own_index, own_job = current.element
     is_other_element = array == own_array and index != own_index and job != own_job
-    is_continued = not current.options and step != (current.last_step or saved.last_step)
-    return is_other_element and not is_continued
+    is_unfinished = step != (current.last_step or saved.last_step)
+    means_to_continue = not current.options or (is_chain and saved.recipe == current.recipe)
+    return is_other_element and not (is_unfinished and means_to_continue)
 
 
 def _ends_other_experiment(saved: Origin, step: int, current: Origin) -> bool:

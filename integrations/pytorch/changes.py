@@ -335,7 +335,7 @@ class Changes(LateState):
             _warn(f"restore: {line}")
 
     def _present_value(self, node: Node, key: Any) -> Any:
-        """Follow the path anew, because a `load_state_dict` may have replaced a container on it."""
+        """Follow the path again, because a `load_state_dict` may have replaced a container on it."""
         *_, root = self._tracker.graph.ancestors(node)
         value = root.value
         for inner in (*node.keys[len(root.keys) :], key):

@@ -98,7 +98,7 @@ class Resize(NamedTuple):
     def _is_incidental(self, name: str) -> bool:
         """Whether a recorded start value does not follow from the set-up, so that rank 0 now has another.
 
-        It was read from a clock, or it is a top-level entry of a state that the trainer builds anew for each save.
+        It was read from a clock, or it is a top-level entry of a state that the trainer rebuilds for each save.
         """
         start = self.saved.integers.get(name, 0)
         is_top_level = "." not in name
@@ -161,7 +161,7 @@ class Readers(_SavedRecord):
     """The record of `entries`, as the entry `READERS` inside the top-level entry `parent` of their state."""
 
     def __init__(self, entries: Mapping[str, Any], parent: str, graph: Graph) -> None:
-        """graph: the entries as the set-up has built them, even if the trainer builds its state anew for each save."""
+        """graph: the entries as the set-up has built them, even if the trainer rebuilds its state for each save."""
         super().__init__()
         self._entries = entries
         self._parent = parent

@@ -24,12 +24,17 @@ _running: set[threading.Thread] = set()
 class Outage(str):
     """The message of a check that has no verdict, because the storage has failed in a way that may pass."""
 
+    error: OSError | None = None
+    """The error that the check has met; None if the storage has not answered."""
+
 
 def problem_of(message: str, error: OSError) -> str:
     """Return the message of a check that has met `error`, as an `Outage` if the error may pass."""
-    if error.errno in OUTAGE:
-        return Outage(message)
-    return message
+    if error.errno not in OUTAGE:
+        return message
+    outage = Outage(message)
+    outage.error = error
+    return outage
 
 
 def check_writable(directory: Path, *, commits: bool = True) -> str:

@@ -1,6 +1,9 @@
-"""What a call of Slurm's commands from inside a job needs: the job's ID, and an environment without surprises."""
+"""Questions to Slurm from inside a job, and what they need: the job's ID, and an environment without surprises."""
 
+import subprocess
 from collections.abc import Mapping
+
+ANSWER_S = 20.0
 
 
 def slurm_job(environ: Mapping[str, str]) -> str:
@@ -13,3 +16,18 @@ def slurm_job(environ: Mapping[str, str]) -> str:
 def query_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return `environ` without the user's preferences for `squeue`, which may hide the job or reformat its times."""
     return {name: text for name, text in environ.items() if not name.startswith(("SQUEUE_", "SLURM_TIME_FORMAT"))}
+
+
+def runs_in_turn(environ: Mapping[str, str]) -> bool:
+    """Whether this job's array is known to run one element at a time, as with `--array=1-9%1`. Blocks.
+
+    Slurm sets no variable for the throttle. A generated batch script does, for a step without Slurm's commands.
+    """
+    if throttle := environ.get("_PERDURE_ARRAY_THROTTLE"):
+        return throttle == "1"
+    command = ["scontrol", "show", "job", slurm_job(environ)]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER_S, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return b"ArrayTaskThrottle=1" in done.stdout.split()

@@ -48,7 +48,7 @@ class Network:
     def cut(self, name: str) -> None:
         self._ip(f"link set {self._outer(name)} down")
 
-    def mend(self, name: str) -> None:
+    def reconnect(self, name: str) -> None:
         self._ip(f"link set {self._outer(name)} up")
 
     def remove(self) -> None:
@@ -106,7 +106,7 @@ def test_a_ten_second_partition_changes_nothing(spread: Callable[..., Job], netw
     wait_phase(job, "running")
     network.cut("n1")
     time.sleep(10)
-    network.mend("n1")
+    network.reconnect("n1")
     same_processes(before, job)
     job.kill(before[3])
     after = job.wait_round(1)
@@ -123,7 +123,7 @@ def test_a_fault_during_a_partition_is_handled_afterwards(spread: Callable[..., 
     wait_phase(job, "running")
     network.cut("n0")
     job.kill(before[0])
-    network.mend("n0")
+    network.reconnect("n0")
     after = job.wait_round(1)
     assert job.survivors(before, after, dead={0}) == 3
     assert job.finish() == 0
@@ -143,7 +143,7 @@ def test_a_node_partitioned_for_too_long_is_excluded_and_rejoins_as_hot_spare(
     middle = job.wait_round(1)
     assert sorted(middle) == [0, 1]
     since = stamp(job)
-    network.mend("n1")
+    network.reconnect("n1")
     wait_new(job, since, "agent", "n1")
     job.wait_for(lambda: len(reserves(job)) == 2, "the ranks of n1 to come back to the gate")
     for rank, each in before.items():
@@ -164,7 +164,7 @@ def test_an_isolated_controller_declares_no_node_lost(spread: Callable[..., Job]
     network.cut("controller")
     job.wait_for(lambda: job.log("isolated") or lost(job), "the controller to notice")
     assert lost(job) == []
-    network.mend("controller")
+    network.reconnect("controller")
     job.wait_for(lambda: len([x for x in job.log("agent") if "is back" in x["text"]]) >= 2, "both agents to be back")
     same_processes(before, job)
     job.kill(before[1])
@@ -191,5 +191,5 @@ def test_partitioned_agents_end_their_ranks_in_time(spread: Callable[..., Job], 
     assert job.controller is not None
     assert job.controller.wait(120) == 91
     job.controller = None
-    network.mend("controller")
+    network.reconnect("controller")
     assert os.path.exists(job.run_dir / "verdict.json")

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from ..nemesis.waiting import wait_until
 from .cluster import freeze, kill_controller, same_processes, stamp, wait_new, wait_phase
 from .harness import PERDURE, Job
 from .processes import lives
@@ -49,6 +50,40 @@ def frozen(disk: Path) -> Iterator[None]:
 def wait_output(job: Job, text: str, count: int = 1, name: str = "n0") -> None:
     """Wait for a line on stderr, which does not depend on the run directory."""
     job.wait_for(lambda: job.output(name).count(text) >= count, f"{text!r} on stderr")
+
+
+@pytest.fixture
+def dead_mount(tmp_path: Path) -> Iterator[Path]:
+    """A mount whose server has died, so that every access fails with ENOTCONN until it is unmounted."""
+    place = tmp_path / "mount"
+    files = tmp_path / "files"
+    place.mkdir()
+    files.mkdir()
+    system("bindfs", "--version")
+    with subprocess.Popen(["bindfs", "-f", "-o", "attr_timeout=0,entry_timeout=0", files, place]) as server:
+        wait_until(place.is_mount, "the mount")
+        server.kill()
+    yield place
+    subprocess.run(["umount", "-l", place], capture_output=True, check=False)
+
+
+@pytest.mark.parametrize("in_slurm", [False, True])
+def test_a_start_waits_for_the_end_of_an_outage_of_its_run_directory(dead_mount: Path, in_slurm: bool) -> None:
+    command = [PERDURE, "run", f"--run-dir={dead_mount}/runs/job", "--", "true"]
+    env = dict(os.environ)
+    if in_slurm:
+        env |= {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1"}
+    impatient = subprocess.run(
+        command, env=env | {"PERDURE_FORMING_TIMEOUT": "1"}, capture_output=True, text=True, timeout=100, check=False
+    )
+    assert impatient.returncode == 92, impatient.stderr
+    assert "has an outage (Transport endpoint is not connected) after 1 s" in impatient.stderr
+
+    with subprocess.Popen(command, env=env, stderr=subprocess.PIPE, text=True) as patient:
+        assert any("has an outage" in line for line in patient.stderr)
+        system("umount", "-l", dead_mount)
+        _, errors = patient.communicate(timeout=100)
+    assert patient.returncode == 0, errors
 
 
 def test_a_job_recovers_while_its_run_directory_is_frozen_or_full(disk: Path, launch: Callable[..., Job]) -> None:
@@ -207,7 +242,7 @@ def test_one_controller_leads_after_a_partition_with_separate_locks(
     finally:
         server.send_signal(signal.SIGCONT)
     since = stamp(job)
-    network.mend("n0")
+    network.reconnect("n0")
     job.wait_log("replaced", "incarnation 2 took over")
     wait_output(job, "this controller waits until it exits", name="controller")
     wait_new(job, since, "agent", "n0 is back")

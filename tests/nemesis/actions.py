@@ -201,7 +201,7 @@ class Injection:
             node.power_off()
             self._let_fault_last()
             node.boot()
-            self.cluster.network.mend(node.name)
+            self.cluster.network.reconnect(node.name)
             self.cluster.start_agent(node)
 
     def partition(self) -> None:
@@ -216,7 +216,7 @@ class Injection:
             with self._recorded(nodes=tuple(sorted(separated)), text=f"(the cable of {node.name})") as action:
                 self.cluster.network.cut(node.name)
                 self._let_fault_last()
-                self.cluster.network.mend(node.name)
+                self.cluster.network.reconnect(node.name)
                 # TCP doubles its pause after each loss, so a connection may stay silent for as long again.
                 time.sleep(min(time.time() - action.start, TIMEOUT_S))
 

@@ -82,6 +82,17 @@ def test_an_array_element_does_not_take_over_a_siblings_training(element, step, 
 
 
 @pytest.mark.parametrize(
+    ("step", "recipe", "expected"),
+    [(8, "a", Verdict.RESUME), (8, "b", Verdict.REFUSE_SIBLING), (20, "a", Verdict.REFUSE_SIBLING)],
+)
+def test_a_chain_continues_an_unfinished_fine_tuning_with_the_same_recipe(step, recipe, expected):
+    options = {"load": "pretrained", "finetune": True}
+    saved = ResumeCandidate(step, Origin(options, recipe="a", element=("7", "1", "one")), "run")
+    current = Origin(options, recipe=recipe, last_step=20, element=("7", "2", "two"))
+    assert judge(saved, current, is_restart=False, is_chain=True) is expected
+
+
+@pytest.mark.parametrize(
     ("fields", "step", "is_chosen"),
     [({}, 6, True), ({"rollback_id": "again"}, 6, True), ({}, 9, False), ({"finetune": True}, 6, False)],
 )
