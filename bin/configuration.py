@@ -31,7 +31,7 @@ from ..protocol.config.rules import (
     violations,
 )
 from ..protocol.config.values import PathContext
-from ..protocol.host.directory_trial import TRIAL_S, Outage, within
+from ..protocol.host.directory_trial import TRIAL_S, Outage, needs_repair, within
 from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, SAVE, Settings
@@ -347,6 +347,8 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
         store = storage(location_of(path))
         trial = functools.partial(store.check, commits=name != "ft_state_dir")
         why = within(TRIAL_S, trial, Outage(f"{path} has not answered for {TRIAL_S:g} s"))
+        if name == SAVE and needs_repair(why):
+            why = _check_as_home(path)
         if why and not (allows_outage and isinstance(why, Outage)):
             given = f"{name} = {path} ({chosen.sources[name]})"
             fix = f"{store.wording.remedy} with {name}, or leave it out"
@@ -355,6 +357,13 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
             wrong.append(Violation((name,), f"{store.wording.requirement}: {why}", fix, given))
     if wrong:
         raise ConfigurationError(wrong)
+
+
+def _check_as_home(directory: str) -> str:
+    from ..checkpoint_io.directory.training_file import check_home  # a successful start does without its imports
+
+    late = Outage(f"{directory} has not answered for {TRIAL_S:g} s")
+    return within(TRIAL_S, lambda: check_home(location_of(directory)), late)
 
 
 def _new_home(directory: str) -> str:

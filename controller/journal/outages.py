@@ -1,18 +1,21 @@
 """Waits for the run directory's file system while a job starts.
 
 An outage of a shared file system may pass, so it must not end a training with the exit code of a wrong command line,
-which no scheduler retries.
+which no scheduler retries. A full or read-only file system counts as an outage if an earlier attempt has used it.
 """
 
+import os
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from ...protocol.host.files import OUTAGE
+from ...protocol.host.files import OUTAGE, TRANSIENT
 
 RETRY_S = 1.0
+IDENTITY = "identity.json"
+"""The file that a job's first controller writes, and that stays for all later attempts."""
 
 _Result = TypeVar("_Result")
 
@@ -33,7 +36,7 @@ def despite_outages(operation: Callable[[], _Result], path: Path, timeout_s: flo
         try:
             return operation()
         except Exception as error:
-            outage = _outage_behind(error)
+            outage = _outage_behind(error, path)
             if outage is None:
                 raise
         problem = f"the file system of the run directory {path} has an outage ({outage.strerror})"
@@ -45,9 +48,12 @@ def despite_outages(operation: Callable[[], _Result], path: Path, timeout_s: flo
         time.sleep(RETRY_S)
 
 
-def _outage_behind(error: BaseException) -> OSError | None:
+def _outage_behind(error: BaseException, run_dir: Path) -> OSError | None:
     """Return the error or its direct cause, if that is an outage."""
+    passing = OUTAGE
+    if os.path.exists(run_dir / IDENTITY):
+        passing = TRANSIENT
     for candidate in (error, error.__cause__):
-        if isinstance(candidate, OSError) and candidate.errno in OUTAGE:
+        if isinstance(candidate, OSError) and candidate.errno in passing:
             return candidate
     return None

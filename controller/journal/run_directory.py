@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.directory_trial import TRIAL, TRIAL_S, Outage, check_writable, within
+from ...protocol.host.directory_trial import TRIAL, TRIAL_S, Problem, check_writable, within
 from ...protocol.host.files import delete_tree, remove_file, rename_durably, sync_directory, write_atomic
 from ...protocol.host.ownership import is_own, others_access
 from ...protocol.host.text import shell_word
@@ -30,7 +30,7 @@ from ..log.logbook import READABLE_NAME, STRUCTURED_NAME
 from ..log.rotation import HISTORY_NAME
 from .format import FORMAT
 from .journal import JournalError, read_header
-from .outages import RunDirectoryOutage, despite_outages
+from .outages import IDENTITY, RunDirectoryOutage, despite_outages
 
 JOURNALS_KEPT = 3
 """How many archived attempts keep their journal. It has megabytes, and serves only to reproduce a crash."""
@@ -54,7 +54,7 @@ class RunDirectory:
         self.lock = self.path / "lock"
         self.verdict = self.path / "verdict.json"
         self.counts = self.path / "retries.json"
-        self.identity = self.path / "identity.json"
+        self.identity = self.path / IDENTITY
         self.log = self.path / READABLE_NAME
         self.log_json = self.path / STRUCTURED_NAME
         create_run_directory(self.path)
@@ -251,10 +251,12 @@ def _check_ownership(path: Path) -> None:
 def _check_writable(path: Path) -> None:
     # Try a real write, because permission bits do not apply to root and do not reveal a read-only file system.
     why = check_writable(path, commits=False)
-    if isinstance(why, Outage):
-        raise RunDirectoryError(f"the run directory cannot be used: {why}") from why.error
-    if why:
-        raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another")
+    if not why:
+        return
+    cause = None
+    if isinstance(why, Problem):
+        cause = why.error
+    raise RunDirectoryError(f"the run directory cannot be used: {why}; choose another") from cause
 
 
 def scheduled_attempt(environ: Callable[[str], str | None]) -> int:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import OUTAGE, TRASH, delete_tree, remove_file, sync_directory, write_all
+from .files import OUTAGE, TRANSIENT, TRASH, delete_tree, remove_file, sync_directory, write_all
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -21,20 +21,33 @@ _running: set[threading.Thread] = set()
 """Threads that `within` is currently waiting for."""
 
 
-class Outage(str):
-    """The message of a check that has no verdict, because the storage has failed in a way that may pass."""
+class Problem(str):
+    """The message of a check that has failed."""
 
     error: OSError | None = None
     """The error that the check has met; None if the storage has not answered."""
 
 
-def problem_of(message: str, error: OSError) -> str:
-    """Return the message of a check that has met `error`, as an `Outage` if the error may pass."""
-    if error.errno not in OUTAGE:
-        return message
-    outage = Outage(message)
-    outage.error = error
-    return outage
+class Outage(Problem):
+    """The message of a check that has no verdict, because the storage has failed in a way that may pass."""
+
+
+def problem_of(message: str, error: OSError) -> Problem:
+    """Return the message of a check that has met `error`, as an `Outage` if the error may pass by itself."""
+    problem = Problem(message)
+    if error.errno in OUTAGE:
+        problem = Outage(message)
+    problem.error = error
+    return problem
+
+
+def needs_repair(message: str) -> bool:
+    """Whether a check has met an error that ends with a repair, such as a full disk or a read-only mount.
+
+    At a first start, such an error is a reason to choose another directory. In a directory that the training has used
+    before, it is an outage.
+    """
+    return isinstance(message, Problem) and message.error is not None and message.error.errno in TRANSIENT - OUTAGE
 
 
 def check_writable(directory: Path, *, commits: bool = True) -> str:

@@ -86,6 +86,25 @@ def test_a_start_waits_for_the_end_of_an_outage_of_its_run_directory(dead_mount:
     assert patient.returncode == 0, errors
 
 
+@pytest.mark.parametrize(
+    ("setting", "waiting"), [("save", "waiting for the storage"), ("run_dir", "has an outage (Read-only file system)")]
+)
+def test_a_later_attempt_waits_for_a_directory_that_has_become_read_only(
+    disk: Path, launch: Callable[..., Job], setting: str, waiting: str
+) -> None:
+    options = {"nproc": 1, setting: disk / "used"}
+    first = launch(**options)
+    first.wait_round(0)
+    assert first.finish() == 0
+
+    system("mount", "-o", "remount,ro", disk)
+    second = launch(**options)
+    wait_output(second, waiting)
+    system("mount", "-o", "remount,rw", disk)
+    second.wait_round(0)
+    assert second.finish() == 0
+
+
 def test_a_job_recovers_while_its_run_directory_is_frozen_or_full(disk: Path, launch: Callable[..., Job]) -> None:
     job = launch(nproc=2, run_dir=disk / "run", controller_timeout=120)
     first = job.wait_round(0)

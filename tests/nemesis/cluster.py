@@ -32,6 +32,7 @@ SETTINGS = {
     "hard-timeout": TIMEOUT_S + 4,
     "heartbeat-interval": 2,
     "heartbeat-timeout": TIMEOUT_S + 2,
+    "rank-section-timeouts": "setup=60",  # it covers a hang in a round's first step
     "barrier-timeout": 60,
     "takeover-timeout": TIMEOUT_S,
     "replacement-timeout": 600,

@@ -9,7 +9,7 @@ from perdure.protocol.exit_codes import ExitCode
 
 from .floors import Restart, is_disturbed
 from .history import Action, Exit, History, Point
-from .schedule import COMMANDS, OUTAGES, RUN_DIR_FAULTS, Kind
+from .schedule import COMMANDS, LOCAL_OUTAGES, RUN_DIR_FAULTS, Kind
 
 
 class Violation(NamedTuple):
@@ -109,8 +109,8 @@ def _allowed_codes(history: History, exit: Exit) -> set[int]:
         allowed.add(-signal.SIGKILL)
     if Kind.TERMINATE in kinds:
         allowed |= {ExitCode.TERMINATED, -signal.SIGTERM}  # a starting agent has no handler yet
-    if kinds & OUTAGES and kinds & {Kind.KILL_AGENT, Kind.LOSE_NODE}:
-        allowed.add(ExitCode.USAGE)  # an agent may refuse to start with a directory that it cannot write
+    if any(_refuses_start(action) for action in actions) and kinds & {Kind.KILL_AGENT, Kind.LOSE_NODE, Kind.TERMINATE}:
+        allowed.add(ExitCode.USAGE)
     if kinds & RUN_DIR_FAULTS and any(action.hits_controller for action in actions):
         allowed |= {ExitCode.REQUEUE, ExitCode.CONTROLLER_LOST}  # the journal may be incomplete
     rounds = [round for round in history.rounds() if round.entered < exit.at]
@@ -119,6 +119,13 @@ def _allowed_codes(history: History, exit: Exit) -> set[int]:
     if rounds and not Restart(history, rounds, exit.at).floor().step:
         allowed.add(ExitCode.CHECKPOINTS_SPENT)
     return allowed
+
+
+def _refuses_start(action: Action) -> bool:
+    """Whether the manual lets a job refuse to start during an action."""
+    if action.kind is Kind.BUCKET_REFUSES:
+        return action.text == "ExpiredToken"
+    return action.kind in LOCAL_OUTAGES
 
 
 def _progress(history: History) -> Iterator[Violation]:

@@ -28,6 +28,8 @@ LATE_IMPORTS = (
     "torch.utils.serialization.config",
 )
 """Not every environment has all of these."""
+DURABLE = "durable"
+"""The durable disk, relative to the working directory of the run."""
 
 
 def preload():
@@ -46,6 +48,8 @@ def boot_node():
     socket.sethostname(host_name)
     for source, target in zip(paths[::2], paths[1::2], strict=True):
         linux.mount(source, target, flags=linux.BIND)
+    if os.path.ismount(DURABLE):  # a copy of a mount that is read-only at present would stay so
+        linux.mount("disk", DURABLE, flags=linux.REMOUNT | linux.BIND)
     requests = socket.socket(fileno=int(descriptor))
     requests.send(b"booted")
     warm._run(warm._serve(requests))
