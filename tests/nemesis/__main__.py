@@ -98,6 +98,8 @@ def main() -> int:
     again.set_defaults(run=judge_again)
     again.add_argument("folder", type=Path)
     options = parser.parse_args()
+    if getattr(options, "out", None):
+        options.out.mkdir(parents=True, exist_ok=True)
     if options.run is run_campaign and (reason := missing_requirement(Setup())):
         sys.exit(reason)
     return int(not options.run(options))

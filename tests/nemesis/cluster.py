@@ -34,6 +34,7 @@ SETTINGS = {
     "heartbeat-timeout": TIMEOUT_S + 2,
     "rank-section-timeouts": "setup=60",  # it covers a hang in a round's first step
     "barrier-timeout": 60,
+    "save-timeout": 120,  # commands may wait this long, which must be less than the test's deadline
     "takeover-timeout": TIMEOUT_S,
     "replacement-timeout": 600,
     "most-recent-k": 3,

@@ -174,6 +174,7 @@ def _keep_evidence(cluster: Cluster) -> None:
 
 
 def main() -> None:
+    os.setsid()  # Linux shares the CPU between sessions, and the run's storage servers must not starve beside others
     seed = int(sys.argv[1])
     actions = int(sys.argv[2])
     folder = Path(sys.argv[3])
