@@ -130,7 +130,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     def sibling_refusal(self, element: str) -> str:
         """Return why `element` must not continue the training of its sibling, or an empty string if it may."""
         if not element.endswith(IN_TURN):
-            return "the array is not known to run one element at a time (%1)"
+            return "the array is not known to run one element at a time (%1, according to scontrol)"
         if self.has_ended and not self.ended_early:
             return "that training has finished"
         return ""

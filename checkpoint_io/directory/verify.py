@@ -16,6 +16,7 @@ from threading import local
 import msgspec
 import xxhash
 
+from ...protocol.checkpoints import SaveId
 from ..format.bundle import Bundle, NoBundle
 from ..format.checksums import Checksums
 from ..format.commit_files import MCORE
@@ -25,6 +26,8 @@ from ..format.pieces import COMMON
 from ..format.shards import read_manifest, read_sidecar
 from ..format.side_files import verify_archives
 from ..format.sidecar import CHUNK, BadFormat, Manifest, Sidecar, checkpoint_digest, digest_of
+from ..storage.commits.found import FoundKind
+from ..storage.commits.stores import checkpoint_store
 from ..storage.location import Location, storage
 
 THREADS = 8
@@ -47,6 +50,21 @@ def verify_shard(directory: Location, rank: int, is_wanted: Callable[[], bool] =
         return [f"rank {rank}: {error}"]
     chunks = takewhile(lambda _: is_wanted(), _verify_data(directory, [sidecar]))
     return [chunk.problem for chunk in chunks if chunk.problem]
+
+
+def verify_commit(root: Location, save: SaveId) -> list[str]:
+    """Return the problems of the files that the commit of a checkpoint has added to its shards. Raises OSError."""
+    founds = checkpoint_store(root).scan({save.step}, reads_shards=False)
+    committed = [found for found in founds if found.kind is FoundKind.COMMITTED and found.save == save]
+    if not committed:
+        return [next((found.why for found in founds if found.why), "it is no longer committed")]
+    if not committed[0].usable:
+        return [committed[0].why]
+    directory = committed[0].path
+    try:
+        return _verify_directory(directory, read_manifest(directory), [read_sidecar(directory, 0).sidecar])
+    except BadFormat as error:
+        return [str(error)]
 
 
 def verify_save(directory: Location) -> Iterator[ReadProgress]:

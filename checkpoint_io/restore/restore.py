@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
+from ..format.directory_key import SIGNING_KEY
 from ..format.names import named
 from ..format.pieces import CONTAINERS, PIECES
 from ..format.sidecar import Item, Sidecar
@@ -452,7 +453,8 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
     problem = "unpickling that runs code, and it is not known that this user wrote it"
     if no_key:
         problem += f" ({no_key})"
-    fix = "If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
+    fix = f"If the job that wrote it had {SIGNING_KEY}, set the same value. "
+    fix += "If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
     if no_key:
         fix += ". To copy a checkpoint of your own, use `perdure checkpoints copy`, which takes its key along"
     return f"{shown}; {problem}. {fix}"

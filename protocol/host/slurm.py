@@ -4,6 +4,8 @@ import subprocess
 from collections.abc import Mapping
 
 ANSWER_S = 20.0
+TRIES = 4
+"""How often a question is asked if it times out, which is common on a busy cluster."""
 
 
 def slurm_job(environ: Mapping[str, str]) -> str:
@@ -26,8 +28,13 @@ def runs_in_turn(environ: Mapping[str, str]) -> bool:
     if throttle := environ.get("_PERDURE_ARRAY_THROTTLE"):
         return throttle == "1"
     command = ["scontrol", "show", "job", slurm_job(environ)]
-    try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER_S, check=True)
-    except (OSError, subprocess.SubprocessError):
-        return False
-    return b"ArrayTaskThrottle=1" in done.stdout.split()
+    for _ in range(TRIES):
+        try:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER_S, check=False)
+        except subprocess.TimeoutExpired:
+            continue
+        except OSError:
+            return False
+        if b"timed out" not in done.stderr:
+            return b"ArrayTaskThrottle=1" in done.stdout.split()
+    return False

@@ -1,11 +1,14 @@
-"""Verifies a rank's part of the checkpoint that `perdure rollback` names, while the training continues."""
+"""Verifies a rank's part of the checkpoint that `perdure rollback` names, while the training continues.
+
+A durable copy must be intact even if a local one is, because later attempts may have nothing else to resume from.
+"""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from ...checkpoint_io.directory.catalog import committed_directory
-from ...checkpoint_io.directory.verify import verify_shard
+from ...checkpoint_io.directory.verify import verify_commit, verify_shard
 from ...checkpoint_io.format.names import local_name, sidecar_name
 from ...checkpoint_io.storage.location import location_of
 from ...protocol.checkpoints import Resume
@@ -19,24 +22,24 @@ def verify_share(enter: Enter, checkpoint: Resume, is_wanted: Callable[[], bool]
     Once `is_wanted` is false, the reading ends and the result is meaningless.
     """
     try:
-        for shard in range(enter.rank, checkpoint.world_size, enter.world_size):
-            if problems := _problems_of(shard, checkpoint, enter, is_wanted):
-                return shortened(clean(problems[0]), USER_TEXT_LIMIT)
+        problem = next(_problems_of_share(enter, checkpoint, is_wanted), "")
     except (OSError, ValueError) as error:
-        return shortened(clean(str(error)), USER_TEXT_LIMIT)
-    return ""
+        problem = str(error)
+    return shortened(clean(problem), USER_TEXT_LIMIT)
 
 
-def _problems_of(shard: int, checkpoint: Resume, enter: Enter, is_wanted: Callable[[], bool]) -> list[str]:
-    """Try the tiers in the order of a restore. A shard that only other nodes have is left to the restore."""
-    problems: list[str] = []
+def _problems_of_share(enter: Enter, checkpoint: Resume, is_wanted: Callable[[], bool]) -> Iterator[str]:
+    shards = range(enter.rank, checkpoint.world_size, enter.world_size)
     local = enter.settings.non_persistent_local_ckpt_dir
-    if checkpoint.local and local is not None:
-        directory = Path(local, enter.node, local_name(checkpoint.save))
-        if os.path.exists(directory / sidecar_name(shard)):
-            problems = verify_shard(directory, shard, is_wanted)
-            if not problems:
-                return []
     if checkpoint.durable:
-        return verify_shard(committed_directory(location_of(checkpoint.directory), checkpoint.save), shard, is_wanted)
-    return problems
+        root = location_of(checkpoint.directory)
+        directory = committed_directory(root, checkpoint.save)
+        if enter.rank == 0:
+            yield from verify_commit(root, checkpoint.save)
+        for shard in shards:
+            yield from verify_shard(directory, shard, is_wanted)
+    elif local is not None:
+        directory = Path(local, enter.node, local_name(checkpoint.save))
+        for shard in shards:
+            if os.path.exists(directory / sidecar_name(shard)):  # one that only other nodes have is left to the restore
+                yield from verify_shard(directory, shard, is_wanted)

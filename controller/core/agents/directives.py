@@ -24,6 +24,7 @@ from ....protocol.messages.controller_agent import Directive, Kill, Phase, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.training import TrainingRecord
 from ..saves.orders import first_rank
+from ..saves.outcomes import exit_interval_step
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
@@ -230,7 +231,8 @@ def _training_record(job: JobState) -> TrainingRecord | None:
         return None
     if job.phase in ENDING:
         has_ended = job.code != ExitCode.REQUEUE
-        ended_early = job.code != ExitCode.COMPLETED or job.stop.request is not None
+        was_stopped = job.stop.request is not None or exit_interval_step(job) > 0
+        ended_early = was_stopped or job.code != ExitCode.COMPLETED
         return replace(record, has_ended=has_ended, ended_early=ended_early, revision=record.revision + 1)
     return record
 

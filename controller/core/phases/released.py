@@ -30,10 +30,9 @@ def end_when_all_exited(job: JobState) -> bool:
     if cut_off:
         text = f"completed, but these slots were lost before their scripts finished: {wording.listing(cut_off)}"
         return job.end(ExitCode.WORLD_TOO_SMALL, text, retry=True)
-    every = job.settings.exit_interval
-    step = job.round.checkpoints.saved_step
-    is_cut_short = every is not None and step > 0 and step % every == 0
-    reason = f"completed after step {step} (exit_interval={every})" if is_cut_short else "completed"
+    reason = "completed"
+    if step := outcomes.exit_interval_step(job):
+        reason += f" after step {step} (exit_interval={job.settings.exit_interval})"
     return job.end(*outcomes.checked_end(job, reason))
 
 

@@ -108,6 +108,8 @@ def _refusal_to_start_over(job: JobState, allowed: list[CheckpointRecord]) -> st
         f"none was deleted. Examine them with {job.recommended('checkpoints')}, "
         "or start over with another `save` directory"
     )
+    if job.training.rollbacks:
+        text += "; to return to a step that a rollback has abandoned, select it with ckpt_step"
     if job.script.has_optional_save:
         text += "; to resume from an older checkpoint that the trainer has written itself, pass --save off"
     return text

@@ -97,6 +97,14 @@ def test_slurm_or_the_batch_script_gives_the_throttle(throttle, element, tmp_pat
     assert array_element(environ, None) == element
 
 
+def test_slurm_is_asked_again_after_a_timeout(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    busy = f'[ -e {tmp_path}/asked ] || {{ : > {tmp_path}/asked; echo "Socket timed out" >&2; exit 1; }}'
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\n{busy}\necho ArrayTaskThrottle=1")
+    (tmp_path / "scontrol").chmod(0o755)
+    assert array_element({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": "2"}, None) == "80_2%1"
+
+
 def test_array_elements_differ_unless_they_have_the_same_name(monkeypatch) -> None:
     monkeypatch.setenv("PATH", "")
     first, second = ({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": index} for index in "12")

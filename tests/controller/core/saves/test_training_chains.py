@@ -15,8 +15,8 @@ FINISHED = replace(KILLED, has_ended=True)
 
 
 class Element(OperatedHarness):
-    def __init__(self, element, stored):
-        super().__init__(stored)
+    def __init__(self, element, stored, **knobs):
+        super().__init__(stored, **knobs)
         self.element = element
 
     def take_stock(self, agent, included_step=None):
@@ -52,5 +52,14 @@ def test_only_a_job_that_completes_by_itself_finishes_the_training(code, is_stop
     if is_stop:
         core.stop(code)
     core.state.end(code, "ended")
+    core.wait()
+    assert bool(core.orders("n0").training.sibling_refusal("80_2%1")) == is_finished
+
+
+@pytest.mark.parametrize(("step", "is_finished"), [(10, False), (12, True)])
+def test_exit_interval_leaves_the_training_unfinished(step, is_finished):
+    core = Element("80_1%1", None, exit_interval=5).open()
+    core.published(step)
+    core.state.end(0, "completed")
     core.wait()
     assert bool(core.orders("n0").training.sibling_refusal("80_2%1")) == is_finished
