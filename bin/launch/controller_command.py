@@ -42,7 +42,7 @@ from ...protocol.run_files.endpoint import Endpoint, EndpointError
 from ...protocol.run_files.keys import KeysError, create_keys, keys_from_environment
 from ...protocol.run_files.verdict import AFTER_JOINING, RESTARTED, YIELDED, JobEnd
 from ...protocol.settings import LOCAL, SAVE, Settings
-from ...protocol.transport.wire import WireError, own_address
+from ...protocol.transport.wire import WireError, own_address, split_address
 from .. import configuration, early_signals
 from . import joining
 from .bad_nodes import write_bad_nodes
@@ -373,7 +373,8 @@ def _run_controller(
                 )
                 logbook.line(FailoverControllerEvent(text))
         host = listen_address(args, chosen.settings, os.environ)
-        where = (host, args.port, advertised_address(args, host, os.environ), args.owner)
+        advertised = advertised_address(args, host, os.environ) or _former_address(directory, attempt, host)
+        where = (host, args.port, advertised, args.owner)
         is_first = not memory.job.state.incarnation
         past = past_of(directory, logbook) if is_first else AttemptCarryover()
         file = None
@@ -441,6 +442,21 @@ def advertised_address(args: argparse.Namespace, host: str, environ: Mapping[str
     if args.advertise or host != "*":
         return args.advertise
     return own_address(args.master_host) or own_address(environ.get("SLURMD_NODENAME", ""))
+
+
+def _former_address(directory: RunDirectory, attempt: int, host: str) -> str:
+    """Return the address that the attempt's previous controller has published, if it is one of this host's.
+
+    The agents are known to reach that address. A new choice would pass it over while its link is down.
+    """
+    if host != "*":
+        return ""
+    with suppress(EndpointError, WireError):
+        endpoint = Endpoint.read(directory.endpoint)
+        if endpoint is not None and endpoint.attempt == attempt:
+            former, _ = split_address(endpoint.address)
+            return own_address(former)
+    return ""
 
 
 def _log_settings(chosen: configuration.Configuration, logbook: Logbook) -> None:

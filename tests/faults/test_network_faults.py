@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from .cluster import of_node, reserves, same_processes, stamp, wait_new, wait_phase
+from .cluster import kill_controller, of_node, reserves, same_processes, stamp, wait_new, wait_phase
 from .harness import Job
 from .processes import lives
 
@@ -152,6 +152,22 @@ def test_a_node_partitioned_for_too_long_is_excluded_and_rejoins_as_hot_spare(
     after = job.wait_round(2)
     assert {each.key for each in after.values()} & {before[rank].key for rank in away}
     assert job.survivors(middle, after, dead={1}) == 1
+    assert job.finish() == 0
+
+
+def test_a_controller_that_restarts_while_its_link_is_down_keeps_its_address(launch, network) -> None:
+    prefixes = {name: network.prefix(name) for name in network.names}
+    job = launch(nodes=("n0", "n1"), nproc=1, prefixes=prefixes, host="*", heartbeat_timeout=60, controller_timeout=120)
+    before = job.wait_round(0)
+    wait_phase(job, "running")
+    network.cut("controller")
+    kill_controller(job)
+    job.start_controller()
+    job.wait_log("controller_back")
+    assert f"tcp://{network.address('controller')}:" in job.log("listening")[-1]["text"]
+    network.reconnect("controller")
+    job.wait_for(lambda: len([line for line in job.log("agent") if "is back" in line["text"]]) >= 2, "both agents")
+    same_processes(before, job)
     assert job.finish() == 0
 
 

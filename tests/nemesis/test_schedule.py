@@ -6,8 +6,9 @@ from .actions import Injection
 from .schedule import Kind, draw_episodes, draw_setup, possible_kinds
 
 FIXED_SEEDS = {
-    "nodes": (6536, 6, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_DURABLE}),
-    "bucket": (8255, 5, {Kind.BUCKET_DOWN, Kind.PARTITION, Kind.ROLLBACK_TO_DAMAGED}),
+    "disks": (6536, 9, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.READ_ONLY_DURABLE, Kind.READ_ONLY_LOCAL}),
+    "nodes": (57632, 2, {Kind.LOSE_NODE, Kind.ROLLBACK_TO_DAMAGED}),
+    "bucket": (8255, 4, {Kind.BUCKET_HANGS, Kind.BUCKET_DOWN, Kind.PARTITION}),
     "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for."""

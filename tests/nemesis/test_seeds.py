@@ -9,7 +9,7 @@ from .sandbox import missing_requirement, run_seed, runnable_seeds
 from .schedule import Setup, draw_setup
 from .test_schedule import FIXED_SEEDS
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.release]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 NEW_ACTIONS = 30
 
@@ -34,6 +34,7 @@ def test_a_fixed_seed(name, tmp_path):
     check(seed, actions, tmp_path / "logs")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("repetition", range(4))
 def test_a_new_seed(repetition, tmp_path):
     require(Setup())
