@@ -31,7 +31,7 @@ from ..protocol.config.rules import (
     violations,
 )
 from ..protocol.config.values import PathContext
-from ..protocol.host.directory_trial import TRIAL_S, Outage, needs_repair, within
+from ..protocol.host.directory_trial import TRIAL_S, Outage, is_unwritable, within
 from ..protocol.host.text import USER_TEXT_LIMIT, clean, excerpt, shell_word
 from ..protocol.messages.controller_agent import ExplicitSetting
 from ..protocol.settings import KNOBS, SAVE, Settings
@@ -347,7 +347,7 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
         store = storage(location_of(path))
         trial = functools.partial(store.check, commits=name != "ft_state_dir")
         why = within(TRIAL_S, trial, Outage(f"{path} has not answered for {TRIAL_S:g} s"))
-        if name == SAVE and needs_repair(why):
+        if name == SAVE and is_unwritable(why):
             why = _check_as_home(path)
         if why and not (allows_outage and isinstance(why, Outage)):
             given = f"{name} = {path} ({chosen.sources[name]})"

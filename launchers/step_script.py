@@ -51,6 +51,6 @@ def step_section(options: Sequence[str], directories: Sequence[str]) -> str:
         options: Further options of srun.
         directories: The host's directories that the tasks must see at the same path, besides the run directory.
     """
-    prepare = f"mkdir -p {shlex.join(directories)} || exit 78\n" if directories else ""
+    prepare = f"patiently mkdir -p {shlex.join(directories)}\n" if directories else ""
     required = "".join(f" --require-dir {shlex.quote(each)}" for each in directories)
     return _STEP.format(prepare=prepare, options=shlex.join(options), required=required)

@@ -26,6 +26,7 @@ from ...controller.journal.journal import OtherJob
 from ...controller.journal.leadership import STALE_S, Superseded, live_leader
 from ...controller.journal.lease import Lease, LeaseError, LeaseHeld, local_locks
 from ...controller.journal.limits_file import LimitsFile
+from ...controller.journal.outages import despite_outages
 from ...controller.journal.replay import SYNC_TIMEOUT_S, OtherRules, ReplayedJob, require_own_journal
 from ...controller.journal.run_directory import RunDirectory, RunDirectoryError, attempt_number, scheduled_attempt
 from ...controller.log.logbook import Logbook
@@ -213,7 +214,8 @@ def _await_turn(
         return int(ExitCode.CONTROLLER_LOST)
     try:
         with _report_if_frozen(directory.path):
-            lease = Lease.acquire(directory.lock, who)
+            acquire = functools.partial(Lease.acquire, directory.lock, who)
+            lease = despite_outages(acquire, directory.path, settings.forming_timeout)
     except LeaseHeld as held:
         is_failover = held.holder is not None and held.holder.deputy_in >= scheduled_attempt(os.environ.get)
         yields = is_late and (held.holder is None or held.holder.who.startswith(HOLDER))

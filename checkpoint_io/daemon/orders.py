@@ -8,9 +8,8 @@ Rules:
    restarts whenever it advances, unless the user has set a total.
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
-4. Commits run one at a time in the given order, oldest first, and so do deletions. If commits fall behind, the newest
-   goes first, because a later job resumes from it. A few replicas are fetched at once. The tiers share no queue and no
-   limit, so slow durable storage cannot make the local tier fill up.
+4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
+   The tiers share no queue and no limit, so slow durable storage cannot make the local tier fill up.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 7. Each change to the durable tier is fenced by the term of the controller that ordered it (`directory/fence.py`).
@@ -52,8 +51,6 @@ from ..storage.interface import Guard, unguarded
 from .execution import OrderFailed, carry_out, carry_out_sweep
 
 REPLICAS_AT_ONCE = 2
-BACKLOG = 4
-"""Commits have fallen behind if this many are waiting."""
 STUCK_LIMIT = 8
 """With this many threads blocked on a tier, its further orders fail at once."""
 
@@ -94,22 +91,12 @@ class _OrderAttempt:
 
 
 class _Lane:
-    """A queue of orders of one kind, served by at most `width` tasks."""
+    """A FIFO queue of orders of one kind, served by at most `width` tasks."""
 
     def __init__(self, width: int) -> None:
         self.width = width
         self.busy = 0
         self.queue: deque[AnOrder] = deque()
-
-    def take(self) -> AnOrder:
-        """Remove and return the next order. Commits of the same step always keep their order."""
-        commits = [order for order in self.queue if isinstance(order, CommitOrder)]
-        if len(commits) < BACKLOG:
-            return self.queue.popleft()
-        newest = max(commits, key=lambda order: (order.save.epoch, order.save.round, order.save.step))
-        chosen = next(order for order in commits if order.save.step == newest.save.step)
-        self.queue.remove(chosen)
-        return chosen
 
 
 class Work:
@@ -210,7 +197,7 @@ class Work:
 
     async def _drain(self, lane: _Lane) -> None:
         while lane.queue:
-            order = lane.take()
+            order = lane.queue.popleft()
             if order in self._wanted:
                 await self._try_once(order)
             else:

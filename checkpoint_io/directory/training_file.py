@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.frameworks import RECORD
-from ...protocol.host.directory_trial import TRIAL_S, Outage, needs_repair, within
+from ...protocol.host.directory_trial import TRIAL_S, Outage, is_unwritable, within
 from ...protocol.run_files.versions import NewerFormat, decode_versioned, encode_readable
 from ...protocol.training import ID_BITS, VERSION, TrainingRecord
 from ..format.names import TRACKER, committed_steps
@@ -60,7 +60,7 @@ def check_home(directory: Location) -> str:
     """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`."""
     why = storage(directory).check()
     with suppress(OSError):
-        if needs_repair(why) and (directory / IN_HOME).exists() and not (directory / MOVED).exists():
+        if is_unwritable(why) and (directory / IN_HOME).exists() and not (directory / MOVED).exists():
             return Outage(why)
     return why
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from ...protocol.host.files import OUTAGE, TRANSIENT
+from ...protocol.host.files import OUTAGE, UNWRITABLE
 
 RETRY_S = 1.0
 IDENTITY = "identity.json"
@@ -52,7 +52,7 @@ def _outage_behind(error: BaseException, run_dir: Path) -> OSError | None:
     """Return the error or its direct cause, if that is an outage."""
     passing = OUTAGE
     if os.path.exists(run_dir / IDENTITY):
-        passing = TRANSIENT
+        passing = OUTAGE | UNWRITABLE
     for candidate in (error, error.__cause__):
         if isinstance(candidate, OSError) and candidate.errno in passing:
             return candidate

@@ -23,9 +23,20 @@ export SLURM_OOM_KILL_STEP=0 # one rank that runs out of memory must not end the
 export PERDURE_RUN_DIR=${PERDURE_RUN_DIR:-$PWD/perdure-runs/$SLURM_JOB_ID}
 [ $# -gt 0 ] || set -- python examples/train_gpt.py
 
+# Run a command that writes to a directory. A requeued job has used it before, so that job waits out an outage.
+patiently() {
+    for _ in {1..120}; do
+        "$@" && return
+        [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || exit 78
+        sleep 5
+    done
+    exit 92
+}
+
 # A verdict.json older than this marker file is from an earlier attempt of the job.
 mark=$PERDURE_RUN_DIR/started
-(umask go-w && mkdir -p "$PERDURE_RUN_DIR") && : >"$mark" || exit 78
+make_mark() { (umask go-w && mkdir -p "$PERDURE_RUN_DIR") && : >"$mark"; }
+patiently make_mark
 decided() { [ "$PERDURE_RUN_DIR/verdict.json" -nt "$mark" ]; }
 
 log() { echo "job.sbatch: $*" >&2; }

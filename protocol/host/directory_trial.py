@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import OUTAGE, TRANSIENT, TRASH, delete_tree, remove_file, sync_directory, write_all
+from .files import OUTAGE, TRASH, UNWRITABLE, delete_tree, remove_file, sync_directory, write_all
 
 TRIAL = f"{TRASH}trial-"
 """Name prefix of the test files. If a check is killed, the next cleanup of the directory deletes them."""
@@ -41,13 +41,13 @@ def problem_of(message: str, error: OSError) -> Problem:
     return problem
 
 
-def needs_repair(message: str) -> bool:
-    """Whether a check has met an error that ends with a repair, such as a full disk or a read-only mount.
+def is_unwritable(message: str) -> bool:
+    """Whether a check has met a full disk or a read-only mount.
 
     At a first start, such an error is a reason to choose another directory. In a directory that the training has used
     before, it is an outage.
     """
-    return isinstance(message, Problem) and message.error is not None and message.error.errno in TRANSIENT - OUTAGE
+    return isinstance(message, Problem) and message.error is not None and message.error.errno in UNWRITABLE
 
 
 def check_writable(directory: Path, *, commits: bool = True) -> str:

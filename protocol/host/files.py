@@ -34,10 +34,13 @@ _UNREACHABLE = frozenset({errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, e
 OUTAGE = _DISCONNECTED | _UNREACHABLE | {errno.EIO, errno.EREMOTEIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN}
 """Error numbers that may pass by themselves. A job waits for that, and never ends for good because of one."""
 
-TRANSIENT = OUTAGE | FULL | {errno.EROFS, errno.EKEYREJECTED, errno.ENXIO}
-"""Those, and the errors that last until someone frees space, or corrects a mount, the credentials or a store's address.
+UNWRITABLE = FULL | {errno.EROFS}
+"""Error numbers of a file system that can only be read at present."""
 
-A running job waits for these too, because it has work to lose. The test at a start refuses them. All others are final.
+TRANSIENT = OUTAGE | UNWRITABLE | {errno.EKEYREJECTED, errno.ENXIO}
+"""Outages, and errors that last until someone frees space, or corrects a mount, the credentials or a store's address.
+
+A running job waits for these too, because it has work to lose. A first start refuses them. All others are final.
 """
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})

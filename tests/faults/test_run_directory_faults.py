@@ -105,6 +105,21 @@ def test_a_later_attempt_waits_for_a_directory_that_has_become_read_only(
     assert second.finish() == 0
 
 
+def test_a_new_controller_waits_for_a_read_only_run_directory(disk: Path, launch: Callable[..., Job]) -> None:
+    """The attempt is unfinished, so nothing is written before the lease."""
+    job = launch(nodes=("n0", "n1"), nproc=1, run_dir=disk / "run", controller_timeout=120)
+    before = job.wait_round(0)
+    wait_phase(job, "running")
+    kill_controller(job)
+    system("mount", "--bind", "-o", "ro", disk, disk)
+    job.start_controller()
+    wait_output(job, "has an outage (Read-only file system)", name="controller")
+    system("umount", "-l", disk)
+    job.wait_log("controller_back")
+    same_processes(before, job)
+    assert job.finish() == 0
+
+
 def test_a_job_recovers_while_its_run_directory_is_frozen_or_full(disk: Path, launch: Callable[..., Job]) -> None:
     job = launch(nproc=2, run_dir=disk / "run", controller_timeout=120)
     first = job.wait_round(0)

@@ -1,9 +1,12 @@
 """What `perdure slurm` prints is the example script, except for the job's own choices."""
 
 import difflib
+import os
 import subprocess
 import tomllib
 from pathlib import Path
+
+import pytest
 
 from perdure.launchers.batch_script import EXAMPLE, JobRequest, batch_script
 
@@ -51,3 +54,14 @@ def test_the_request_appears_in_the_script() -> None:
 def test_the_example_is_packaged() -> None:
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]["perdure"]
     assert EXAMPLE.relative_to(ROOT).as_posix() in data
+
+
+@pytest.mark.parametrize(("restarts", "failures", "code"), [(0, 1, 78), (1, 3, 0), (1, 1000, 92)])
+def test_only_a_requeued_job_waits_for_its_run_directory(restarts, failures, code, tmp_path):
+    start, _, _ = EXAMPLE.read_text().partition("decided()")
+    outage = f'sleep() {{ ((++slept < {failures})) || rm "{tmp_path}/runs"; }}; slept=0'
+    (tmp_path / "runs").touch()
+    env = os.environ | {"PERDURE_RUN_DIR": f"{tmp_path}/runs/7", "SLURM_RESTART_COUNT": str(restarts)}
+    done = subprocess.run(["bash", "-c", f"{outage}\n{start}"], env=env, capture_output=True, check=False)
+    assert done.returncode == code
+    assert (tmp_path / "runs/7/started").exists() == (code == 0)

@@ -22,6 +22,7 @@ from itertools import filterfalse
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.control.script_requests import MEGATRON_BLOCKS
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import TrainingEvent
 from ....protocol.training import (
@@ -184,6 +185,8 @@ def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> 
     if not sibling:
         return True
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
+    if MEGATRON_BLOCKS in job.script.asked:  # it may end a job early by itself, and knows whether steps are left
+        record = replace(record, ended_early=True)
     if why := record.sibling_refusal(scan.element):
         fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
         job.end(ExitCode.DIRECTORY_IN_USE, f"{where} holds the training of array element {sibling}, and {why}: {fix}")

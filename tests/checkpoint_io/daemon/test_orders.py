@@ -139,23 +139,3 @@ def test_a_slow_durable_deletion_does_not_delay_local_ones(monkeypatch, tmp_path
             released.set()
 
     trio.run(main)
-
-
-@pytest.mark.parametrize(("steps", "expected"), [([1, 2, 3], [1, 2, 3]), ([1, 2, 3, 4, 5], [5, 4, 1, 2, 3])])
-def test_the_newest_commit_goes_first_if_commits_have_fallen_behind(monkeypatch, tmp_path, steps, expected):
-    committed = []
-
-    def carry_out(order, *_):
-        committed.append(order.save.step)
-        raise OSError(errno.EACCES, "refused")
-
-    async def commit_all():
-        async with trio.open_nursery() as nursery:
-            work = failing.start(nursery)
-            work.order(1, DaemonOrders(commit=tuple(CommitOrder(SaveId(step, 0xAB, 0), 1, b"") for step in steps)))
-            await work.finish()
-
-    failing = FailingWork(monkeypatch, errno.EACCES, str(tmp_path))
-    monkeypatch.setattr(orders, "carry_out", carry_out)
-    trio.run(commit_all)
-    assert committed == expected

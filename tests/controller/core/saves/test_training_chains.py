@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from perdure.controller.core.state.events import InventoryReceived
+from perdure.protocol.control.script_requests import MEGATRON_BLOCKS
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.training import TrainingRecord, TrainingScan
 
@@ -63,3 +64,10 @@ def test_exit_interval_leaves_the_training_unfinished(step, is_finished):
     core.state.end(0, "completed")
     core.wait()
     assert bool(core.orders("n0").training.sibling_refusal("80_2%1")) == is_finished
+
+
+def test_megatron_decides_by_itself_whether_a_chain_has_finished():
+    core = Element("80_2%1", FINISHED)
+    core.state.script.asked = {MEGATRON_BLOCKS: ""}
+    core.open()
+    assert core.orders("n0").training.id == FINISHED.id
