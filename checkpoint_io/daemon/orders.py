@@ -8,8 +8,9 @@ Rules:
    restarts whenever it advances, unless the user has set a total.
 3. Transient errors are retried until the timeout, without blocking other orders, except at the end of the job. If the
    error may affect only this node, the commit is soon reported as delayed, so that another node can take it.
-4. Commits run one at a time in the given order, oldest first, and so do deletions. A few replicas are fetched at once.
-   The tiers share no queue and no limit, so slow durable storage cannot make the local tier fill up.
+4. Commits run one at a time in the given order, oldest first, and so do deletions. If commits fall behind, the newest
+   takes every other turn, because a restart waits for it. A few replicas are fetched at once. The tiers share no queue
+   and no limit, so slow durable storage cannot make the local tier fill up.
 5. Nothing here raises: every failure is reported or logged.
 6. Ownership of the directory is checked before every order, so a job that has lost it commits and deletes nothing.
 7. Each change to the durable tier is fenced by the term of the controller that ordered it (`directory/fence.py`).
@@ -51,6 +52,8 @@ from ..storage.interface import Guard, unguarded
 from .execution import OrderFailed, carry_out, carry_out_sweep
 
 REPLICAS_AT_ONCE = 2
+BACKLOG = 4
+"""Commits have fallen behind if this many are waiting."""
 STUCK_LIMIT = 8
 """With this many threads blocked on a tier, its further orders fail at once."""
 
@@ -91,12 +94,30 @@ class _OrderAttempt:
 
 
 class _Lane:
-    """A FIFO queue of orders of one kind, served by at most `width` tasks."""
+    """A queue of orders of one kind, served by at most `width` tasks."""
 
     def __init__(self, width: int) -> None:
         self.width = width
         self.busy = 0
         self.queue: deque[AnOrder] = deque()
+        self._has_skipped = False
+        """Whether the previous order was taken out of turn."""
+
+    def take(self) -> AnOrder:
+        """Remove and return the next order. Commits of the same step always keep their order."""
+        commits = [order for order in self.queue if isinstance(order, CommitOrder)]
+        self._has_skipped = len(commits) >= BACKLOG and not self._has_skipped
+        if not self._has_skipped:
+            return self.queue.popleft()
+        urgent = max(commits, key=_urgency)
+        chosen = next(order for order in commits if order.save.step == urgent.save.step)
+        self.queue.remove(chosen)
+        return chosen
+
+
+def _urgency(order: CommitOrder) -> tuple[bool, int, int, int]:
+    """Return a key that is greatest for the checkpoint of `perdure checkpoint --keep`, or else for the newest."""
+    return order.keeps, order.save.epoch, order.save.round, order.save.step
 
 
 class Work:
@@ -197,7 +218,7 @@ class Work:
 
     async def _drain(self, lane: _Lane) -> None:
         while lane.queue:
-            order = lane.queue.popleft()
+            order = lane.take()
             if order in self._wanted:
                 await self._try_once(order)
             else:

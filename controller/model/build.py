@@ -1,7 +1,7 @@
 """Builds the model of a job from its history and live status. Pure: the time is an argument."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 
 from ...protocol.host.text import shell_word
@@ -105,6 +105,7 @@ def _checkpoints(
     saved: list[SavedStep] = []
     usable: dict[str, dict[int, SavedStep]] = {"local": {}, "durable": {}}
     latest: dict[tuple[int, str], SavedStep] = {}
+    saved_in: dict[tuple[int, str], RoundHistory] = {}
     for attempt, round in ((each, round) for each in attempts for round in (each.forming, *each.rounds)):
         number = attempt.header.attempt
         last_kept = abandoned.last_kept(round)
@@ -118,9 +119,11 @@ def _checkpoints(
             if tier := SAVE_TIERS.get(line.event):
                 found = SavedStep(line.at, fields["step"], tier, number, fields.get("nbytes"), fields.get("durable_s"))
                 saved.append(found)
-                if found.step <= abandoned.last_kept(saving_round(attempt, round, line)):
-                    usable[tier].pop(found.step, None)
-                    usable[tier][found.step] = latest[found.step, tier] = found
+                origin = saving_round(attempt, round, line)
+                if found.step <= abandoned.last_kept(origin):
+                    latest[found.step, tier] = found
+                    saved_in[found.step, tier] = origin
+                    _add_usable(usable[tier], found, saved_in)
             for tier in fields.get("tiers", [fields.get("tier", "local")]) if line.event in _UNUSABLE_EVENTS else ():
                 usable[tier].pop(fields["step"], None)
             for tier in fields["tiers"] if line.event == "quarantine_lifted" and fields["step"] <= last_kept else ():
@@ -129,6 +132,17 @@ def _checkpoints(
         if round in abandoned.rolled_back_to:  # the local tier keeps few steps; the next round shows what is left
             usable["local"].clear()
     return tuple(saved), {tier: next(reversed(steps.values())) for tier, steps in usable.items() if steps}
+
+
+def _add_usable(
+    steps: dict[int, SavedStep], found: SavedStep, saved_in: Mapping[tuple[int, str], RoundHistory]
+) -> None:
+    """Add a checkpoint as the last of `steps`, unless a later one of its round was committed before it."""
+    newest = next(reversed(steps), found.step)
+    steps.pop(found.step, None)
+    steps[found.step] = found
+    if newest > found.step and saved_in.get((newest, found.tier)) is saved_in[found.step, found.tier]:
+        steps[newest] = steps.pop(newest)
 
 
 def _resumed_from(round: RoundHistory, last_kept: float) -> list[tuple[int, str]]:

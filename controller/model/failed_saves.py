@@ -28,7 +28,7 @@ def failed_saves(attempts: Sequence[AttemptHistory]) -> dict[str, FailedSaves]:
                 found[tier] = _after_failure(found.get(tier), line, is_new=is_new, is_failing=is_failing)
                 steps[tier].add(step)
             elif tier := _SUCCESSES.get(line.event):
-                stored[tier] = step
+                stored[tier] = max(stored[tier], step)
                 if tier in found and found[tier].is_failing and step >= max(steps[tier], default=-1):
                     found[tier] = msgspec.structs.replace(found[tier], is_failing=False)
     return found

@@ -40,8 +40,12 @@ def commit(job: JobState, order: CommitOrder, finder: AgentRecord) -> None:
 def end_commit(job: JobState, save: SaveId) -> None:
     """Remove the order to commit a checkpoint, because it is done or no longer wanted."""
     pending_commit = job.saves.commits.pop(save, None)
-    if pending_commit is not None:
-        _touch(job, pending_commit.agent)
+    if pending_commit is None:
+        return
+    _touch(job, pending_commit.agent)
+    awaited = job.saves.awaited_commit
+    if awaited is not None and save.step > awaited.step:  # it has overtaken that one, so the round chooses again
+        job.saves.awaited_commit = save
 
 
 def reassign_commit(job: JobState, pending_commit: PendingCommit) -> bool:

@@ -139,3 +139,26 @@ def test_a_slow_durable_deletion_does_not_delay_local_ones(monkeypatch, tmp_path
             released.set()
 
     trio.run(main)
+
+
+@pytest.mark.parametrize(
+    ("count", "kept", "expected"), [(3, 0, [1, 2, 3]), (7, 0, [7, 1, 6, 2, 3, 4, 5]), (7, 4, [4, 1, 7, 2, 3, 5, 6])]
+)
+def test_the_newest_commit_takes_every_other_turn_of_a_backlog(monkeypatch, tmp_path, count, kept, expected):
+    committed = []
+    commits = tuple(CommitOrder(SaveId(step, 0xAB, 0), 1, b"", keeps=step == kept) for step in range(1, count + 1))
+
+    def carry_out(order, *_):
+        committed.append(order.save.step)
+        raise OSError(errno.EACCES, "refused")
+
+    async def commit_all():
+        async with trio.open_nursery() as nursery:
+            work = failing.start(nursery)
+            work.order(1, DaemonOrders(commit=commits))
+            await work.finish()
+
+    failing = FailingWork(monkeypatch, errno.EACCES, str(tmp_path))
+    monkeypatch.setattr(orders, "carry_out", carry_out)
+    trio.run(commit_all)
+    assert committed == expected

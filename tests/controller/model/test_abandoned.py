@@ -70,6 +70,11 @@ def job():
     return job
 
 
+def test_a_commit_that_was_overtaken_is_not_the_newest(job):
+    job.log("checkpoint", step=45, save_round=0)
+    assert job.model().newest_checkpoints["durable"].step == 50
+
+
 def test_a_rollback_abandons_checkpoints_and_steps_at_once(job):
     job.log("rollback", step=20)
     assert job.shown() == ({"durable": 20}, 20, 35)

@@ -67,6 +67,18 @@ def test_a_stuck_commit_delays_one_round_until_the_limit(save_timeout, limit):
     assert (core.index, len(core.logged("commit_wait"))) == (2, 1)
 
 
+def test_the_wait_ends_when_a_later_checkpoint_is_committed_first():
+    core = SavingHarness().open()
+    core.written(200, DURABLE)
+    core.written(300, DURABLE, range(3))
+    later = core.save(300)
+    core.restart()
+    assert "step 200" in core.logged("commit_wait")[0]
+    core.report_saves("n1", core.save_report(later, SaveEvent.WRITTEN, DURABLE, 3))
+    core.report_saves("n0", core.save_report(later, SaveEvent.COMMITTED, DURABLE))
+    assert core.resume("n0").step == 300
+
+
 def test_the_wait_ends_when_no_agent_can_commit():
     core, save = waiting()
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMIT_FAILED, DURABLE, why="EIO"))
