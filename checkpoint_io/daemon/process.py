@@ -212,10 +212,12 @@ async def _start_server(begin: Begin, outbox: _Outbox, nursery: trio.Nursery) ->
     """Start serving this node's shards. Return None if there is no local tier, or the server cannot listen."""
     if begin.local is None:
         return None
-    server = DaemonServer(Path(begin.local) / begin.node, begin.keys, begin.host, outbox.log, begin.listen)
+    server = DaemonServer(Path(begin.local) / begin.node, begin.keys, begin.host, outbox.log, begin.listen, begin.port)
     try:
         await server.wire.bind()
     except WireError as error:
+        if begin.port:  # another program has taken it
+            return await _start_server(replace(begin, port=0), outbox, nursery)
         outbox.log("error", f"checkpoint daemon: other nodes cannot read this node's checkpoints: {error}")
         return None
     await nursery.start(server.wire.run)

@@ -52,15 +52,23 @@ class DaemonServer:
     """Serves local shards to other nodes. Call `serve()` inside `wire.listening()`; clients use `wire.address`."""
 
     def __init__(
-        self, directory: Path, keys: JobKeys | None, host: str, log: Callable[[str, str], None], listen: str = ""
+        self,
+        directory: Path,
+        keys: JobKeys | None,
+        host: str,
+        log: Callable[[str, str], None],
+        listen: str = "",
+        port: int = 0,
     ) -> None:
         """directory: this node's directory on the local tier.
         host: the address at which other nodes reach this one; empty to detect it.
         listen: the only address to listen on; empty for all.
+        port: 0 for any free one.
         """
         self.wire = AuthenticatedRouter(
             keys,
             host=listen or "*",
+            port=port,
             advertise=host,
             heartbeat_timeout_s=HEARTBEAT_S,
             expected_agents=CLIENTS,

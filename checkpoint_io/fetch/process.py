@@ -79,6 +79,10 @@ class FetchError(Exception):
     """A shard could not be fetched. The message names the shard, its source and the reason."""
 
 
+class ConnectionFailed(FetchError):
+    """The connection to the checkpoint daemon was refused or lost."""
+
+
 class StoreError(FetchError):
     """This node could not store a shard, which may be intact at its source."""
 
@@ -264,7 +268,7 @@ class _Client:
                 return self._reply(self._dealer.recv())
             if self._monitor in ready:
                 kind = parse_monitor_event(self._monitor.recv_multipart()).kind
-                raise FetchError(f"{self.what}: {_FAILURES.get(kind, 'the connection failed')}")
+                raise ConnectionFailed(f"{self.what}: {_FAILURES.get(kind, 'the connection failed')}")
             if not ready and left_s > SILENCE_S:
                 raise FetchError(f"{self.what}: no reply for {SILENCE_S:g} s")
 
@@ -456,7 +460,7 @@ def _run_task(task: FetchTask, rank: int, memory: MemoryFiles) -> FetchAnswer:
     except StoreError as error:
         return FetchAnswer(error=f"{task.into} is full or failing; {error}"[:ERROR_LIMIT], is_own_error=True)
     except FetchError as error:
-        return FetchAnswer(error=str(error)[:ERROR_LIMIT])
+        return FetchAnswer(error=str(error)[:ERROR_LIMIT], is_disconnected=isinstance(error, ConnectionFailed))
     return FetchAnswer(nbytes)
 
 

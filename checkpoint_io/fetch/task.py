@@ -49,6 +49,8 @@ class FetchAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """This is no result yet: `nbytes` more have arrived, and another answer follows."""
     is_own_error: bool = False
     """The error is that this node cannot store the shard, so it is no evidence against the source."""
+    is_disconnected: bool = False
+    """The error is that the connection was refused or lost, as while a checkpoint daemon restarts."""
 
 
 def encode(message: FetchTask | FetchAnswer) -> bytes:

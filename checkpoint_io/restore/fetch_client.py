@@ -12,6 +12,7 @@ Rules:
   If `close` is interrupted, call it again.
 """
 
+import errno
 import os
 import socket
 import subprocess
@@ -101,6 +102,8 @@ class Fetching:
             raise OSError(f"reading from {task.address} into {task.into}: {error}") from None
         if answer.is_own_error:
             raise CannotStore(answer.error)
+        if answer.is_disconnected:
+            raise ConnectionError(errno.ECONNREFUSED, answer.error)
         if answer.error:
             raise OSError(answer.error)
         return answer, files

@@ -45,6 +45,8 @@ from .outages import patiently
 THREADS = 8
 AHEAD = 64
 """Maximum number of sidecars that are read ahead of their use."""
+DAEMON_RESTART_S = 30.0
+"""How long a checkpoint daemon may take to return on its port after a crash."""
 
 Fetch = Callable[[SaveId, ShardPlace], tuple[MemoryFile, ...]]
 
@@ -264,7 +266,7 @@ class Shards:
         while copies or self._ask_locators(rank, copies):
             tier, node, far, may_lack, directory, writer = copies.pop(0)
             directory = directory or (self._local if tier is Tier.LOCAL else self._durable)
-            if directory is None or tier in self._refused or (fetched := self._fetch_if_remote(far)) is None:
+            if directory is None or tier in self._refused or (fetched := self._fetch(far, copies)) is None:
                 continue
             try:
                 if writer:
@@ -345,14 +347,20 @@ class Shards:
             break
         return bool(copies)
 
-    def _fetch_if_remote(self, far: ShardPlace | None) -> tuple[MemoryFile, ...] | None:
-        """Fetch a shard's replica if it is on another node. Return its files that are in memory, or None on failure."""
+    def _fetch(self, far: ShardPlace | None, untried: list[_Location]) -> tuple[MemoryFile, ...] | None:
+        """Fetch a shard's replica if it is on another node. Return its files that are in memory, or None on failure.
+
+        If none of the `untried` locations has the shard, this waits for a checkpoint daemon that is restarting.
+        """
         if far is None:
             return ()
         if self._where.fetch is None:
             return None
+        patience_s = 0.0
+        if self._durable is None and not any(location.far for location in untried):
+            patience_s = min(self._where.patience_s, DAEMON_RESTART_S)
         try:
-            return self._where.fetch(self.resume.save, far) or ()
+            return patiently(partial(self._where.fetch, self.resume.save, far), patience_s) or ()
         except CannotStore as error:
             self._reasons.setdefault(far.rank, []).append(f"{_text(Tier.LOCAL, far.node)}: {error}")
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Lets a restore wait for the durable tier while that fails with an error that may pass.
+"""Lets a restore wait for the durable tier or another node while that fails with an error that may pass.
 
 Otherwise the round would fail, and repeated failures after a restore count against the checkpoint.
 """
@@ -28,7 +28,7 @@ def patiently(read: Callable[[], _T], limit_s: float, ended: threading.Event | N
             if error.errno not in TRANSIENT or monotonic() + PAUSE_S >= until:
                 raise
             if is_first:
-                RESUME_WATCH.log(f"to wait for the store, for up to {limit_s:g} s (save_timeout): {error}")
+                RESUME_WATCH.log(f"to wait for the storage, for up to {limit_s:g} s: {error}")
             is_first = False
             RESUME_WATCH.on_progress()
             if ended.wait(PAUSE_S):

@@ -93,13 +93,23 @@ class Rescues:
         if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
             staging = pipeline.buffers.staging
         shards = RescueWriter(pipeline, order, began, writers, nodes or {}, staging, self._streamed)
+        wanted = order.tiers
+        failure: Exception | None = None
         for rank in reversed(ranks):  # so that no small shard waits behind this rank's own
-            tiers = [tier for tier in order.tiers if (rank, tier) not in self._streamed]
+            tiers = [tier for tier in wanted if (rank, tier) not in self._streamed]
             if rank == context.rank and own_checkpoint is not None and not order.starts_over:
                 covered = self._covered_tiers(own_checkpoint, order, began)
                 tiers = [tier for tier in tiers if tier not in covered]
-            if tiers:
-                shards.write(rank, pipeline.flatten(state_of(rank), rank), tiers)
+            try:
+                if tiers:
+                    shards.write(rank, pipeline.flatten(state_of(rank), rank), tiers)
+            except Exception as error:
+                if (rank, order.tiers[0]) not in self._streamed:
+                    raise
+                failure = error  # only the second tier has failed, so the first still gets the other shards
+                wanted = order.tiers[:1]
+        if failure is not None:
+            raise failure
 
     def _covered_tiers(self, own_checkpoint: Saving, order: RescueOrder, began: float) -> frozenset[Tier]:
         """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless the order stages."""

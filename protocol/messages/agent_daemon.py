@@ -77,6 +77,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     lists_all, ckpt_step: Whether the inventory lists all committed checkpoints, as retention needs, or only the
         `resume_candidates`, which include `ckpt_step`.
     trainer_save_dir: That setting, unless the job has a different `save`.
+    port: The port of the agent's previous daemon, or 0. Ranks that are restoring know no other.
     """
 
     node: str
@@ -93,6 +94,7 @@ class Begin(msgspec.Struct, frozen=True, tag="begin"):
     listen: str = ""
     trainer_save_dir: str | None = None
     is_total: bool = False
+    port: int = 0
 
     @property
     def home(self) -> str | None:

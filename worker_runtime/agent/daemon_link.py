@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Mapping
 
 import trio
+from msgspec.structs import replace
 
 from ...checkpoint_io.daemon.stream import Frames, send_frame
 from ...protocol.checkpoints import (
@@ -51,7 +52,7 @@ from ...protocol.messages.controller_agent import InventoryPart, Unwritable
 from ...protocol.messages.log_line import LogLine
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.settings import Settings
-from ...protocol.transport.wire import listen_address
+from ...protocol.transport.wire import listen_address, split_address
 from .container import find_container, is_in_container
 from .options import AgentOptions
 from .processes.reaper import claim_child, reap
@@ -95,6 +96,8 @@ class DaemonLink:
         self._log = log
         self._begin: Begin | None = None
         """The first message for each daemon, or None until `serve` is called."""
+        self._port = 0
+        """The port on which the latest daemon has served this node's shards, or 0."""
         self._session = 0
         self._term: ControllerTerm | None = None
         """The controller of the current session."""
@@ -186,7 +189,7 @@ class DaemonLink:
         while not self._finishing:
             assert self._begin is not None
             self._is_replaced = False
-            why = await self._serve_once(self._begin)
+            why = await self._serve_once(replace(self._begin, port=self._port))
             if self._finishing:
                 return
             if self._is_replaced:
@@ -313,6 +316,8 @@ class DaemonLink:
         message = decode_from_daemon(frame)
         match message:
             case FoundSaves():
+                if message.address:
+                    _, self._port = split_address(message.address)
                 durable = self._begin is not None and self._begin.durable
                 self._deliver(InventoryPart(message.address, message.reports, durable, message.last, message.training))
             case SaveReports():

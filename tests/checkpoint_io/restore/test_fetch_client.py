@@ -241,6 +241,23 @@ def test_a_reader_without_any_room_does_not_blame_the_source(site: Site) -> None
     assert (shards.lost(), site.reports) == (["shard 0: local tier of n0: no room"], [])
 
 
+def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restarts(site: Site) -> None:
+    with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:
+        addresses = [gone.address, site.depot.address]
+    client = Fetching(site.settings, site.context, site.reports.append)
+
+    def fetch(save, place):
+        return client.fetch(save, msgspec.structs.replace(place, address=addresses.pop(0)))
+
+    local = Path(site.settings.local)
+    where = ShardLocations(local=local, node="n1", fetch=fetch, on_bad=site.reports.append, patience_s=600)
+    try:
+        assert Shards(site.context.resume, where).try_next_replica(0) is not None
+    finally:
+        client.close()
+    assert [report.event for report in site.reports] == [SaveEvent.WRITTEN]
+
+
 def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
     """The first locator has exited, and the second receives its table only after the rank has started to ask."""
     with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:

@@ -2,6 +2,7 @@
 
 import inspect
 import os
+import shutil
 import threading
 
 import pytest
@@ -86,6 +87,16 @@ def test_an_interrupted_stream_does_not_remove_the_files_of_a_rescue(ranks, tmp_
             rank.saver.save(1, state)
     rank.saver.rescues.write(RescueOrder(0, 1, (Tier.DURABLE,), limit_s=DEADLINE_S), [0], lambda _: state, [])
     assert [name for name in names(tmp_path) if name.endswith(".shard")]
+
+
+def test_a_failing_durable_tier_does_not_keep_a_rescue_from_the_local_one(ranks, tmp_path):
+    rank = ranks(tmp_path / "durable", 1, 2, local=str(tmp_path / "local"))
+    shutil.rmtree(tmp_path / "durable", ignore_errors=True)
+    (tmp_path / "durable").touch()
+    order = RescueOrder(0, 1, (Tier.LOCAL, Tier.DURABLE), limit_s=DEADLINE_S)
+    with pytest.raises(ShardUnwritable):
+        rank.saver.rescues.write(order, [1, 0], lambda _: {"w": torch.ones(9)}, [])
+    assert len([name for name in names(tmp_path / "local") if name.endswith(".shard")]) == 2
 
 
 class InterruptedStream(BaseException):

@@ -163,7 +163,7 @@ def test_a_killed_daemon_is_replaced_and_gets_the_orders_again(run: Run, agent: 
             await until(lambda: len(agent.reports) == 1 and len(agent.found) == 1)
             os.kill(depot.pid, signal.SIGKILL)
             await until(lambda: len(agent.reports) == 2 and len(agent.found) == 2)
-            assert agent.found[0] != agent.found[-1], "it serves elsewhere, and the controller is told where"
+            assert agent.found[0] == agent.found[-1], "ranks that are restoring know only that address"
             await depot.finish()
 
     run(main)
