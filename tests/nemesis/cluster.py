@@ -34,7 +34,9 @@ SETTINGS = {
     "heartbeat-timeout": TIMEOUT_S + 2,
     "rank-section-timeouts": "setup=60",  # it covers a hang in a round's first step
     "barrier-timeout": 60,
-    "save-timeout": 120,  # commands may wait this long, which must be less than the test's deadline
+    # The job must reach these limits before the test's deadline.
+    "save-timeout": 120,
+    "controller-timeout": 100,
     "takeover-timeout": TIMEOUT_S,
     "replacement-timeout": 600,
     "most-recent-k": 3,
