@@ -36,7 +36,8 @@ def host_streams() -> Streams:
     if numpy is not None:
         streams["numpy"] = _numpy_state(numpy)
     if torch is not None:
-        streams["torch"] = state_bytes(torch.get_rng_state())
+        state = torch.get_rng_state()
+        streams["torch"] = string_at(state.data_ptr(), state.nbytes)  # faster than `state_bytes`, for every step
     return streams
 
 

@@ -7,11 +7,12 @@
   updates even a parameter that the next step does not use.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from .contents import StateContents, parameters_of
 from .observer import StepObserver
@@ -23,28 +24,29 @@ class Carryover:
     def __init__(self, contents: StateContents, observer: StepObserver) -> None:
         self._observer = observer
         self._contents = contents
-        self._parameters = contents.parameters()
-        self._optimized = self._optimized_ids()
+        self._note_parameters()
 
-    def _optimized_ids(self) -> set[int]:
-        optimizers = (*self._contents.optimizers.values(), *self._observer.applied)
-        return {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
+    def _note_parameters(self) -> None:
+        self._parameters = self._contents.parameters()
+        self._optimized = _ids_of([*self._contents.optimizers.values(), *self._observer.applied])
 
     def _find_parameters(self) -> None:
         self._contents.refresh()
-        self._parameters = self._contents.parameters()
-        self._optimized = self._optimized_ids()
+        self._note_parameters()
 
     def record(self) -> dict[str, Any]:
-        if not self._optimized_ids() <= self._optimized:  # training has added or replaced parameters
-            self._find_parameters()
-        applied = {id(each) for optimizer in self._observer.applied for each in parameters_of(optimizer)}
-        kept = {id(each) for optimizer in self._observer.kept.optimizers for each in parameters_of(optimizer)}
+        stepped = self._observer.applied
+        applied = _ids_of(stepped)
+        others = _ids_of(optimizer for optimizer in self._contents.optimizers.values() if optimizer not in stepped)
+        if not self._optimized.issuperset(applied) or not self._optimized.issuperset(others):
+            self._find_parameters()  # training has added or replaced parameters
+        kept = _ids_of(self._observer.kept.optimizers)
         pending: dict[str, Tensor] = {}
         allocated: list[str] = []
         for name, parameter in self._parameters.items():
+            gradient = parameter.grad
             # FSDP1 manages the gradients of its parameters itself.
-            if (gradient := parameter.grad) is None or hasattr(parameter, "_fsdp_flattened"):
+            if gradient is None or hasattr(parameter, "_fsdp_flattened"):
                 continue
             if kept and id(parameter) in kept and gradient.layout is torch.strided:
                 pending[name] = gradient.detach()
@@ -73,3 +75,11 @@ class Carryover:
                 self._observer.kept.optimizers.add(optimizer)
             elif allocated:
                 self._observer.kept.note_unsaved(optimizer)
+
+
+def _ids_of(optimizers: Iterable[Optimizer]) -> set[int]:
+    """Return the `id` of each parameter of these optimizers."""
+    ids = set[int]()
+    for optimizer in optimizers:
+        ids.update(map(id, parameters_of(optimizer)))
+    return ids

@@ -1,6 +1,7 @@
 """Finds the modules, optimizers and other objects that the entries of a loop's state contain."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from numbers import Number
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, cast
@@ -90,7 +91,7 @@ class StateContents:
 
 
 def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    return (each for group in optimizer.param_groups for each in group["params"])
+    return chain.from_iterable(group["params"] for group in optimizer.param_groups)
 
 
 def _storage(tensor: Tensor) -> int:

@@ -3,12 +3,15 @@
 The samples are views, which one `cat` for each device and type collects, so the host waits for a GPU once. The views
 are not cached, because they would keep memory alive that the trainer offloads. On the CPU a view costs more than its
 elements, so contiguous tensors are read by address, all in one operation.
+
+A step samples the same tensors as the step before. So a `Sampler` decides how to read them only when one has moved.
 """
 
 import ctypes
 from collections.abc import Sequence
 from functools import lru_cache
 from math import gcd
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -21,19 +24,60 @@ SAMPLED_ELEMENTS = 32
 """The least size of a tensor's sample. Each element costs a cache miss."""
 _ADDRESSES = 1 << 57
 _Memory = ctypes.c_char * _ADDRESSES
+_NBYTES = attrgetter("nbytes")
 
 
 def sample(tensors: Sequence[Tensor]) -> bytes:
-    """Return the samples of plain dense tensors, which must have their storage."""
-    spans: list[int] = []
-    others: list[Tensor] = []
-    for each in tensors:
-        if each.is_cpu and each.is_contiguous():
-            spans += each.data_ptr(), each.nbytes, each.itemsize
-        else:
-            others.append(each)
-    pieces = _read_views(others) if others else []
-    return b"".join([*pieces, *(_read(*places) for places in _host_places(tuple(spans)))])
+    """Return the samples of plain dense tensors. A tensor without storage has none."""
+    return Sampler().sample(tensors)
+
+
+def has_storage(tensor: Tensor) -> bool:
+    """FSDP frees the storage of the parameters that it has gathered."""
+    return bool(tensor.untyped_storage().data_ptr())
+
+
+class Sampler:
+    """Samples tensors again and again. It keeps no reference to them.
+
+    Attributes:
+        addresses: The address of each tensor of the latest call.
+    """
+
+    def __init__(self) -> None:
+        self.addresses: list[int] = []
+        self._memory: object = None
+        """The addresses, sizes and contiguity of the tensors for which the next two attributes are valid."""
+        self._viewed: list[int] = []
+        """The indices of the tensors that are read through a view."""
+        self._places: list[tuple[int, Any]] = []
+        """The result of `_host_places` for the other tensors."""
+
+    def sample(self, tensors: Sequence[Tensor]) -> bytes:
+        """See the function `sample`."""
+        self.addresses = list(map(Tensor.data_ptr, tensors))
+        memory = self.addresses, list(map(_NBYTES, tensors)), list(map(Tensor.is_contiguous, tensors))
+        if memory != self._memory:
+            self._memory = None  # an interrupt may end the planning
+            self._plan(tensors)
+            self._memory = memory
+        pieces: list[bytes] = []
+        if self._viewed:
+            pieces += _read_views([tensors[index] for index in self._viewed])
+        pieces += (_read(word, indices) for word, indices in self._places)
+        return b"".join(pieces)
+
+    def _plan(self, tensors: Sequence[Tensor]) -> None:
+        spans: list[int] = []
+        self._viewed = []
+        for index, tensor in enumerate(tensors):
+            if not has_storage(tensor):
+                continue
+            if tensor.is_cpu and tensor.is_contiguous():
+                spans += tensor.data_ptr(), tensor.nbytes, tensor.itemsize
+            else:
+                self._viewed.append(index)
+        self._places = _host_places(tuple(spans))
 
 
 def _read_views(tensors: Sequence[Tensor]) -> list[bytes]:

@@ -6,6 +6,7 @@ from it would lose something that a resume from the last checkpoint would comput
 
 import weakref
 from contextlib import ExitStack
+from operator import call, is_
 from typing import Any
 
 from torch import Tensor
@@ -36,7 +37,7 @@ class PendingGradients:
     def note_update(self) -> None:
         for each in self._optimizers:
             if each.has_stepped:
-                each.has_stepped, each.used = False, _marks(each.gradients())
+                each.note_used(each.gradients())
 
     def exist(self, snapshot: Snapshot) -> bool:
         """Whether there are any that `snapshot` lacks. The state of `Round.steps` includes them."""
@@ -44,11 +45,11 @@ class PendingGradients:
         for each in self._optimizers:
             gradients = each.gradients()
             if each.has_stepped:
-                each.has_stepped, each.used = False, _marks(gradients)
+                each.note_used(gradients)
             elif not gradients:
-                each.used = None
+                each.note_used([])
             elif not found:
-                found = _marks(gradients) != each.used and not are_zero(_unsaved(gradients, snapshot))
+                found = not each.has_used(gradients) and not are_zero(_unsaved(gradients, snapshot))
         return found
 
     def close(self) -> None:
@@ -59,34 +60,30 @@ class _OptimizerWatch:
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = optimizer
         self.has_stepped = False
-        self.used: object = None
-        """Identifies the gradients at the end of the last update in which the optimizer has stepped."""
+        self._used: list[weakref.ref[Tensor]] = []
+        """The gradients at the end of the last update in which the optimizer has stepped. An `id` would be reused."""
+        self._versions: list[int] = []
 
     def note_step(self, *_: object) -> None:
         self.has_stepped = True
+
+    def note_used(self, gradients: list[Tensor]) -> None:
+        self.has_stepped = False
+        self._used = list(map(weakref.ref, gradients))
+        self._versions = versions(gradients)
+
+    def has_used(self, gradients: list[Tensor]) -> bool:
+        """Return whether these are the gradients of its last step, and have not been written since."""
+        return versions(gradients) == self._versions and all(map(is_, map(call, self._used), gradients))
 
     def gradients(self) -> list[Tensor]:
         groups = self.optimizer.param_groups
         return [gradient for group in groups for each in group["params"] if (gradient := each.grad) is not None]
 
 
-class _Identity(weakref.ref[Tensor]):
-    """Equal to a reference to the same living tensor. An `id` would be reused by the next gradient."""
-
-    def __hash__(self) -> int:
-        return id(self())
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Identity) and self() is other()
-
-
 def _unsaved(gradients: list[Tensor], snapshot: Snapshot) -> list[Tensor]:
     saved = {*snapshot.copied, *map(address_of, snapshot.large)} - {0}
     return [each for each in gradients if address_of(each) not in saved]
-
-
-def _marks(gradients: list[Tensor]) -> object:
-    return list(map(_Identity, gradients)), versions(gradients)
 
 
 class Modes:

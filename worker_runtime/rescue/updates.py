@@ -27,6 +27,7 @@ from ..results.agreement import StepsDiffer
 from ..results.device import compute_device
 from .assembled import AssembledStates, assembled, is_assembled
 from .backup_links import StateBackup
+from .sampling import Sampler
 from .snapshot import Snapshot, Snapshots, rewound
 from .state_backups import BackupExchange, UpdateBarrierResult
 from .unsaved import Modes, PendingGradients, modules_of
@@ -142,6 +143,7 @@ class Updates:
         self.is_off = False
         self._snapshots = Snapshots()
         self._assembled = AssembledStates(self._snapshots, hooks.refuse)
+        self._sampler = Sampler()
         self._gradients = PendingGradients()
         self._modes = Modes()
         self._exchange: BackupExchange | None = None
@@ -354,7 +356,7 @@ class Updates:
 
     def record(self, snapshot: Snapshot) -> None:
         assert self.step is not None
-        self.step.recorded = Record(snapshot, TensorWatch(snapshot))
+        self.step.recorded = Record(snapshot, TensorWatch(snapshot, self._sampler))
 
     def finish(self, obstacle: str = "") -> None:
         """Take the last record as the state of the finished step, and send it to the replicas if it can be rescued.

@@ -9,6 +9,8 @@ Hashing them in every step would cost as much as a checkpoint. Three cheaper che
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
+from operator import attrgetter
 from typing import Any, cast
 
 import torch
@@ -17,13 +19,17 @@ from torch.optim import Optimizer
 from xxhash import xxh3_64_intdigest
 
 from ...checkpoint_io.restore.allocate import tensors_held_by
+from ...checkpoint_io.state.dtensors import is_dtensor
 from ..results.reading import read
 from ..results.signature import signature
-from .sampling import sample
+from .sampling import Sampler, has_storage, sample
 from .snapshot import ModuleParts, Snapshot, is_copied
 
 _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
-_ORDINARY_TYPES = (Tensor, nn.Parameter)
+_ORDINARY_TYPES = frozenset({Tensor, nn.Parameter})
+_KIND = attrgetter("layout", "is_quantized")
+_DENSE = (torch.strided, False)
+_DICT_VALUES: Any = vars(dict)["values"]
 
 
 class TensorWatch:
@@ -32,13 +38,18 @@ class TensorWatch:
     fingerprint: a hash of the samples, which is equal on replicas.
     """
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: Snapshot, sampler: Sampler | None = None) -> None:
+        """sampler: the one that the previous step has used, which saves time."""
+        if sampler is None:
+            sampler = Sampler()
+        self._sampler = sampler
         self._tensors = referenced(snapshot)
-        parts = _readable(self._tensors)
         self._versions = versions(self._tensors)
-        self._addresses = [each.data_ptr() for each in parts]
-        self._optimized = [[id(each) for each in group["params"]] for group in _parameter_groups(snapshot)]
-        self.fingerprint = xxh3_64_intdigest(sample([*parts, *_readable(_large_buffers(snapshot).values())]))
+        self._optimized = [list(map(id, group["params"])) for group in _parameter_groups(snapshot)]
+        parts = _plain(self._tensors)
+        buffers = _plain(list(_large_buffers(snapshot).values()))
+        self.fingerprint = xxh3_64_intdigest(sampler.sample(parts + buffers))
+        self._addresses = sampler.addresses[: len(parts)]
 
     def was_written(self) -> bool:
         """Return whether a version counter has changed. Unlike `changed`, this never waits for a device."""
@@ -46,7 +57,7 @@ class TensorWatch:
 
     def changed(self, snapshot: Snapshot) -> str:
         """Return a phrase for a tensor of `snapshot` that has changed, or an empty string."""
-        now = TensorWatch(snapshot)
+        now = TensorWatch(snapshot, self._sampler)
         if list(map(id, now._tensors)) != list(map(id, self._tensors)) or now._optimized != self._optimized:
             return "the tensors of an optimizer"
         for tensor, old, new in zip(self._tensors, self._versions, now._versions, strict=True):
@@ -68,13 +79,21 @@ def referenced(snapshot: Snapshot) -> list[Tensor]:
 
 
 def _collect(values: Iterable[Any], tensors: list[Tensor]) -> None:
-    for each in values:
-        if type(each) is dict:
-            _collect(cast("Any", each).values(), tensors)
-        elif isinstance(each, Tensor):
-            tensors.append(each)
-        elif isinstance(each, list | tuple | dict):
-            _collect(cast("Any", each).values() if isinstance(each, dict) else cast("Any", each), tensors)
+    items = list(values)
+    kinds = set(map(type, items))
+    if kinds == {dict}:  # the usual state of an optimizer needs no loop in Python
+        _collect(chain.from_iterable(map(_DICT_VALUES, items)), tensors)
+        return
+    if all(issubclass(kind, Tensor) for kind in kinds):
+        tensors += items
+        return
+    for item in items:
+        if isinstance(item, Tensor):
+            tensors.append(item)
+        elif isinstance(item, dict):
+            _collect(cast("Any", item).values(), tensors)
+        elif isinstance(item, list | tuple):
+            _collect(cast("Any", item), tensors)
 
 
 def _parameter_groups(snapshot: Snapshot) -> list[Any]:
@@ -139,20 +158,33 @@ def hash_whole(tensors: Sequence[Tensor]) -> int:
     return xxh3_64_intdigest(f"{[(each.dtype, each.shape) for each in parts]} {values}".encode()) >> 1
 
 
-def _readable(tensors: Iterable[Any]) -> list[Tensor]:
+def _readable(tensors: Iterable[Tensor]) -> list[Tensor]:
+    return list(filter(has_storage, _plain(list(tensors))))
+
+
+def _plain(tensors: list[Tensor]) -> list[Tensor]:
     """Return the plain tensors that hold the data, such as a DTensor's shard, or the codes of a quantized tensor."""
+    if not _ORDINARY_TYPES.issuperset(map(type, tensors)):
+        return _plain(list(chain.from_iterable(map(_inner_tensors, tensors))))
+    if set(map(_KIND, tensors)) <= {_DENSE}:
+        return tensors
     parts: list[Tensor] = []
-    for each in tensors:
-        if type(each) not in _ORDINARY_TYPES:
-            parts += _readable(_inner_tensors(each))
-        elif each.layout is not torch.strided:
-            parts += _readable([each._values()] if each.is_sparse else [])
-        elif each.untyped_storage().data_ptr():  # FSDP frees the storage of the parameters that it has gathered
-            parts.append(each.int_repr() if each.is_quantized else each)
+    for tensor in tensors:
+        if _KIND(tensor) == _DENSE:
+            parts.append(tensor)
+        elif tensor.is_sparse:
+            parts += _plain([cast("Any", tensor)._values()])
+        elif tensor.is_quantized and has_storage(tensor):
+            parts.append(tensor.int_repr())
     return parts
 
 
 def _inner_tensors(tensor: Any) -> list[Tensor]:
+    """Remove one level of wrapping."""
+    if type(tensor) in _ORDINARY_TYPES:
+        return [tensor]
+    if is_dtensor(tensor):
+        return [cast("Any", tensor)._local_tensor]  # several times as fast as `to_local`
     inside: list[Any]
     if hasattr(tensor, "__tensor_flatten__"):
         inside = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]

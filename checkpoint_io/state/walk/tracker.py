@@ -99,16 +99,20 @@ class _Table:
         self._attributes = [own_dict(node.value) for node in self._objects]
         self._dicts = [node for node in nodes if node.form in (Form.DICT, Form.HOOKS) and not is_spare[node]]
         self._others = [node for node in nodes if node.form in (Form.SEQUENCE, Form.SET) and not is_spare[node]]
+        self._ordered = [node.value for node in self._dicts if _has_own_order(node)]
         self._lengths, items = self._read()
         self._items = list(items)
 
     def _read(self) -> tuple[list[int], Iterable[Any]]:
-        """Return the length of each container, and all their values, followed by the keys of the dicts."""
+        """Return the length of each container, and all their values, followed by the keys of the dicts.
+
+        The keys of an `OrderedDict` appear twice, because the methods of `dict` do not follow `move_to_end`.
+        """
         dicts = list(map(_VALUE, self._dicts))
         others = list(map(_VALUE, self._others))
         lengths = [*map(len, self._attributes), *map(len, dicts), *map(len, others)]
         parts = chain(map(_DICT_VALUES, self._attributes), map(_DICT_VALUES, dicts), others, map(_DICT_KEYS, dicts))
-        return lengths, chain.from_iterable(parts)
+        return lengths, chain.from_iterable(chain(parts, self._ordered))
 
     def is_intact(self) -> bool:
         if any(self._empty) or not all(map(is_, map(vars, map(_VALUE, self._objects)), self._attributes)):
@@ -128,6 +132,10 @@ class _Table:
             if len(values) != length or not all(map(is_, values, self._items[begin : begin + length])):
                 yield node
             begin += length
+
+
+def _has_own_order(node: Node) -> bool:
+    return class_of(node.value) is OrderedDict and node.form is Form.DICT and not node.is_structure
 
 
 def _is_spare(node: Node) -> bool:
@@ -369,14 +377,14 @@ def _nodes_among(built: Iterable[Any]) -> Iterator[Node]:
 
 
 def _fits_table(node: Node) -> bool:
-    """The table must not keep a wrapper's resources alive, and cannot see slots or the order of an `OrderedDict`."""
+    """The table must not keep a wrapper's resources alive, and cannot see slots or what a subclass adds."""
     if node.form is Form.ATTRIBUTES:
         is_filtered = node.only is not None or (bool(node.ignored) and not is_a(node.value, nn.Module))
         return not is_filtered and not has_slots(class_of(node.value))
     if node.form is Form.HOOKS:
         return True
     if is_a(node.value, OrderedDict):
-        return node.is_structure
+        return node.is_structure or _has_own_order(node)
     return class_of(node.value).__module__ in ("builtins", "collections")
 
 

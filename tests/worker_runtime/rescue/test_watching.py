@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from perdure.worker_runtime.rescue.sampling import sample
+from perdure.worker_runtime.rescue.sampling import Sampler, sample
 from perdure.worker_runtime.rescue.snapshot import Snapshot
 from perdure.worker_runtime.rescue.watching import TensorWatch
 
@@ -49,3 +49,18 @@ def test_a_sample_covers_the_last_rows_and_stays_inside_its_view():
     assert not watch.changed(snapshot)
     memory.data[0, -64:, 1:] = 1
     assert watch.changed(snapshot)
+
+
+def test_a_sampler_follows_tensors_that_move_shrink_or_lose_their_storage():
+    memory = torch.arange(32, dtype=torch.uint8)
+    tensor = memory[:16]
+    sampler = Sampler()
+    assert sampler.sample([tensor]) == bytes(range(16))
+    tensor.data = memory[:8]
+    assert sampler.sample([tensor]) == bytes(range(8))
+    tensor.data = memory[:16:2]
+    assert sampler.sample([tensor]) == bytes(range(0, 16, 2))
+    tensor.data = memory[8:16]
+    assert sampler.sample([tensor]) == bytes(range(8, 16))
+    memory.untyped_storage().resize_(0)
+    assert sampler.sample([tensor]) == b""
