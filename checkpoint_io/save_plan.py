@@ -80,7 +80,7 @@ class SaveFacts:
         is_stopping: The job stops after the step, or may do so.
         required: Why the step must be saved although the job goes on, such as an operator's request.
         has_own_directory: The caller names a directory, which takes the place of the durable tier.
-        is_local_full: The controller has ordered that a local checkpoint of the step also goes to the durable tier.
+        is_local_full: The controller has ordered that the durable tier stands in for the local one at this step.
         is_standby: The step is to be staged without being written.
         is_precaution: The step is saved because of the next one. The tier that stores the work is not due.
     """
@@ -129,7 +129,8 @@ class SavePlan:
 def plan_save(facts: SaveFacts) -> SavePlan:
     """Return how to save the step that `facts` describe."""
     if facts.is_standby:
-        return SavePlan(SaveReason.STANDBY, (Tier.LOCAL,), CopyMode.OVERLAPPED, WhenBusy.SKIP)
+        tier = facts.settings.storing_tier if facts.is_local_full else Tier.LOCAL
+        return SavePlan(SaveReason.STANDBY, (tier,), CopyMode.OVERLAPPED, WhenBusy.SKIP)
     if facts.is_precaution and not facts.is_needed:
         return _plan_precaution(facts)
     reason = _reason(facts)

@@ -309,11 +309,13 @@ class FaultRate(msgspec.Struct, frozen=True, array_like=True):
     faults: The number of rounds that ended in a fault.
     worked_s: The total time spent in the training function.
     recovery_s: The mean time from a fault until all ranks were running again.
+    memory_losses: The number of those faults that no standby checkpoint survives.
     """
 
     faults: int = 0
     worked_s: float = 0.0
     recovery_s: float = 0.0
+    memory_losses: int = 0
 
 
 NO_FAULTS = FaultRate()

@@ -71,6 +71,7 @@ RUNTIME_ONLY = {
     "drop",
     "drop_standbys",
     "end_round",
+    "expect_standby",
     "rescue",
     "stand_by",
     "with_staging",

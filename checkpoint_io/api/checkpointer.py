@@ -188,6 +188,10 @@ class Checkpointer:
         save = partial(self.saver.save, step, state, before_copy=self._calls.note_copy, is_precaution=True)
         return self.observer.run_save(save)
 
+    def expect_standby(self) -> None:
+        """See `Standbys.expect`."""
+        self.saver.standbys.expect()
+
     def stand_by(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
         """See `Standbys.stage`."""
         self.saver.standbys.stage(step, state_of)

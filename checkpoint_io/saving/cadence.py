@@ -12,13 +12,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import median
 
-from ...protocol.checkpoints import RETRY_STEPS, FaultRate, SaveId
-from .interval import FIRST_STEPS, Cost, next_interval, next_local_interval, standby_interval
+from ...protocol.checkpoints import FaultRate, SaveId
+from .interval import FIRST_STEPS, Cost, next_interval, next_local_intervals
 
 SAVES_REMEMBERED = 5
 STEPS_REMEMBERED = 99
-MIN_SAMPLES, MIN_SAVES = 9, 3
-"""The numbers of step times and of local checkpoints needed before their median is used."""
+MIN_SAMPLES = 9
+"""The number of step times needed before their median is used."""
+WRITE_COPIES = 4
+MOST_ASSUMED_S = 0.1
+"""Until it is measured, a local write is assumed to slow training down by this many copies, but at most this long.
+
+That is what a write to tmpfs costs on busy cores. The limit keeps the guess from stretching a large job's interval.
+"""
 QUIET_S = 60.0
 """Log at most one change of the interval in this time, because short intervals fluctuate with disk speed."""
 LOOKS = 4
@@ -29,12 +35,12 @@ LOOKS = 4
 class DueStep:
     """A step at which the ranks save, or only poll if `saved` is False, and rank 0 announces the next such step.
 
-    has_standby: the unsaved steps up to this one are staged as standby checkpoints.
+    standby_steps: the interval of standby checkpoints up to this step, or 0 for none.
     """
 
     step: int
     saved: bool = True
-    has_standby: bool = False
+    standby_steps: int = 0
 
 
 class Cadence:
@@ -46,8 +52,10 @@ class Cadence:
     def __init__(self, note: Callable[[str, str], None], *, continuous: bool = False) -> None:
         self.steps = self.first_steps
         """The current interval in steps."""
-        self.can_stand_by = self.has_standby = False
-        """Whether the training loop supports standby checkpoints, and whether they are in use."""
+        self.can_stand_by = False
+        """Whether this rank can stage standby checkpoints."""
+        self.standby_steps = 1
+        """Their current interval in steps."""
         self._note = note
         self._logged_steps, self._why = self.steps, ""
         """The interval that was last logged, and the reason for the current one."""
@@ -69,8 +77,6 @@ class Cadence:
         """The start time of each pending checkpoint."""
         self._durable: tuple[float, ...] = ()
         """Seconds until recent checkpoints were durable. Replaced rather than mutated, because threads share it."""
-        self._failures = 0
-        """How many checkpoints in a row have failed."""
 
     # ---- measurements -----------------------------------------------------------------------------------------
 
@@ -107,23 +113,18 @@ class Cadence:
         began = self._writing.get(save)
         if began is not None and written:
             self._durable = (*self._durable[1 - SAVES_REMEMBERED :], now - began)
-        self._failures = 0 if written else self._failures + 1
         self._writing.pop(save, None)
 
     @property
     def _stall_s(self) -> float:
         return median(self._held) if self._held else 0.0
 
-    @property
-    def _knows_slowdown(self) -> bool:
-        return min(len(self._idle), len(self._busy)) >= MIN_SAMPLES
-
-    def _cost(self, step_s: float, durable_s: float) -> Cost:
-        held_s = self._stall_s
-        if self._knows_slowdown:
+    def _cost(self, step_s: float, durable_s: float, assumed_slowdown_s: float = 0.0) -> Cost:
+        slowdown_s = assumed_slowdown_s
+        if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
             busy_s = median(self._busy)
-            held_s += max(1 - median(self._idle) / busy_s, 0.0) * max(durable_s, busy_s)
-        return Cost(step_s, held_s, durable_s)
+            slowdown_s = max(1 - median(self._idle) / busy_s, 0.0) * max(durable_s, busy_s)
+        return Cost(step_s, self._stall_s + slowdown_s, durable_s)
 
     # ---- scheduling -------------------------------------------------------------------------------------------
 
@@ -160,7 +161,7 @@ class Cadence:
 
 
 class LocalCadence(Cadence):
-    """Chooses the interval of local checkpoints, starting from every step.
+    """Chooses the intervals of written and of standby checkpoints, and keeps every step until their cost is known.
 
     It uses medians, because one slow checkpoint, such as the first of a process, must not leave steps unsaved.
     """
@@ -169,15 +170,13 @@ class LocalCadence(Cadence):
     first_steps = 1
 
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
-        if self._failures > 1:
-            self.has_standby = False  # their writes would fail too
-            return DueStep((due.step // RETRY_STEPS + 1) * RETRY_STEPS)
-        if len(self._durable) < MIN_SAVES or due.step == self._first_step:
+        if len(self._held) < SAVES_REMEMBERED or due.step == self._first_step:
+            if self.can_stand_by:
+                return DueStep(due.step + 1, saved=False)
             return self._adopt(due, self.steps, "")
-        cost = self._cost(step_s, median(self._durable))
-        steps, why = next_local_interval(self.steps, cost, rate, ranks)
-        # Without unwritten steps, the cost of a write would never be measured.
-        is_open = self.can_stand_by and not (steps == 1 and self._knows_slowdown)
-        found = is_open and standby_interval(self.steps, cost, self._stall_s, rate, ranks, is_in_use=self.has_standby)
-        self.has_standby = bool(found)
-        return self._adopt(due, *found or (steps, why))
+        assumed_s = min(WRITE_COPIES * self._stall_s, MOST_ASSUMED_S)
+        cost = self._cost(step_s, median(self._durable or [assumed_s]), assumed_s)
+        copy_s = self._stall_s if self.can_stand_by else None
+        intervals, why = next_local_intervals(self.steps, cost, copy_s, rate, ranks)
+        self.standby_steps = intervals.staged
+        return self._adopt(due, intervals.written, why)

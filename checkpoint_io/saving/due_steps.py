@@ -10,7 +10,7 @@ Each rank also increments a counter in the store when its shard is done, so rank
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -43,6 +43,8 @@ class _Answer:
     known: Event = field(default_factory=Event)
 
 
+Revise = Callable[[int, DueStep, Sequence[int]], DueStep]
+"""Receives the present step, the cadence's choice of the next due step, and the steps of the controller's spills."""
 Task = Callable[[Any], bool]
 """A store operation. Returns False if it must be tried again."""
 
@@ -50,12 +52,23 @@ Task = Callable[[Any], bool]
 class DueSteps:
     """Makes all ranks save the same steps in a round. `settled` is thread-safe; the rest is for the training thread."""
 
-    def __init__(self, context: RoundContext, cadence: Cadence, *, patience_s: float, save_s: float) -> None:
+    def __init__(
+        self,
+        context: RoundContext,
+        cadence: Cadence,
+        *,
+        patience_s: float,
+        save_s: float,
+        on_failing_tier: Revise = lambda step, due, spills: due,
+    ) -> None:
         """patience_s: how long to wait for rank 0. Shorter than the hang timeout, as rank 0 may be waiting for us.
         save_s: how long rank 0 waits for the other ranks' shards after its own is done.
+        on_failing_tier: chooses another due step while the local tier fails.
         """
+        self._on_failing_tier = on_failing_tier
         self._context = context
         self._cadence = cadence
+        cadence.can_stand_by = False  # this round may have another loop
         self._patience_s = patience_s
         self._save_s = save_s
         self._began: float | None = None
@@ -63,8 +76,10 @@ class DueSteps:
         """The last due step."""
         self._next: DueStep | None = None
         """The next due step; None while rank 0's announcement is awaited."""
-        self.has_standby = False
-        """Whether the latest step is staged as a standby checkpoint if it is not saved."""
+        self.kept_step: int | None = None
+        """The latest step that is saved, or else staged as a standby checkpoint."""
+        self.has_standbys = False
+        """Whether the training loop stages standby checkpoints. Equal on all ranks."""
         self._answer = _Answer(-1)
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._threads = StoreThreads()
@@ -78,6 +93,8 @@ class DueSteps:
             self._began = now
             self._cadence.begin(step, now)
             self._next = DueStep(step + self._cadence.first_steps - 1)
+            if self.has_standbys:  # the first round finds out early whether the tier works
+                self._next = DueStep(step, saved=self._context.round == 0, standby_steps=1)
             if self._context.world_size > 1:
                 self._threads.start(Thread(target=self._run, name="perdure-due-steps", daemon=True))
         elif step > self._reached.step:
@@ -85,9 +102,12 @@ class DueSteps:
         if step <= self._reached.step:  # a repeated call
             return self.is_saved(step)
         due = self._next = self._next or self._await_announcement(step)
-        self.has_standby = due.has_standby
+        if due.standby_steps and (self.kept_step is None or step >= self.kept_step + due.standby_steps):
+            self.kept_step = step
         if step < due.step:
             return False
+        if due.saved:
+            self.kept_step = step
         self._reached = DueStep(step, due.saved)
         if self._context.rank == 0:
             self._next = self._decide(now - self._began)
@@ -122,7 +142,12 @@ class DueSteps:
         context = self._context
         rate = msgspec.structs.replace(context.faults, worked_s=context.faults.worked_s + ran_s)
         due = self._cadence.after(self._reached, monotonic(), rate, context.world_size)
-        return replace(due, has_standby=self._cadence.has_standby)
+        if self._cadence.can_stand_by:
+            due = replace(due, standby_steps=self._cadence.standby_steps)
+        spills = context.orders.spills()
+        if spills.is_local_failing:
+            return self._on_failing_tier(self._reached.step, due, spills.steps)
+        return due
 
     def _await_announcement(self, step: int) -> DueStep:
         answer = self._answer
@@ -138,7 +163,6 @@ class DueSteps:
             )
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step
-        self._cadence.has_standby = answer.due.has_standby
         return answer.due
 
     # ---- in the thread ----------------------------------------------------------------------------------------
@@ -162,7 +186,7 @@ class DueSteps:
         return f"{_PREFIX}/{self._cadence.setting}/{self._context.epoch:x}-{self._context.round}-{step}"
 
     def _announce(self, step: int, due: DueStep, store: Any) -> bool:
-        store.set(self._key(step), f"{due.step} {int(due.saved)} {int(due.has_standby)}")
+        store.set(self._key(step), f"{due.step} {int(due.saved)} {due.standby_steps}")
         self._announced.append(step)
         return True
 
@@ -171,10 +195,10 @@ class DueSteps:
         if not store.check([key]):
             return False
         try:
-            step, saved, has_standby = store.get(key).split()
+            step, saved, standby_steps = store.get(key).split()
         except ForgedValue:
             return False  # rank 0's announcement will overwrite it
-        answer.due = DueStep(int(step), saved == b"1", has_standby == b"1")
+        answer.due = DueStep(int(step), saved == b"1", int(standby_steps))
         answer.known.set()
         return True
 

@@ -5,10 +5,15 @@ fraction of time, (1 - Ts / Tc) Tf / (Tf + Tr + Tc / 2). Tf is the time between 
 training time that a checkpoint costs. Checkpoints are written in the background, so Ts is the staging copy plus the
 slowdown of steps during the write. The time until a checkpoint is durable is lost at every fault regardless of the
 interval; it only sets the minimum interval.
+
+The local tier has two intervals, because a staged step covers the death of a process, and only the rarer faults need a
+written one. Each cost is weighed against the faults that it covers. Writing every staged step is among the choices, so
+the result is never worse than the best fixed interval.
 """
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ...protocol.checkpoints import FaultRate
 from ...protocol.host.text import lasting
@@ -31,10 +36,10 @@ GROWTH = 2
 """The largest factor by which the interval grows at once, so that one bad measurement cannot postpone it by hours."""
 TOLERANCE = 0.25
 """Smaller relative changes of the interval are ignored, because the optimum is flat."""
-NEARLY_FREE = 0.01
-"""Every step is saved locally if that loses at most this share of the time more than the best interval does."""
-MEMORY_LOSS_SHARE = 0.25
-"""The assumed share of faults that a standby checkpoint does not survive, because they take a whole node."""
+NEARLY_FREE = 0.001
+"""Every step is kept if that loses at most this share of the time more than the best fixed interval does."""
+ASSUMED_FAULTS = 4
+"""Besides the job's own faults, this many are assumed, of which one has lost the staging buffers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +54,18 @@ class Cost:
     step_s: float
     held_s: float
     durable_s: float
+
+    @property
+    def least_steps(self) -> int:
+        """The shortest interval at which the writes keep up."""
+        return max(math.ceil(self.durable_s / self.step_s), 1)
+
+
+class LocalIntervals(NamedTuple):
+    """The steps between written checkpoints, and between all that are staged. The others are standby checkpoints."""
+
+    written: int
+    staged: int
 
 
 def between_faults_s(rate: FaultRate, ranks: int) -> float:
@@ -79,42 +96,69 @@ def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
 
 
 def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]:
-    least = max(math.ceil(cost.durable_s / cost.step_s), 1)
-    new = max(min(wanted, steps * GROWTH), least)
+    least = cost.least_steps
+    most = max(steps * GROWTH, FIRST_STEPS)
+    new = max(min(wanted, most), least)
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, ""
     return new, f"a checkpoint is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
 
 
-def next_local_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int) -> tuple[int, str]:
-    """Like `next_interval`, but choose every step if that is nearly as good, because it bounds the loss at a fault."""
+def next_local_intervals(
+    steps: int, cost: Cost, copy_s: float | None, rate: FaultRate, ranks: int
+) -> tuple[LocalIntervals, str]:
+    """Like `next_interval`, for the local tier. See `best_local_intervals` for `copy_s`."""
     between_s = between_faults_s(rate, ranks)
-    best, lost_share = _best_steps(cost, between_s + rate.recovery_s)
-    allowed = NEARLY_FREE * (1 + TOLERANCE if steps == 1 else 1)
-    is_free = cost.durable_s <= cost.step_s and cost.held_s / cost.step_s - lost_share <= allowed
-    return _approach(steps, 1 if is_free else best, cost, _risk(cost, rate, between_s))
+    cycle_s = max(between_s + rate.recovery_s, cost.step_s)
+    memory_loss_share = (rate.memory_losses + 1) / (rate.faults + ASSUMED_FAULTS)
+    best = best_local_intervals(cost, copy_s, cycle_s, memory_loss_share)
+    written, why = _approach(steps, best.written, cost, _risk(cost, rate, between_s))
+    if best.staged == best.written:
+        return LocalIntervals(written, written), why
+    if why:
+        why += f"; the interval of standby checkpoints is {best.staged}"
+    return LocalIntervals(written, best.staged), why
 
 
-def standby_interval(
-    steps: int, cost: Cost, stall_s: float, rate: FaultRate, ranks: int, *, is_in_use: bool
-) -> tuple[int, str] | None:
-    """Like `next_local_interval`, if the other steps are staged in `stall_s` seconds each. None if that is worse."""
-    between_s = between_faults_s(rate, ranks)
-    cycle_s = between_s + rate.recovery_s
-    least = math.ceil(cost.durable_s / cost.step_s)
-    wanted, lost_share = _best_steps(cost, cycle_s / MEMORY_LOSS_SHARE, least)
-    lost_share += stall_s / cost.step_s * (1 - 1 / wanted)
-    if lost_share - _best_steps(cost, cycle_s, least)[1] > NEARLY_FREE * (1 + TOLERANCE if is_in_use else 1):
-        return None
-    risk = f"{_risk(cost, rate, between_s)}; the other steps stay in memory for {_time(stall_s)} each"
-    return _approach(steps, wanted, cost, risk)
+def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memory_loss_share: float) -> LocalIntervals:
+    """Return the intervals that keep every step, unless a fixed interval is better. Then return the best ones.
+
+    Args:
+        copy_s: The part of `cost.held_s` that a standby checkpoint costs too; None if there can be none.
+        cycle_s: The mean time from one fault to the next.
+        memory_loss_share: The share of the faults that only a written checkpoint survives. Above 0 and below 1.
+    """
+    step_s = cost.step_s
+    write_s = cost.held_s - (copy_s or 0.0)
+    written_cycle_s = cycle_s / memory_loss_share
+    staged_cycle_s = cycle_s / (1 - memory_loss_share)
+
+    def lost_share(intervals: LocalIntervals) -> float:
+        by_writes = _lost_share(intervals.written, write_s, step_s, written_cycle_s)
+        return by_writes + _lost_share(intervals.staged, copy_s or 0.0, step_s, staged_cycle_s)
+
+    steps = max(_best_steps(cost.held_s, step_s, cycle_s), cost.least_steps)
+    fixed = LocalIntervals(steps, steps)
+    choices = [fixed, LocalIntervals(cost.least_steps, cost.least_steps)]
+    if copy_s is not None:
+        written = max(_best_steps(write_s, step_s, written_cycle_s), cost.least_steps)
+        for staged in (1, _best_steps(copy_s, step_s, staged_cycle_s)):
+            choices.append(LocalIntervals(math.ceil(written / staged) * staged, staged))
+    choices.sort(key=lost_share)
+    allowed = lost_share(fixed) + NEARLY_FREE
+    keep_every_step = [choice for choice in choices if choice.staged == 1 and lost_share(choice) <= allowed]
+    return (keep_every_step or choices)[0]
 
 
-def _best_steps(cost: Cost, cycle_s: float, least: int = 1) -> tuple[int, float]:
-    """Return the best interval with a fault every `cycle_s` seconds, and the share of the time that it loses."""
-    cycle_s = max(cycle_s, cost.step_s)
-    steps = max(int(math.sqrt(2 * cycle_s * cost.held_s) / cost.step_s), least, 1)
-    return steps, cost.held_s / (steps * cost.step_s) + (steps - 1) * cost.step_s / (2 * cycle_s)
+def _lost_share(steps: int, cost_s: float, step_s: float, cycle_s: float) -> float:
+    """Return the share of the time that goes into checkpoints every `steps` steps, and into repeated finished steps."""
+    return cost_s / (steps * step_s) + (steps - 1) * step_s / (2 * cycle_s)
+
+
+def _best_steps(cost_s: float, step_s: float, cycle_s: float) -> int:
+    """Return the interval with the least `_lost_share`."""
+    below = max(int(math.sqrt(2 * cycle_s * cost_s) / step_s), 1)
+    return min(below, below + 1, key=lambda steps: _lost_share(steps, cost_s, step_s, cycle_s))
 
 
 def _time(seconds: float) -> str:

@@ -74,10 +74,10 @@ class PendingSaves:
         """Track the staged shard of a rescue, before the writer can report on it."""
         self._replace_finished(_Tracked(Saving(save, tiers), context))
 
-    def add_standby(self, save: SaveId, context: RoundContext) -> Saving:
+    def add_standby(self, save: SaveId, tier: Tier, context: RoundContext) -> Saving:
         """Track a standby checkpoint whose write is about to begin."""
-        saving = Saving(save, [Tier.LOCAL])
-        self.steps[save.step] = Tier.LOCAL
+        saving = Saving(save, [tier])
+        self.steps[save.step] = tier
         # A newer checkpoint stays listed although it is finished, so that a rescue does not write its shard again.
         self._tracked = {**self._tracked, save: _Tracked(saving, context)}
         return saving

@@ -225,7 +225,7 @@ class Saver:
             is_stopping=orders.is_last(step),
             required=orders.required_reason(step),
             has_own_directory=into is not None,
-            is_local_full=orders.spills(step),
+            is_local_full=step in orders.spills().steps,
             is_precaution=is_precaution,
         )
 

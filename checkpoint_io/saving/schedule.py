@@ -1,11 +1,13 @@
 """Knows which tiers are due at a step, by fixed and automatic intervals."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
 
-from ...protocol.checkpoints import SaveId, Tier, due_tiers
+from ...protocol.checkpoints import RETRY_STEPS, SaveId, Tier, due_tiers
 from ..settings import CheckpointSettings
 from ..state.round_context import RoundContext
-from .cadence import Cadence, LocalCadence
+from .cadence import Cadence, DueStep, LocalCadence
 from .due_steps import DueSteps
 
 
@@ -39,7 +41,25 @@ class Schedule:
 
     def _agree_on(self, tier: Tier, context: RoundContext) -> DueSteps:
         settings = self._settings
-        return DueSteps(context, self._cadences[tier], patience_s=2 * settings.patience, save_s=settings.save_timeout)
+        agree = partial(DueSteps, context, patience_s=2 * settings.patience, save_s=settings.save_timeout)
+        if tier is Tier.LOCAL:
+            return agree(self._cadences[tier], on_failing_tier=self._retry)
+        return agree(self._cadences[tier])
+
+    def _retry(self, step: int, due: DueStep, spills: Sequence[int]) -> DueStep:
+        """Try a failing local tier only at steps that the controller can predict, so that it can name spills.
+
+        A write that fails loses its step, which a standby checkpoint would keep. So with those, the ranks wait for a
+        checkpoint that goes to both tiers, if one is coming.
+        """
+        retry = (step // RETRY_STEPS + 1) * RETRY_STEPS
+        if not due.standby_steps or self._settings.save is None:
+            return DueStep(retry)
+        is_one_coming = self._settings.save_interval is not None or max(spills, default=0) > retry
+        is_overdue = due.saved and due.step == step + 1
+        if retry in spills or (is_overdue and not is_one_coming):
+            return replace(due, step=retry, saved=True)
+        return replace(due, step=step + 1, saved=False)
 
     def begin(self, context: RoundContext) -> None:
         self.is_turned_off = context.interval_is_off
@@ -93,13 +113,17 @@ class Schedule:
         found = due_tiers(step, self._settings.non_persistent_save_interval, self._settings.save_interval)
         return found + self._postponed.get(step, [])
 
-    def wants_standby(self, *, is_possible: bool) -> bool:
-        """Whether all ranks stage the step that was reached last. is_possible: informs rank 0's later decisions."""
+    def expect_standbys(self, *, is_possible: bool) -> None:
+        """Note that the loop stages standby checkpoints. is_possible: on this rank, which matters if it is rank 0."""
         due_steps = self._due_steps.get(Tier.LOCAL)
-        if due_steps is None:
-            return False
-        self._cadences[Tier.LOCAL].can_stand_by = is_possible
-        return due_steps.has_standby
+        if due_steps is not None:
+            due_steps.has_standbys = True
+            self._cadences[Tier.LOCAL].can_stand_by = is_possible
+
+    def wants_standby(self, step: int) -> bool:
+        """Whether all ranks stage `step`, which was reached last, unless they save it."""
+        due_steps = self._due_steps.get(Tier.LOCAL)
+        return due_steps is not None and due_steps.kept_step == step
 
     def is_dispensable(self, step: int) -> bool:
         """Whether `step` is due, but the user has not asked for this very step on the tier that stores the work."""

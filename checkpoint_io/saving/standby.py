@@ -1,7 +1,7 @@
 """*Standby checkpoints*: steps that are staged like any checkpoint, but are written only after a fault.
 
 They bound the loss at the death of a process without the cost of a write in every step. Until the fault, only the
-writer process and the agent know of one. From then on it is an ordinary local checkpoint that is under way.
+writer process and the agent know of one. From then on it is an ordinary checkpoint that is under way.
 
 Rules:
 1. A standby checkpoint is dropped before the update that follows a newer checkpoint. All ranks have staged the newer
@@ -10,6 +10,7 @@ Rules:
 3. A rank that has raised an exception drops its standby checkpoints. The state may be the cause, so only a rescue,
    with its checks, can then complete them.
 4. After a failure to keep one, rank 0 schedules written checkpoints for the rest of the round.
+5. While the controller reports the local tier as failing, they are staged for the durable tier instead.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -59,25 +60,29 @@ class Standbys:
 
     # ---- staging ----------------------------------------------------------------------------------------------
 
+    def expect(self) -> None:
+        """Announce that `stage` follows the next `due`. Call this on all ranks."""
+        pipeline = self._pipeline
+        if pipeline.settings.async_save and pipeline.settings.local is not None:
+            # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
+            pipeline.schedule.expect_standbys(is_possible=not pipeline.buffers.is_divided and not self._has_failed)
+
     def stage(self, step: int, state_of: Callable[[], Mapping[str, Any]]) -> None:
         """Stage a standby checkpoint of `step` if that pays. Call this on all ranks, after `due` and `save`."""
         pipeline = self._pipeline
-        settings = pipeline.settings
+        if not pipeline.schedule.wants_standby(step) or step in pipeline.pending.steps:
+            return
+        settings = pipeline.settings_of(step)
         context = pipeline.current_context()
-        # The ranks of a node that divide their state are replicas, whose rescue is cheaper.
-        is_possible = settings.async_save and not pipeline.buffers.is_divided and not self._has_failed
-        if not pipeline.schedule.wants_standby(is_possible=is_possible):
-            return
-        if step in pipeline.pending.steps or settings.local is None:
-            return
+        facts = SaveFacts(settings=settings, is_standby=True, is_local_full=context.orders.spills().is_local_failing)
         pipeline.writer.serves_readers = True  # an adapter calls `restore` only in a round that resumes
         request = SaveRequest(
             save=context.save_id(step),
-            plan=plan_save(SaveFacts(settings=settings, is_standby=True)),
+            plan=plan_save(facts),
             context=context,
             began=monotonic(),
             local_dir=settings.local,
-            durable_dir=None,
+            durable_dir=settings.save,
             home=settings.save or settings.local,
         )
         self.latest = request.save
@@ -99,9 +104,10 @@ class Standbys:
             self._has_failed = True
 
     def _keep(self, order: WriteSave, tiers: Collection[Tier]) -> Saving:
-        release = Saving(order.save, tiers)
+        (tier,) = tiers
+        release = Saving(order.save, [Tier.LOCAL])
         self._unreleased[order.save] = release
-        self._kept[order.save] = replace(order.report(SaveEvent.FAILED, Tier.LOCAL), why=WITHDRAWN)
+        self._kept[order.save] = replace(order.report(SaveEvent.FAILED, tier), why=WITHDRAWN)
         return release
 
     # ---- dropping ---------------------------------------------------------------------------------------------
@@ -171,10 +177,10 @@ class Standbys:
         pipeline = self._pipeline
         self.await_dropped()  # a rescue may need the buffer, and have the same step
         promoted: list[SaveId] = []
-        for save in list(self._kept):
-            saving = pipeline.pending.add_standby(save, pipeline.current_context())
+        for save, withdrawal in list(self._kept.items()):
+            saving = pipeline.pending.add_standby(save, withdrawal.tier, pipeline.current_context())
             if self._kept.pop(save, None) is None:
-                saving.settle(Tier.LOCAL, "the writer process died")
+                saving.settle(withdrawal.tier, "the writer process died")
             else:
                 self._unreleased.pop(save, None)
                 promoted.append(save)

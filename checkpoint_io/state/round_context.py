@@ -12,6 +12,7 @@ from typing import Protocol
 from torch.distributed import Store  # pyright: ignore[reportPrivateImportUsage]
 
 from ...protocol.checkpoints import NO_FAULTS, FaultRate, Resume, SaveId
+from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
 from ..save_plan import SaveReason
 
 
@@ -67,8 +68,8 @@ class SaveOrders(Protocol):
     def postpone(self, step: int) -> None:
         """Move an operator's request for a checkpoint from `step` to the next step."""
 
-    def spills(self, step: int) -> bool:
-        """Return whether a local checkpoint of `step` also goes to the durable tier, because the local tier is full."""
+    def spills(self) -> SpillSaves:
+        """Return how the durable tier stands in for a failing local one in this round."""
         ...
 
     def directory_of(self, step: int) -> str | None:
@@ -121,8 +122,8 @@ class NoOrders:
     def postpone(self, step: int) -> None:
         pass
 
-    def spills(self, step: int) -> bool:
-        return False
+    def spills(self) -> SpillSaves:
+        return NO_SPILLS
 
     def directory_of(self, step: int) -> str | None:
         return None

@@ -28,7 +28,7 @@ import weakref
 import zipfile
 from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
 from collections.abc import Iterable, Mapping
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
 from importlib import import_module
 from typing import Any, NoReturn, cast
 
@@ -44,12 +44,9 @@ _PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record")
 """The records of `walk/` name the trainer's classes. They are stored as bytes, so that other readers need none."""
 _PACKED = "perdure's packed value"
 _Archive: Any = getattr(import_module("torch._C"), "PyTorchFileReader")  # noqa: B009
-_SCALARS = frozenset({int, float, bool, str, type(None)})
 _CACHE_LIMIT = 4096
-_CACHED_ENTRIES = 1000
-"""The maximum length of a list or tuple whose pickle is cached."""
-_CACHED_TEXT = 2000
-"""The maximum repr length of a cached value. Long texts that change at each save would fill the cache."""
+_CACHED_BYTES = 2000
+"""The maximum size of a cached pickle. Long ones that change at each save would fill the cache."""
 
 
 class NotData(Exception):
@@ -178,31 +175,50 @@ class _Written(pickle.Pickler):
 _encode: object = getattr(import_module("_codecs"), "encode")  # noqa: B009
 
 
-_cache: dict[tuple[type, str], bytes] = {}
+class _NotBuiltIn(Exception):
+    """A value contains an instance of a class that pickle does not handle by itself."""
 
 
-def _is_simple(value: object) -> bool:
-    """Whether the value's repr identifies it. That excludes nested lists, which may alias each other."""
-    kind = type(value)
-    if kind is list or kind is tuple:
-        entries = cast("list[object]", value)
-        return len(entries) <= _CACHED_ENTRIES and _SCALARS.issuperset(map(type, entries))
-    return kind in _SCALARS
+class _BuiltIns(pickle.Pickler):
+    """Pickles numbers, strings and their containers, which all bypass the hook, without running any Python code."""
+
+    def reducer_override(self, obj: Any, /) -> Any:
+        if obj is not _encode and obj is not bytes:  # protocol 2 builds bytes with these
+            raise _NotBuiltIn
+        return NotImplemented
+
+
+class _Pickled:
+    """Takes the place of torch.save's pickler for a value that is a finished pickle."""
+
+    def __init__(self, file: io.BytesIO, protocol: int) -> None:
+        self.dump = file.write
 
 
 def dump(value: object) -> tuple[bytes, frozenset[str]]:
-    """Return a value's torch.save bytes, and the names in it that are unsafe to unpickle. Pickling errors propagate."""
-    if _is_simple(value):
-        # Every save has hundreds of hyperparameters. The key is the repr, because 0.0 == -0.0.
-        key = type(value), repr(value)
-        if len(key[1]) > _CACHED_TEXT:
-            return _dump(value)
-        if (known := _cache.get(key)) is None:
-            if len(_cache) >= _CACHE_LIMIT:
-                _cache.clear()
-            known = _cache[key] = _dump(value)[0]
-        return known, frozenset()
-    return _dump(value)
+    """Return a value's torch.save bytes, and the names in it that are unsafe to unpickle. Pickling errors propagate.
+
+    Every save has hundreds of hyperparameters, and thousands of numbers in the states of generators. torch's pickler
+    calls Python code for each of them to look for tensors, so it gets only the values that may have any.
+    """
+    buffer = io.BytesIO()
+    try:
+        _BuiltIns(buffer, torch.serialization.DEFAULT_PROTOCOL).dump(value)
+    except _NotBuiltIn:
+        pickled = b""
+    else:
+        pickled = buffer.getvalue()
+    if not pickled:
+        return _dump(value)
+    archive = _cached_archive if len(pickled) <= _CACHED_BYTES else _archive
+    return archive(pickled), frozenset()
+
+
+def _archive(pickled: bytes) -> bytes:
+    return _torch_save(pickled, _Pickled)
+
+
+_cached_archive = lru_cache(_CACHE_LIMIT)(_archive)
 
 
 def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str, frozenset[str]]]:
@@ -221,8 +237,13 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
         if found:
             foreign[name] = found
         if name.endswith(_PACKED_NAMES) and not packed_in(values[name]):
-            dumped[name], _ = _dump((_PACKED, torch.frombuffer(bytearray(dumped[name]), dtype=torch.uint8)))
+            dumped[name] = _packed(dumped[name])
     return dumped, foreign
+
+
+@lru_cache(1)  # most steps leave the record unchanged
+def _packed(data: bytes) -> bytes:
+    return _torch_save((_PACKED, torch.frombuffer(bytearray(data), dtype=torch.uint8)), pickle.Pickler)
 
 
 def packed_in(value: Any) -> bytes:
@@ -245,10 +266,15 @@ def _dump(value: object) -> tuple[bytes, frozenset[str]]:
     foreign: set[str] = set()
     outer: set[str] = set()
     pickler = type("Pickler", (_Written,), {"foreign": foreign, "outer": outer})
+    data = _torch_save(value, pickler)
+    return data, frozenset(foreign - outer)
+
+
+def _torch_save(value: object, pickler: type) -> bytes:
     module: Any = types.SimpleNamespace(Pickler=pickler, __name__=__name__)
     buffer = io.BytesIO()
     torch.save(value, buffer, pickle_module=module)
-    return buffer.getvalue(), frozenset(foreign - outer)
+    return buffer.getvalue()
 
 
 # ---- reading ----------------------------------------------------------------------------------------------------

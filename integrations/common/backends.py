@@ -106,13 +106,16 @@ class ExactBackend(CheckpointBackend):
         round = self._round
         if round.supervised and round.resume is not None:
             cast("Any", round.checkpointer).note_step(step)
+        has_standbys = not is_needed and round.settings.non_persistent_save_interval == "auto"
+        if has_standbys:
+            cast("Any", round.checkpointer).expect_standby()
         is_asked_for = is_needed or framework_saved
         is_due = is_asked_for or (has_save_interval(round) and round.checkpointer.due(step))
         if not is_asked_for and self._updates.needs_precaution(step):
             self._updates.save_precaution(step, self.collect(source))
         elif is_due:
             round.checkpointer.save(step, self.collect(source), last=False)
-        if not is_needed and round.settings.non_persistent_save_interval == "auto":
+        if has_standbys:
             cast("Any", round.checkpointer).stand_by(step, source.state)
 
     def postpone(self, step: int) -> None:

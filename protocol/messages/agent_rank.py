@@ -322,10 +322,17 @@ class CancelSaves(msgspec.Struct, frozen=True, tag="drop"):
 
 
 class SpillSaves(msgspec.Struct, frozen=True, tag="spill"):
-    """Write the local checkpoints of these steps of `round` to the durable tier too."""
+    """Write the local checkpoints of these steps of `round` to the durable tier too.
+
+    is_local_failing: The local tier has failed, and has completed no checkpoint since.
+    """
 
     round: int
     steps: tuple[int, ...]
+    is_local_failing: bool = False
+
+
+NO_SPILLS = SpillSaves(-1, ())
 
 
 class InjectInRank(msgspec.Struct, frozen=True, tag="break_down"):

@@ -6,7 +6,6 @@ _stage = standby.Standbys.stage
 
 
 def _never_again(self, due, *measurements):
-    self.has_standby = True
     return cadence.DueStep(due.step + 1000)
 
 
@@ -17,6 +16,6 @@ def _after_earlier_writes(self, step, state_of):
 
 
 def write_only_first_steps():
-    """Let the automatic local interval write a round's first step, and stage all others."""
+    """Let the automatic local interval write a job's first step, and stage all others."""
     cadence.LocalCadence.after = _never_again
     standby.Standbys.stage = _after_earlier_writes

@@ -5,6 +5,7 @@ The jobs stand for ones with long steps: a checkpoint is nearly free, and is wri
 
 import pytest
 
+from ..checkpoint_io.writing import tmpfs
 from .rescue_results import assert_same_bits, lost_steps
 
 pytestmark = pytest.mark.fault
@@ -91,10 +92,10 @@ def test_an_announced_shard_that_never_reaches_the_writer_costs_at_most_one_step
 STANDBY = """
 import math, torch, torch.distributed as dist, rescue_kit
 from trainer_kit import emit, set_flag
-from perdure.checkpoint_io.saving import cadence, overlap
+from perdure.checkpoint_io.saving import cadence, interval, overlap
 
 overlap.LEAST_BYTES, overlap.HOST_SHARE, overlap.has_spare_core = 1024, math.inf, lambda ranks: OVERLAPS
-cadence.MIN_SAVES, cadence.standby_interval = 1, lambda *_, **__: (1000, "a test")
+cadence.next_local_intervals = lambda *_: (interval.LocalIntervals(1000, 1), "a test")
 FAULTS = [("forward", "kill", 1), ("updated", "kill", 0), ("forward", "raise", 0), ("forward", "kill", 0)]
 
 def strike(round, place):
@@ -148,3 +149,74 @@ def test_a_step_that_was_only_staged_survives_the_death_of_its_process(launch, t
     lost = lost_steps(job)
     assert lost[0] == lost[2] == lost[3] == 0
     assert lost[1] <= 1
+
+
+FULL_TIER = """
+import torch, torch.distributed as dist, rescue_kit
+from trainer_kit import emit, set_flag
+from perdure.checkpoint_io.saving import cadence, interval
+
+cadence.next_local_intervals = lambda *_: (interval.LocalIntervals(3, 1), "a test")
+FULL_ROUNDS = 2
+
+def wait_for(condition):
+    until = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < until
+        time.sleep(0.005)
+
+def is_last_step(round, step, first, saver):
+    '''Choose the worst moments: after the update that follows a write, or a step for trying a failing tier.'''
+    if round.index == 0:
+        return step == 11
+    if round.index == 1:
+        return step == first + 1
+    is_after_write = torch.tensor(int(saver.pipeline.pending.steps.get(step - 1) == "local"))
+    dist.all_reduce(is_after_write, dist.ReduceOp.MIN)
+    return bool(is_after_write)
+
+@perdure.resilient
+def train(round):
+    dist.init_process_group("gloo")
+    training, saver = rescue_kit.Training(round, "fsdp", torch.device("cpu")), round.checkpointer.saver
+    entries = {name: each for name, each in training.state.items() if name not in ("perdure", "loader")}
+    loop = round.steps(**entries, data=training.state["loader"])
+    emit("resumed", round, step=loop.step)
+    first, spills = loop.step + 1, saver.pipeline.context.orders.spills
+    if (round.index, round.rank) == (FULL_ROUNDS, 0):
+        os.unlink(FILLER)
+    for step, _ in loop:
+        wait_for(lambda: not saver.pipeline.pending.unfinished())  # as with long steps
+        if round.index < FULL_ROUNDS and step > 1:
+            wait_for(lambda: spills().is_local_failing)
+        is_last = is_last_step(round, step, first, saver)
+        training.forward().backward()
+        training.update()
+        emit("updated", round, step=step)
+        if is_last and round.index > FULL_ROUNDS:
+            break
+        if is_last:
+            set_flag(f"there-{round.index}-{round.rank}")
+            if round.rank == round.index % 2:
+                wait_flag(f"there-{round.index}-{1 - round.rank}", round)
+                rescue_kit.strike(round, "kill")
+    digest, reference = training.digest(), rescue_kit.Training(round, "fsdp", torch.device("cpu"))
+    for _ in range(loop.step):
+        reference.forward().backward()
+        reference.update()
+    emit("finished", round, digest=digest, reference=reference.digest())
+
+train()
+"""
+
+
+def test_a_death_costs_one_step_while_the_local_tier_is_full_and_after_it_has_room_again(launch, tmp_path):
+    with tmpfs(tmp_path / "disk", "8m") as disk:
+        filler = disk / "filler"
+        filler.write_bytes(bytes((8 << 20) - 100_000))
+        local = {"non_persistent_local_ckpt_dir": disk / "local", "non_persistent_save_interval": "auto"}
+        job = launch(f"FILLER = {str(filler)!r}{FULL_TIER}", nproc=2, save=tmp_path / "save", save_interval=16, **local)
+        assert_same_bits(job)
+    assert lost_steps(job) == [1, 1, 1], job.output()
+    kept = {each.name for each in (tmp_path / "save").glob("iter_*")}
+    assert kept.isdisjoint({"iter_0000010", "iter_0000011"}), "standby checkpoints do not accumulate"

@@ -17,7 +17,7 @@ from ...checkpoint_io.api.observer import NO_OBSERVER, CheckpointObserver
 from ...checkpoint_io.settings import CheckpointSettings
 from ...checkpoint_io.state.signed_store import sign
 from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, due_tiers
-from ...protocol.messages.agent_rank import Enter, SpillSaves
+from ...protocol.messages.agent_rank import NO_SPILLS, Enter, SpillSaves
 from ...protocol.reports.rescue import RescueOffer
 from ...protocol.settings import Settings
 from ..collectives.hooks import ATTEMPT_S
@@ -74,7 +74,7 @@ class Checkpoints:
         """The round that the checkpointer has begun last."""
         self._close_lock = threading.Lock()
         """Keeps `drop` from using a checkpointer that is being closed. Held only briefly."""
-        self.spills = SpillSaves(-1, ())
+        self.spills = NO_SPILLS
         """The latest order to let the durable tier take over from a full local one."""
 
         # Set by `begin`, which a process without an agent never calls.

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from ...checkpoint_io.save_plan import SaveReason
 from ...protocol.checkpoints import Resume, SaveId
-from ...protocol.messages.agent_rank import SpillSaves
+from ...protocol.messages.agent_rank import NO_SPILLS, SpillSaves
 from ..shared.beat_page import STEP_MAX
 from .agreed_stop import AgreedStop
 from .interrupt import AllLeave
@@ -171,9 +171,9 @@ class RankSaveOrders:
     def cancelled(self) -> Set[SaveId]:
         return self._cancelled
 
-    def spills(self, step: int) -> bool:
+    def spills(self) -> SpillSaves:
         order = self._process.spills
-        return order.round == self._round.index and step in order.steps
+        return order if order.round == self._round.index else NO_SPILLS
 
     def must_repeat(self, save: SaveId, limit_s: float) -> bool:
         if self._verdicts is None or not self._verdicts.must_repeat(save.step, limit_s):

@@ -183,6 +183,7 @@ def _with_running_orders(directive: Directive, job: JobState, round: RoundState)
         locate=round.hang.to_locate is not None,
         cancelled=round.checkpoints.cancelled,
         spills=round.transfers.spills,
+        is_local_failing=Tier.LOCAL in job.speeds.failing,
         watched_step=job.chaos.watched_step,
         limits=round.limits,
         doubted=round.validation.doubted_steps,

@@ -13,7 +13,7 @@ from ..agents.intake import exit_status
 from ..policies import learned_limits, node_replacement, process_replacement, resizing
 from ..policies.placement import CannotPlace, place, world_size
 from ..policies.round_summary import NO_CHECKPOINT, framework_resumes
-from ..saves import fault_rate, quarantine, resume_wait, retention, rollback
+from ..saves import fault_rate, quarantine, resume_wait, retention, rollback, spills
 from ..saves.after_fault import write_policy
 from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
@@ -252,6 +252,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         _reset_highest_step(job, plan)
     job.arm(Timer.ENTRY, job.settings.barrier_timeout)
     job.move(JobPhase.RUNNING)
+    spills.continue_after(job, plan.resume.step if plan is not None else 0)
     sizing.expect_growth(job)
 
 

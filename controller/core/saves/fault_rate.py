@@ -3,7 +3,9 @@
 import msgspec
 
 from ....protocol.checkpoints import FaultRate
+from ....protocol.faults import FaultKind
 from ..state.job_state import JobState
+from ..state.round import RoundState
 
 
 def note_round(job: JobState) -> None:
@@ -18,7 +20,15 @@ def note_round(job: JobState) -> None:
     if round.times.fault is not None and not round.times.untimed:
         last_s = job.now - round.times.fault
     recovery_s = rate.recovery_s + (last_s - rate.recovery_s) / faults
-    job.fault_rate = FaultRate(faults, rate.worked_s + round.times.ran_s, recovery_s)
+    memory_losses = rate.memory_losses + int(_has_lost_memory(round))
+    job.fault_rate = FaultRate(faults, rate.worked_s + round.times.ran_s, recovery_s, memory_losses)
+
+
+def _has_lost_memory(round: RoundState) -> bool:
+    """Whether a node has taken its staging buffers along, or a rank has dropped them without a rescue."""
+    if any(slot.agent.lost for slot in round.assignments.values()):
+        return True
+    return round.faults.attribute().cause.fault.kind is FaultKind.EXCEPTION and not round.rescue.attempts
 
 
 def note_failover(job: JobState) -> None:

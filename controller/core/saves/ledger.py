@@ -212,6 +212,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         retention.drop_again(job, report)
         return
     _add_shard(job, record, report, from_scan=from_scan)
+    spills.note_written(job, record, report)
     if not on_tier.complete and len(on_tier.digests) == record.world_size:
         _complete(job, record, report.tier, round, agent)
     elif on_tier.cannot_complete(record.world_size):

@@ -7,6 +7,8 @@ Rules:
    *spill*. Spills keep that tier busy for at most half of the time, and stay clear of its periodic checkpoints.
 3. A spill is kept like a rescue, until there is a newer checkpoint. So it neither displaces one nor accumulates.
 4. A rank that receives the order too late saves only locally, and the spill then counts as skipped.
+5. Standby checkpoints go to the durable tier meanwhile, and are kept like spills. Ranks then try the local tier only
+   with a checkpoint for both tiers, so with an automatic interval each round and each written spill names the next.
 
 A failing durable tier needs no order, because every checkpoint goes to the local tier first.
 """
@@ -37,9 +39,23 @@ def note_failed(job: JobState, report: SaveReport) -> None:
     if is_known or report.why.startswith(_NO_STORAGE_ERRORS):
         return
     job.speeds.failing[report.tier] = report.save
+    if report.tier is Tier.LOCAL:
+        if known is None:
+            job.touch_all()
+        _order_spill(job, report.save.step, f"the local tier of {report.node}")
+
+
+def continue_after(job: JobState, step: int) -> None:
+    """Name a spill after `step` if the local tier is failing, and no failed checkpoint may come to prompt that."""
+    if Tier.LOCAL in job.speeds.failing and job.settings.non_persistent_save_interval == "auto":
+        _order_spill(job, step, "the local tier")
+
+
+def _order_spill(job: JobState, after_step: int, tier_name: str) -> None:
     transfers = job.round.transfers
-    if report.tier is Tier.LOCAL and (step := _next_spill(job, report.save.step)):
-        text = f"the local tier of {report.node} is full or failing: step {step} also goes to the durable tier"
+    step = _next_spill(job, after_step)
+    if step:
+        text = f"{tier_name} is full or failing: step {step} also goes to the durable tier"
         job.log(TierSpillEvent(text, level="debug" if transfers.spills else "warning"))
         transfers.spills = (*transfers.spills, step)[-LISTED:]
         job.touch_all()
@@ -79,5 +95,14 @@ def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     failed = job.speeds.failing.get(tier)
     if failed is not None and (record.save.round, record.step) >= (failed.round, failed.step):
         del job.speeds.failing[tier]
+        job.touch_all()
     if tier is Tier.DURABLE and record.step in job.round.transfers.spills and not record.is_last:
+        record.kind = CheckpointKind.SPILL
+        continue_after(job, record.step)
+
+
+def note_written(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
+    """Recognize a standby checkpoint on the durable tier. No other periodic checkpoint leaves the local tier out."""
+    has_local_tier = job.settings.non_persistent_local_ckpt_dir is not None
+    if has_local_tier and report.tier is Tier.DURABLE and report.alone and report.periodic:
         record.kind = CheckpointKind.SPILL

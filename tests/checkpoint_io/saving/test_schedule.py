@@ -10,7 +10,9 @@ from perdure.checkpoint_io.saving.schedule import Schedule
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import Tier
+from perdure.protocol.messages.agent_rank import SpillSaves
 
+from ..contexts import orders_with
 from .test_saver import DEADLINE_S, ranks
 
 __all__ = ["ranks"]
@@ -44,3 +46,26 @@ def test_automatic_local_checkpoints_pause_for_a_slow_disk_and_cost_no_durable_o
     saving = saver.save(9, state)
     assert saving.wait(DEADLINE_S)
     assert (saving.tiers, saving.failures) == (set(Tier), {})
+
+
+@pytest.mark.parametrize(
+    ("has_standbys", "save_interval", "spills", "written"),
+    [(False, 100, (), [1, 10, 20, 30]), (True, 100, (), []), (True, None, (20,), [20, 30]), (True, 100, (30,), [30])],
+)
+def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby(
+    has_standbys, save_interval, spills, written
+):
+    settings = CheckpointSettings("n0", save="d", save_interval=save_interval, non_persistent_save_interval="auto")
+    schedule = Schedule(settings, print)
+    orders = orders_with(spills=lambda: SpillSaves(1, spills, is_local_failing=True))
+    schedule.begin(RoundContext(0, 1, 7, 1, orders=orders))
+    found = []
+    for step in range(1, 35):
+        if has_standbys:
+            schedule.expect_standbys(is_possible=True)
+        schedule.reach(step)
+        schedule.held(0.0)
+        assert schedule.wants_standby(step) or not has_standbys
+        if schedule.tiers(step):
+            found.append(step)
+    assert found == written

@@ -10,11 +10,10 @@ import torch
 from perdure.checkpoint_io.format.names import local_save
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
 from perdure.checkpoint_io.saving import standby, writer_client
-from perdure.checkpoint_io.saving.interval import Cost, standby_interval
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import FaultRate, Resume, SaveEvent, SaveId, Tier
+from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.reports.rescue import RescueOrder
 from perdure.worker_runtime.agent.processes.staged_shards import StagedShards
@@ -40,7 +39,8 @@ class Rank:
         self.saver.begin(
             RoundContext(rank=0, world_size=1, epoch=1, round=0, orders=orders_with(must_repeat=self._meet))
         )
-        self.saver.pipeline.schedule.wants_standby = lambda is_possible: self.possible.append(is_possible) or True
+        self.saver.pipeline.schedule.wants_standby = lambda step: True
+        self.saver.pipeline.schedule.expect_standbys = lambda is_possible: self.possible.append(is_possible)
         self.possible, self.kept_at_meetings = [], []
 
     def _meet(self, save, limit_s):
@@ -54,6 +54,7 @@ class Rank:
         for step in steps:
             self.saver.before_update()
             self.state["w"].fill_(step)
+            self.saver.standbys.expect()
             self.saver.standbys.stage(step, lambda: self.state)
 
     def written(self):
@@ -150,13 +151,3 @@ def test_a_frozen_writer_keeps_its_buffers_and_a_dead_one_is_replaced(rank, monk
     rank.train(5)
     rank.saver.report_pending()
     assert rank.written() == {5: 5}
-
-
-@pytest.mark.parametrize(
-    ("stall_s", "between_s", "steps"), [(0.009, 10, 7), (0.009, 1000, None), (0.001, 1000, 50), (0.04, 10, None)]
-)
-def test_steps_stand_by_only_if_that_is_nearly_as_good_as_the_best_interval(stall_s, between_s, steps):
-    found = standby_interval(
-        25 if between_s > 10 else 4, Cost(0.25, 0.041, 0.06), stall_s, FaultRate(1, between_s, 0.0), 2, is_in_use=False
-    )
-    assert (found and found[0]) == steps

@@ -279,3 +279,10 @@ def test_long_texts_do_not_pile_up() -> None:
     finally:
         tracemalloc.stop()
     assert held < 4 << 20
+
+
+def test_values_that_compare_equal_keep_their_own_pickles() -> None:
+    shared: list[int] = []
+    for value in (0.0, -0.0, 0, False, b"", "", [shared, shared], [[], []], (random.getstate(), {"a": b"\xff"})):
+        loaded: Any = torch.load(io.BytesIO(dump(value)[0]), weights_only=False)
+        assert pickle.dumps(loaded) == pickle.dumps(value)

@@ -194,10 +194,11 @@ def _cancel_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
 
 
 def _spill_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
-    if not directive.spills:
-        return []
-    order = SpillSaves(directive.round, directive.spills)
-    if order == local.spills:
+    order = SpillSaves(directive.round, directive.spills, directive.is_local_failing)
+    known = local.spills
+    if known is None or known.round != order.round:
+        known = SpillSaves(order.round, ())
+    if order == known:
         return []
     local.spills = order
     return [_send(local, order)]

@@ -5,6 +5,7 @@ import pytest
 
 from perdure.controller.core.state.events import Opened
 from perdure.protocol.checkpoints import NO_FAULTS
+from perdure.protocol.faults import FaultKind
 
 from ..harness import RANK
 from ..harness_with_saves import SavingHarness
@@ -45,3 +46,12 @@ def test_the_fault_rate_is_not_sent_with_a_fixed_save_interval() -> None:
     core = SavingHarness((2, 2), msgspec.structs.replace(AUTO, save_interval=10)).open()
     core.restart()
     assert core.order("n0").faults == NO_FAULTS
+
+
+@pytest.mark.parametrize(("kind", "memory_losses"), [(FaultKind.EXCEPTION, 1), (FaultKind.SOFT_HANG, 0)])
+def test_faults_that_lose_the_standby_checkpoints_are_counted(kind, memory_losses) -> None:
+    core = SavingHarness((2, 2), LOCAL_AUTO).open()
+    core.fault("n1/0", kind)
+    core.settle()
+    faults = core.order("n0").faults
+    assert (faults.faults, faults.memory_losses) == (1, memory_losses)

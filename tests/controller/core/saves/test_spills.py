@@ -15,3 +15,12 @@ def test_a_spill_is_a_step_that_the_ranks_will_save(local, durable, spills) -> N
     job = measured(100, **TIERS | {"non_persistent_save_interval": local, "save_interval": durable})
     job.shards(111, SaveEvent.FAILED, LOCAL, alone=True, why="ENOSPC, No space left on device", seconds=0.0)
     assert job.order("n1").spills == spills
+
+
+def test_the_ranks_of_each_round_know_of_a_failing_local_tier_until_it_works_again() -> None:
+    job = measured(100, **TIERS | {"non_persistent_save_interval": "auto", "save_interval": 1000})
+    job.shards(111, SaveEvent.FAILED, LOCAL, alone=True, why="ENOSPC, No space left on device", seconds=0.0)
+    job.restart()
+    assert (job.order("n1").is_local_failing, job.order("n1").spills) == (True, (130,))
+    job.written(130, LOCAL)
+    assert not job.order("n1").is_local_failing
