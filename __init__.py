@@ -63,6 +63,7 @@ __all__ = [
     "require",
     "resilient",
     "update_rms",
+    "warming_up",
 ]
 
 _MODULES = {
@@ -109,6 +110,7 @@ _MODULES = {
     "require": "worker_runtime",
     "resilient": "worker_runtime",
     "update_rms": "worker_runtime",
+    "warming_up": "protocol.warm_up",
 }
 
 if TYPE_CHECKING:
@@ -127,6 +129,7 @@ if TYPE_CHECKING:
     from perdure.protocol.config.rules import ConfigurationError
     from perdure.protocol.errors import PerdureError
     from perdure.protocol.patching.internals import UnsupportedVersion
+    from perdure.protocol.warm_up import warming_up
     from perdure.worker_runtime import (
         NotSupervised,
         Round,

@@ -48,6 +48,13 @@ class Settings(msgspec.Struct, frozen=True):
     active_world_size: Annotated[
         int | None, Knob("Train on N ranks and keep the others as hot spares.", off="all ranks train")
     ] = None
+    warm_spares: Annotated[
+        bool,
+        Knob(
+            "Let each hot spare run the training function alone up to its first update, to load and compile ahead.",
+            needs={"respawn": "a spare whose warm-up fails is replaced by a new process"},
+        ),
+    ] = False
     min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.")] = 1
     replacement_timeout: Annotated[
         float | Literal["auto"],

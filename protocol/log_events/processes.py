@@ -139,6 +139,13 @@ class RankEvent(LogEvent, tag="rank", frozen=True):
     """
 
 
+class WarmUpEvent(LogEvent, tag="warm_up", frozen=True):
+    """A hot spare has [warmed up](warm-spares.md), or stays cold.
+
+    Action: After a warning, the message gives the reason. Training is not affected, but a recovery takes longer.
+    """
+
+
 class HistoryEvent(LogEvent, tag="history", frozen=True):
     """The job's history cannot be written, was removed, or can be written again. Training is not affected.
 

@@ -7,6 +7,7 @@ to the barrier. Otherwise it sends `Returned` and waits for `Finish`. All per-ro
 import functools
 import os
 import threading
+import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
@@ -30,7 +31,7 @@ from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
 from .imports import take_recorded_imports
 from .initial_random import InitialRandom
-from .interrupt import FunctionCall
+from .interrupt import FunctionCall, NoAbort
 from .observer import process as observer
 from .process_hooks import set_current_round
 from .results import Results
@@ -175,24 +176,13 @@ def _supervised() -> Supervision | None:
         return None
 
 
-class _NoAbort:
-    """The abort of a round without an agent, which nothing ever aborts."""
-
-    quick = True
-    has_ended_waits = False
-
-    def run(self) -> None: ...
-
-    def again(self) -> None: ...
-
-
 def _unsupervised_round() -> Round:
     """Return round 0 for a process without an agent. Its heartbeat page is private memory."""
     words = memoryview(bytearray(beats.PAGE_BYTES)).cast("q")
     rank = int(os.environ.get("RANK", 0))
     world_size = int(os.environ.get("WORLD_SIZE", 1))
     return Round(
-        FunctionCall(0, _NoAbort(), lambda: None),
+        FunctionCall(0, NoAbort(), lambda: None),
         words,
         rank=rank,
         world_size=world_size,
@@ -220,6 +210,7 @@ class _SupervisedCall:
         observer.stop()
         self._exit_watch = supervised.exit_watch
         self._runtime = RankRuntime(supervised, hooks, inputs)
+        self._inputs = inputs
         self._page = self._runtime.page
         self._link = self._runtime.link
         self._port: Port | None = None
@@ -275,7 +266,7 @@ class _SupervisedCall:
     def _run_rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._runtime.first_ready()
         self._exit_if_unfit(ready)
-        order = self._wait_at_barrier(ready)
+        order = self._wait_at_barrier(ready, function)
         while isinstance(order, RoundRun):
             round_run = order
             round_run.run(functools.partial(self._call, function, round_run.enter), self._port)
@@ -290,7 +281,7 @@ class _SupervisedCall:
             ready = round_run.clean_up(rescues=next_order is None)
             self._exit_if_unfit(ready)
             if next_order is None:
-                order = self._wait_at_barrier(ready)
+                order = self._wait_at_barrier(ready, function)
             else:  # a planned round follows without the barrier
                 order = next_order
         if order.exits:
@@ -331,16 +322,29 @@ class _SupervisedCall:
         self._runtime.setup.note_seed()
         self._random.keep()
 
-    def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
+    def _wait_at_barrier(self, ready: Ready, function: Callable[[Round], Any]) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
         self._port = Port(int(os.environ.pop(FIRST_PORT, 0)), os.environ.get(LISTEN_ADDRESS, ""))
-        self._link.send(msgspec.structs.replace(ready, port=self._port.number))
+        ready = msgspec.structs.replace(ready, port=self._port.number)
+        self._link.send(ready)
         while True:
             order = await_order(self._link.orders)
             if isinstance(order, RoundRun | Finish):
                 return order
+            if isinstance(order, Enter) and order.warms_up:
+                self._warm_up(order, function)
+                self._link.send(ready)
             # Ignore a late interrupt for a finished round, and an assignment as hot spare.
+
+    def _warm_up(self, enter: Enter, function: Callable[[Round], Any]) -> None:
+        """Warm this hot spare up. After a failure, the process runs no more code until the agent kills it."""
+        from .warm_up.run import WarmUp  # most processes never need it
+
+        if not WarmUp(enter, self._runtime, self._inputs).run(function):
+            time.sleep(enter.settings.barrier_timeout)
+            os._exit(ExitCode.FAILED)
+        self._random.put_back()
 
     def _wait_after_return(self, round_run: RoundRun) -> RoundRun | Finish | None:
         """Report the function's return and wait for the other ranks. Returns None if a fault ends the round first."""

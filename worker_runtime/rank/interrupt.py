@@ -90,6 +90,17 @@ class Abortable(Protocol):
     def again(self) -> None: ...
 
 
+class NoAbort:
+    """The abort of a call that has no peers to be freed from: a round without an agent, or a warm-up."""
+
+    quick = True
+    has_ended_waits = False
+
+    def run(self) -> None: ...
+
+    def again(self) -> None: ...
+
+
 class _Cleanup:
     """Measures how long the main thread has been in cleanup blocks, in seconds and in steps."""
 

@@ -27,7 +27,7 @@ from ..saves.orders import first_rank
 from ..saves.outcomes import exit_interval_step
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
-from ..state.phase import ENDING, JobPhase
+from ..state.phase import ENDING, JobPhase, Timer
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 
@@ -58,6 +58,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END
     tables = _tables(job)
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
+    warms_spares = _warms_spares(job)
 
     commands: list[SendDirective] = []
     for name, agent in job.touched.items():
@@ -66,6 +67,8 @@ def changed_directives(job: JobState) -> list[SendDirective]:
         directive = shared
         if assigns_ranks and name in round.assignments_of:
             directive = _with_ranks(directive, round, agent)
+        if warms_spares and len(directive.assignments) < len(agent.slots):
+            directive = replace(directive, warms_spares=True)
         if agent.has_slot_orders or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
         if may_have_daemon_orders or agent.node in tables:
@@ -76,6 +79,13 @@ def changed_directives(job: JobState) -> list[SendDirective]:
             commands.append(SendDirective(name, directive, is_witnessed and _only_aborts(before, directive)))
     job.touched.clear()
     return commands
+
+
+def _warms_spares(job: JobState) -> bool:
+    """Whether hot spares may warm up: the round trains, no restart is near, and processes can be reused."""
+    if not job.round.trains or job.phase is not JobPhase.RUNNING or job.stop.holds:
+        return False
+    return Timer.GROW not in job.timers and not job.budget.recovery.restarts_processes(job.settings)
 
 
 def _only_aborts(before: Directive | None, abort: Directive) -> bool:

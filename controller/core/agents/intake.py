@@ -116,6 +116,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.awaits_repeat >= 0:
         _record_repeated_save(job, record)
     _record_rescue(job, record)
+    _record_training(job, state)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:
@@ -218,6 +219,13 @@ def _record_rescue(job: JobState, record: SlotRecord) -> None:
     round.rescue.offers[round.rank_of[record]] = state.rescue
     if job.phase is JobPhase.PLANNING:  # a planned restart, which has its own checkpoint
         round.rescue.decline(round.index)
+        job.touch_all()
+
+
+def _record_training(job: JobState, state: SlotState) -> None:
+    """Record that the round has begun to train, which lets hot spares warm up."""
+    if state.trains and state.round == job.round.index and not job.round.trains:
+        job.round.trains = True
         job.touch_all()
 
 
@@ -430,7 +438,8 @@ def _note_death(job: JobState, record: SlotRecord, fault: Fault, *, by_itself: b
     ready_s = 0.0
     if record.ready_since is not None:
         ready_s = job.now - record.ready_since
-    job.deaths.append(Death(record, fault, record.rank, by_itself, given_up=bool(record.condemned), ready_s=ready_s))
+    given_up = bool(record.condemned) or record.is_warm_spare  # its successor does not warm up, and counts as usual
+    job.deaths.append(Death(record, fault, record.rank, by_itself, given_up=given_up, ready_s=ready_s))
 
 
 # ---- timeouts and lost agents ---------------------------------------------------------------------------------

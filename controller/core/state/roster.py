@@ -256,6 +256,11 @@ class SlotRecord:
         return bool(self.left_out or self.dismissed)
 
     @property
+    def is_warm_spare(self) -> bool:
+        """Whether the process has begun a warm-up, and has never had a rank."""
+        return self.state.has_warmed_up and self.served != self.state.generation
+
+    @property
     def usable_if_needed(self) -> bool:
         """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
         return self.suspect and self.left_out <= {LeftOut.SLOW}
@@ -287,6 +292,11 @@ class SlotRecord:
 def has_process(record: SlotRecord) -> bool:
     """Whether the slot has a process that is not known to be dead."""
     return record.state.stage is not Stage.GONE and not record.agent.lost
+
+
+def _warms_up_beside_ranks(record: SlotRecord) -> bool:
+    is_warming_up = record.is_warm_spare and record.standing is SlotStatus.STARTING
+    return is_warming_up and any(other.rank is not None for other in record.agent.slots.values())
 
 
 def is_inside(record: SlotRecord) -> bool:
@@ -374,7 +384,7 @@ class Roster:
     def broken_nodes(self) -> set[str]:
         """Return the nodes that have lost a rank or were never complete. A dead hot spare does not break its node."""
         dead = [record for standing, all_ in self.census.of.items() if standing not in _INTACT for record in all_]
-        broken = {record.node for record in dead if record.served}
+        broken = {record.node for record in dead if record.served and not _warms_up_beside_ranks(record)}
         if doubtful := {record.node for record in dead} - broken:
             broken |= doubtful - {record.node for record in self.slots() if record.served}
         return broken

@@ -70,6 +70,9 @@ class RoundState:
     exited: set[int] = field(default_factory=set[int])
     """Ranks that left the training function with an exit code; see `SlotState.exit_code`."""
 
+    trains: bool = False
+    """Whether the training has begun; see `SlotState.trains`."""
+
     faults: RoundFaults = field(default_factory=RoundFaults)
     hang: RoundHang = field(init=False)
     stall: RoundStall = field(default_factory=RoundStall)

@@ -11,7 +11,7 @@ from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
 from ....protocol.settings import OFF
-from . import held_gil
+from . import held_gil, warming
 from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
@@ -47,16 +47,26 @@ class SlotWatchdog:
             yield self._startup_deadline(local) if self._table.begun else None
             yield deadline(local, settings.exit_timeout) if local.alive else None
             yield step_deadline(local, step_s)
+            yield warming.deadline(local)
 
     def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         settings = self._job.settings
         self._check_hangs(pages, now)
         for local in self._table.slots.values():
-            if (due := self._startup_deadline(local)) is not None and now >= due:
-                why = f"did not reach the resilient function within {settings.startup_timeout:g} s (startup_timeout)"
-                self._outbox.add(*local.kill(why))
+            self._outbox.add(*self._check_start(local, now))
             self._outbox.add(*self.check_recovery(local, now))
             self._outbox.add(*check_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
+
+    def _check_start(self, local: LocalSlot, now: float) -> list[Action]:
+        """Kill a process whose start or warm-up is overdue."""
+        if (due := warming.deadline(local)) is not None and now >= due:
+            return warming.give_up(local, "its warm-up has not ended in time after an interrupt")
+        if (due := self._startup_deadline(local)) is None or now < due:
+            return []
+        limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"
+        if local.is_warming_up:
+            return warming.give_up(local, f"its warm-up has not ended {limit}")
+        return local.kill(f"did not reach the resilient function {limit}")
 
     def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
         """Return the actions for a recovery step that has failed or is overdue."""

@@ -208,22 +208,22 @@ class Reference(Address):
 class Digest:
     """The contents of data. They can be put back only if they are known to be all zeros."""
 
-    __slots__ = ("_digest", "is_zero")
+    __slots__ = ("is_zero", "key")
 
     def __init__(self, data: Any) -> None:
         self.is_zero = False
-        self._digest: object = None
+        self.key: object = None
         if is_a(data, (*_CONTAINERS, str, bytes)):
             items = [_plain_or_address(item) for item in _sample_items(data)]
-            self._digest = (_length(data), hash(repr(items)))  # as text, so that NaN equals itself
+            self.key = (_length(data), hash(repr(items)))  # as text, so that NaN equals itself
             return
         with suppress(Exception):  # a sparse, quantized or lazy tensor, or one of those that are not read
             elements = _elements_of(data)
-            self._digest = (tuple(data.shape), hash(elements))
+            self.key = (tuple(data.shape), hash(elements))
             self.is_zero = math.prod(data.shape) <= MAX_ELEMENTS and not elements.strip(b"\0")
 
     def matches(self, value: Any) -> bool:
-        return isinstance(value, Digest) and value._digest == self._digest
+        return isinstance(value, Digest) and value.key == self.key
 
     def recall(self) -> Any:
         if self.is_zero:
