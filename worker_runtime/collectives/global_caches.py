@@ -10,8 +10,8 @@ previous rank's coordinate.
   hit an old entry in the caches that are out of reach: the user's, and those of other threads such as autograd's.
 - Using an expired mesh raises an error if the rank or world size has changed, because its coordinate is wrong.
   Otherwise it logs a warning.
-- Compiled code contains the rank, the world size and meshes as constants. Recompiling is expensive, so `CODE` is reset
-  only when one of these may be stale.
+- Compiled code may contain the rank, the world size and meshes as constants. Recompiling is expensive, so only the code
+  that may be stale is discarded (`compiled_code.py`).
 """
 
 import copyreg
@@ -20,7 +20,6 @@ import os
 import sys
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from types import FunctionType, ModuleType
@@ -29,7 +28,9 @@ from typing import Any, ClassVar, cast
 from ...checkpoint_io.deepspeed_engines import ENGINE_MODULE
 from ...protocol.host.versions import numbers
 from ...protocol.patching.patches import Patches, fields_of
+from .compiled_code import DYNAMO, CompiledCode
 from .deepspeed_state import destroy_engines, reset_module_numbers, reset_parameter_numbers
+from .graph_scopes import Scope
 from .teardown import release
 
 Note = Callable[[str, str], None]
@@ -170,18 +171,6 @@ def _reset_megatron(module: Any) -> None:
     import_module("perdure.integrations.megatron.resets").reset_global_state()
 
 
-def _reset_compiled_code(dynamo: Any) -> None:
-    """Call `torch._dynamo.reset`, unless Dynamo has seen no code since the last reset.
-
-    DTensors and optimizers import Dynamo even if nothing is compiled. With CUDA, `reset` then imports Inductor, which
-    would add seconds to the first recovery. `reset` itself uses `input_codes` to find the compiled functions.
-    """
-    with suppress(AttributeError):  # on a version of torch without this list, always reset
-        if not dynamo.convert_frame.input_codes.seen:
-            return
-    dynamo.reset()
-
-
 CACHES = (
     GlobalCache("output specs of DTensor operations", "torch.distributed.tensor", _forget_output_specs),
     GlobalCache(
@@ -266,9 +255,6 @@ ENTRIES = (
 )
 """Updated before each round."""
 
-CODE = (GlobalCache("compiled code", "torch._dynamo", _reset_compiled_code),)
-"""Reset if the rank or world size has changed or the last round created a mesh."""
-
 
 class GlobalCaches:
     """Resets the global caches of torch and other packages between rounds. One per process: see `of_process`."""
@@ -282,7 +268,7 @@ class GlobalCaches:
         self._meshes = _Meshes()
         self._assignment: RankAssignment | None = None
         self._is_reset = True
-        self._tag = _CacheTag()
+        self.compiled = CompiledCode()
 
     @classmethod
     def of_process(cls, note: Note) -> "GlobalCaches":
@@ -299,7 +285,7 @@ class GlobalCaches:
     def unwatch(self) -> None:
         """Undo the changes to torch at the end of a resilient function."""
         self._meshes.unwatch()
-        self._tag.restore()
+        self.compiled.unwatch()
 
     def forget(self) -> None:
         """Reset the global caches of torch and other packages after a round's process groups have been destroyed."""
@@ -314,11 +300,12 @@ class GlobalCaches:
             RuntimeError: If a cache may hold an earlier round's entries. The round's cleanup then replaces the process.
         """
         assignment = RankAssignment(round, rank, world_size)
-        moved = self._assignment is not None and not self._assignment.same_place(assignment)
         if not self._is_reset:
             self.forget()  # an earlier resilient function completed, so its last round was not cleaned up
-        if moved or self._meshes.any_made:
-            self._reset_all(CODE)
+        try:
+            self.compiled.keep_only(self._scope_needed_for(assignment))
+        except Exception as error:
+            self._log_failure(f"compiled code ({DYNAMO})", error)
         try:
             self._meshes.expire(assignment, self._note)
         except Exception as error:
@@ -326,9 +313,17 @@ class GlobalCaches:
         self._reset_all(ENTRIES)
         if self.stale and self._assignment is not None:
             raise RuntimeError(f"this process could not reset {min(self.stale)}, so it is replaced")
-        self._tag.set(rank, world_size)
+        self.compiled.tag(rank, world_size)
         self._assignment = assignment
         self._is_reset = False
+
+    def _scope_needed_for(self, assignment: "RankAssignment") -> Scope:
+        """Return the narrowest scope of compiled code that includes the round of `assignment`."""
+        if self._assignment is not None and not self._assignment.same_place(assignment):
+            return Scope.ANY_RANK
+        if self._meshes.any_made:
+            return Scope.SAME_RANK
+        return Scope.SAME_RANK_WITHOUT_MESH
 
     def _reset_all(self, caches: tuple[GlobalCache, ...]) -> None:
         version = numbers(getattr(sys.modules.get("torch"), "__version__", ""))[:2]
@@ -346,28 +341,6 @@ class GlobalCaches:
         if what not in self.stale:
             self.stale.add(what)
             self._note("warning", f"{what} cannot be reset between rounds: {type(error).__name__}: {error}")
-
-
-class _CacheTag:
-    """Adds the rank to the keys of torch's on-disk compile cache. The code contains the rank, but torch's key does
-    not."""
-
-    def __init__(self) -> None:
-        self._users: str | None = None
-
-    def set(self, rank: int, world_size: int) -> None:
-        config: Any = sys.modules.get("torch.compiler.config")
-        if config is None or not hasattr(config, "cache_key_tag"):
-            return
-        if self._users is None:
-            self._users = str(config.cache_key_tag)
-        config.cache_key_tag = f"{self._users} rank {rank} of {world_size}"
-
-    def restore(self) -> None:
-        config: Any = sys.modules.get("torch.compiler.config")
-        if config is not None and self._users is not None:
-            config.cache_key_tag = self._users
-        self._users = None
 
 
 @dataclass(frozen=True, slots=True)

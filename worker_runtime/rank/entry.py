@@ -241,6 +241,7 @@ class _SupervisedCall:
         runtime = self._runtime
         runtime.torch.install()
         runtime.waits.install()
+        runtime.caches.compiled.watch()
         runtime.stop_signal.take(Settings())
         self._link.open()
         imported = take_recorded_imports()

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from perdure.protocol.messages.agent_rank import Entered, Finish, Raised, Ready, Returned
-from perdure.worker_runtime.collectives.global_caches import CACHES, CODE, ENTRIES, GlobalCache, GlobalCaches
+from perdure.worker_runtime.collectives.global_caches import CACHES, ENTRIES, GlobalCache, GlobalCaches
 from perdure.worker_runtime.shared.environment_rules import numbers
 
 from ...suites import in_release
@@ -175,7 +175,7 @@ def test_groups_that_a_function_leaves_last_until_the_next_function_begins() -> 
 
 def _of_torch() -> list[GlobalCache]:
     version = numbers(torch.__version__)[:2]
-    return [each for each in (*CACHES, *ENTRIES, *CODE) if each.module.startswith("torch.") and each.applies(version)]
+    return [each for each in (*CACHES, *ENTRIES) if each.module.startswith("torch.") and each.applies(version)]
 
 
 @pytest.mark.parametrize("memory", _of_torch(), ids=lambda memory: memory.what)

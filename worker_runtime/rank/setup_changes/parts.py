@@ -9,6 +9,7 @@ import functools
 import inspect
 import pickle
 import random
+import re
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Iterator
@@ -32,6 +33,8 @@ FIELD_LISTS = ("__dataclass_fields__", "__attrs_attrs__")
 OMEGACONF_NODE = "omegaconf.base.Node"
 OPTIONAL_INTERNALS = ("_content", "_val")
 """The attributes that hold an OmegaConf node's value. The others are caches and links to the parent."""
+DYNAMO_GLOBAL = re.compile(r"__import_\w+|__\w+_\d+(_\w+)?|.*_\d+_c\S*\d+/\d+")
+"""Matches the globals that `torch.compile` adds to a module, which its code needs in later rounds too."""
 PYDANTIC_EXTRA = "__pydantic_extra__"
 """The attribute that holds the entries of a pydantic model which its class does not declare."""
 SELF_RESTORING = frozenset({"perdure", "megatron"})
@@ -60,10 +63,12 @@ class Part:
 
 
 class _Attributes(Part):
-    """The attributes of an instance, a class, a function or a module, without Python's own."""
+    """The attributes of an instance, a class, a function or a module, without those of Python and Dynamo."""
 
     def _includes(self, name: str) -> bool:
-        return not name.endswith("__") or name == PYDANTIC_EXTRA
+        if name.endswith("__"):
+            return name == PYDANTIC_EXTRA
+        return not DYNAMO_GLOBAL.fullmatch(name)
 
     def _names(self, owner: Any) -> Any:
         if is_a(owner, type):

@@ -1,0 +1,117 @@
+"""Decides in which rounds a graph of `torch.compile` is valid, from what it contains. This module never imports torch.
+
+Dynamo guards the Python values that a graph has read, such as an attribute that holds the rank. It does not guard what
+it has evaluated while tracing, such as `dist.get_rank()`. Neither does it see into custom operators, tensor subclasses
+and functions that are allowed in the graph, which AOTAutograd traces later. So a graph is valid for any rank only if it
+applies torch's own local operators to plain tensors.
+"""
+
+import enum
+import hashlib
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from .backends import C10D
+
+LOCAL_OPERATORS = re.compile(
+    r"builtins|math|_?operator|einops\.einops"
+    r"|torch(\.(_C|_tensor|_refs|amp|functional|nn|_ops\.(aten|prims|inductor))(\.\w+)*)?"
+)
+"""Matches the modules of functions that compute only with their arguments."""
+
+WRAPPING_OPERATORS = re.compile(
+    r"autograd_function_apply|cond|invoke_subgraph|tag_activation_checkpoint"
+    r"|flex_attention\w*|triton_kernel_wrapper_\w+|wrap\w*|(graphsafe_)?run_\w+_rng_state"
+)
+"""Matches the higher-order operators that run only subgraphs or kernels."""
+
+COMMUNICATORS = frozenset({"DeviceMesh", "DTensor", "ProcessGroup"})
+SYMBOLS = frozenset({"SymBool", "SymFloat", "SymInt"})
+
+
+class Scope(enum.IntEnum):
+    """The later rounds in which compiled code may run, from the most to the fewest."""
+
+    ANY_RANK = enum.auto()
+    SAME_RANK = enum.auto()
+    """The process must have the same rank, world size and process groups."""
+    SAME_RANK_WITHOUT_MESH = enum.auto()
+    """The job must also have no DeviceMesh."""
+    NONE = enum.auto()
+
+
+def scope_of_value(value: object) -> Scope:
+    """Return the scope of code that has read `value`. Such code may refer to the meshes of its round."""
+    if COMMUNICATORS.isdisjoint(_class_names(value)):
+        return Scope.ANY_RANK
+    return Scope.SAME_RANK_WITHOUT_MESH
+
+
+def scope_of_graph(graph: Any, inputs: Iterable[object]) -> Scope:
+    """Return the scope of the GraphModule `graph` with the example `inputs`, before or after AOTAutograd."""
+    scopes = [_scope_of_input(value) for value in inputs]
+    for node in _nodes(graph):
+        value = node.meta.get("example_value")
+        if "Tensor" in _class_names(value):
+            scopes.append(_scope_of_input(value))
+        if node.op == "call_function":
+            scopes.append(_scope_of_function(node.target))
+        elif node.op == "call_module":
+            scopes.append(Scope.SAME_RANK)
+    return max(scopes, default=Scope.ANY_RANK)
+
+
+def holds_tensors(graph: Any) -> bool:
+    """Return whether the graph refers to tensors other than its inputs, which may be those of an old model."""
+    return any(True for _ in graph.parameters()) or any(True for _ in graph.buffers())
+
+
+def has_symbolic_sizes(graph: Any) -> bool:
+    return any(type(node.meta.get("example_value")).__name__ in SYMBOLS for node in _nodes(graph))
+
+
+def present_groups() -> frozenset[str]:
+    """Return a digest of the name, backend and members of each process group. Graphs refer to groups by name."""
+    c10d: Any = sys.modules.get(C10D)
+    if c10d is None:
+        return frozenset()
+    world = c10d._world
+    groups = [
+        (name, world.pg_backend_config.get(group), world.pg_group_ranks.get(group))
+        for group, name in world.pg_names.items()
+    ]
+    return frozenset(hashlib.sha256(repr(group).encode()).hexdigest() for group in groups)
+
+
+def _scope_of_input(value: object) -> Scope:
+    names = _class_names(value)
+    is_plain_tensor = "Tensor" in names and not hasattr(value, "__tensor_flatten__")
+    if is_plain_tensor or value is None or names & {"int", "float", *SYMBOLS}:
+        return Scope.ANY_RANK
+    return max(Scope.SAME_RANK, scope_of_value(value))
+
+
+def _scope_of_function(function: Any) -> Scope:
+    module = str(getattr(function, "__module__", ""))
+    if "HigherOrderOperator" in _class_names(function):
+        is_local = WRAPPING_OPERATORS.fullmatch(function.name())
+    else:
+        is_local = LOCAL_OPERATORS.fullmatch(module)
+    if is_local:
+        return Scope.ANY_RANK
+    if "c10d" in module:  # some of Inductor's passes over collectives communicate, so all ranks must compile
+        return Scope.SAME_RANK_WITHOUT_MESH
+    return Scope.SAME_RANK
+
+
+def _nodes(graph: Any) -> Iterator[Any]:
+    """Yield the nodes of a GraphModule and of its subgraphs."""
+    for module in graph.modules():
+        if hasattr(module, "graph"):
+            yield from module.graph.nodes
+
+
+def _class_names(value: object) -> set[str]:
+    return {kind.__name__ for kind in type(value).__mro__}
