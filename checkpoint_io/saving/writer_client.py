@@ -287,10 +287,55 @@ def _launch(*descriptors: int) -> int:
     return start(command, stdout=subprocess.DEVNULL, pass_fds=passed, blocking=signal.valid_signals())
 
 
+class EarlyWriter:
+    """A writer process that a hot spare starts while it waits, for the first `Writer` that needs one."""
+
+    def __init__(self) -> None:
+        self._child: Child | None = None
+        self._agent = -1
+        self._still_fits: Callable[[], bool] = lambda: False
+
+    def start(self, agent: int, *, still_fits: Callable[[], bool]) -> None:
+        """Start the process, unless there is one. Raises OSError.
+
+        still_fits: returns whether a new process would inherit the same, for example the credentials for a bucket.
+        """
+        if self._child is None:
+            self._child = Child(agent, outlives=True)
+            self._agent = agent
+            self._still_fits = still_fits
+
+    def take(self, agent: int) -> Child | None:
+        """Hand the process over if it can stand in for a new one that reports to `agent`."""
+        child = self._child
+        if child is None or agent != self._agent:
+            return None
+        if has_ended(child.pidfd) or not self._still_fits():
+            self.discard()
+            return None
+        self._child = None
+        return child
+
+    def discard(self) -> None:
+        """End the process, which has written nothing."""
+        if self._child is not None:
+            kill(self._child.pidfd)
+            has_ended(self._child.pidfd, GRACE_S)
+            collect(self._child.pidfd)
+        self.close()
+
+    def close(self) -> None:
+        if self._child is not None:
+            self._child.close()
+            self._child = None
+
+
+EARLY_WRITER = EarlyWriter()
 _writers: "weakref.WeakSet[Writer]" = weakref.WeakSet()
 
 
 def _after_fork() -> None:
+    EARLY_WRITER.close()
     for writer in list(_writers):
         writer.after_fork()
 
@@ -347,6 +392,10 @@ class Writer:
         _writers.add(self)
 
     # ---- requests, from any thread ------------------------------------------------------------------------------
+
+    @property
+    def has_process(self) -> bool:
+        return bool(self._children)
 
     def start(self) -> None:
         """Start the writer process and its client thread. Idempotent. A failed start is retried at the first save."""
@@ -533,7 +582,7 @@ class Writer:
         if pause_s:
             deaths = self._restarts.deaths
             raise WriterRefused(f"it died {deaths} times in a row; the next restart is allowed in {pause_s:.0f} s")
-        child = Child(self._agent, outlives=self._announces)
+        child = EARLY_WRITER.take(self._agent) or Child(self._agent, outlives=self._announces)
         self._children.append(child)
         self._wake_thread()
         return child

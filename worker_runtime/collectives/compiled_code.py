@@ -30,7 +30,7 @@ from .graph_scopes import Scope, has_symbolic_sizes, holds_tensors, present_grou
 DYNAMO = "torch._dynamo"
 DISK_CACHE = "torch._inductor.codecache"
 
-OPTIONAL_INTERNALS = ("_compile", "_TorchCompileWrapper")
+OPTIONAL_INTERNALS = ("_compile", "_sync_decision_cross_ranks", "_TorchCompileWrapper")
 
 UNUSED_LIMIT = 8
 """How many more entries a function may keep than any round has used."""

@@ -230,6 +230,12 @@ class Checkpoints:
         return self._settings is not None
 
     @property
+    def has_writer(self) -> bool:
+        """Whether this process has a writer process. Any thread may ask."""
+        checkpointer = self._checkpointer
+        return checkpointer is not None and checkpointer.saver.pipeline.writer.has_process
+
+    @property
     def saved_step(self) -> int:
         """The step of the latest `save` call in the current round, or -1."""
         return self._saved_step

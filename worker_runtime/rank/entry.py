@@ -25,7 +25,6 @@ from ..collectives.teardown import await_released
 from ..collectives.timed_calls import Hook
 from ..identity import same_run
 from ..shared import beat_page as beats
-from ..shared.late_imports import await_order
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
@@ -33,6 +32,7 @@ from .imports import take_recorded_imports
 from .initial_random import InitialRandom
 from .interrupt import FunctionCall, NoAbort
 from .observer import process as observer
+from .preparation import Preparation
 from .process_hooks import set_current_round
 from .results import Results
 from .round import Round, end_round, scope_of
@@ -214,6 +214,7 @@ class _SupervisedCall:
         self._page = self._runtime.page
         self._link = self._runtime.link
         self._port: Port | None = None
+        self._preparation = Preparation(supervised.socket_fd)
         self._random = InitialRandom(self._link.warn_once)
         self._kept: dict[str, Any] = {}
         """The `kept` of each round's `FunctionScope`."""
@@ -252,11 +253,13 @@ class _SupervisedCall:
         runtime = self._runtime
         if not self._is_forked_child:
             self._close_port()
+            self._preparation.close()
             runtime.checkpoints.close()
             self._link.close()
             await_released()
             self._exit_watch.resume()
             runtime.stop_signal.restore_handler()
+        runtime.first_uses.remove()
         runtime.loader_workers.unwatch()
         runtime.torch.remove()
         runtime.waits.remove()
@@ -330,8 +333,9 @@ class _SupervisedCall:
         ready = msgspec.structs.replace(ready, port=self._port.number)
         self._link.send(ready)
         while True:
-            order = await_order(self._link.orders)
+            order = self._preparation.await_order(self._link.orders)
             if isinstance(order, RoundRun | Finish):
+                self._preparation.end()
                 return order
             if isinstance(order, Enter) and order.warms_up:
                 self._warm_up(order, function)

@@ -78,6 +78,7 @@ from .blocked import BlockedWatch
 from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
+from .first_uses import FirstUsesReporter
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .leftover_groups import LeftoverGroups
 from .network_errors import NetworkErrorWatch
@@ -160,6 +161,7 @@ class RankRuntime:
         # What the runtime thread calls.
         self._probe = WaitProbe(self.page)
         self._network = NetworkErrorWatch(self.faults, self.link.send)
+        self.first_uses = FirstUsesReporter()
         self._latest_run: RoundRun | None = None
         self.poll_warm_up: Callable[[], None] | None = None
         """Replaces the periodic checks during a warm-up."""
@@ -252,6 +254,7 @@ class RankRuntime:
             self._latest_run.stop_orders.signal_trainer()
             self._latest_run.rescuing.readiness.report()
         self.results.poll(self.pinged_step())
+        self.first_uses.poll(self.pinged_step(), has_writer=self.checkpoints.has_writer)
 
 
 class RoundRun:
@@ -372,6 +375,7 @@ class RoundRun:
         RESUME_WATCH.begin(enter.resume, runtime.page.note_before_restore)
         RESUME_WATCH.follow(enter.rank, enter.world_size, runtime.page.note_progress, runtime.link.note)
         LeftoverGroups.clear()
+        runtime.first_uses.begin_round(enter, _resumed_step(enter))
         torch = _imported_torch()
         if torch is not None:
             self._had_gradients = torch.is_grad_enabled()

@@ -176,17 +176,17 @@ def _run_rounds(cases, env=None):
 
 
 def _counts(by_case, name):
-    return {case: [record[name] for record in records] for case, records in by_case.items()}
+    return {case: tuple(record[name] for record in records) for case, records in by_case.items()}
 
 
 @pytest.mark.slow
 def test_a_graph_is_compiled_again_only_if_it_may_depend_on_what_has_changed():
     assert _counts(_run_rounds(ALL_KINDS), "graphs") == {
-        "sharded": [1, 0, 0],
-        **dict.fromkeys(["rank_constant", "assumed", "allowed", "backend"], [1, 0, 1]),
-        **dict.fromkeys(["attribute", "hook", "variable", "shape_by_rank"], [1, 0, 1]),
-        **dict.fromkeys(["tensor_parallel", "coordinate", "new_class"], [1, 1, 1]),
-        "dynamic": [2, 2, 2],
+        "sharded": (1, 0, 0),
+        **dict.fromkeys(["rank_constant", "assumed", "allowed", "backend"], (1, 0, 1)),
+        **dict.fromkeys(["attribute", "hook", "variable", "shape_by_rank"], (1, 0, 1)),
+        **dict.fromkeys(["tensor_parallel", "coordinate", "new_class"], (1, 1, 1)),
+        "dynamic": (2, 2, 2),
     }
 
 
@@ -202,7 +202,7 @@ CASES = [plain, rank_constant]
 
 @pytest.mark.slow
 def test_all_code_is_compiled_again_if_torch_lacks_a_private_name():
-    assert _counts(_run_rounds(WITHOUT_A_NAME), "graphs") == {"plain": [1, 1, 1], "rank_constant": [1, 1, 1]}
+    assert _counts(_run_rounds(WITHOUT_A_NAME), "graphs") == {"plain": (1, 1, 1), "rank_constant": (1, 1, 1)}
 
 
 INDUCTOR = """
@@ -229,4 +229,4 @@ CASES = [plain, tensor_parallel, shards]
 def test_ranks_share_inductors_disk_cache_only_for_graphs_that_do_not_depend_on_the_rank(tmp_path):
     env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path), "TORCHINDUCTOR_COMPILE_THREADS": "1"}
     by_case = _run_rounds(INDUCTOR, env)
-    assert _counts(by_case, "hits") == {"plain": [1, 1, 1], "tensor_parallel": [0, 1, 1], "shards": [0, 1, 1]}
+    assert _counts(by_case, "hits") == {"plain": (1, 1, 1), "tensor_parallel": (0, 1, 1), "shards": (0, 1, 1)}

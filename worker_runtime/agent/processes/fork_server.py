@@ -31,8 +31,9 @@ import trio
 
 from ....protocol.host.children import shared_stdin, start
 from ....protocol.host.syscalls import pidfd_open
+from ...shared.late_imports import is_late
 from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
-from .preload import Preload, is_late
+from .preload import Preload
 from .reaper import claim_child, reap
 from .tree import read_entry, send
 

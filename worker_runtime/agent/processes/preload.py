@@ -12,24 +12,7 @@ from typing import Any
 import msgspec
 
 from ....protocol.messages.agent_rank import Imported, Importing, Step
-from ...shared.late_imports import LATE_MODULES
-
-LATE_NAMES = frozenset(
-    {
-        "RANK",
-        "LOCAL_RANK",
-        "WORLD_SIZE",
-        "LOCAL_WORLD_SIZE",
-        "GROUP_RANK",
-        "GROUP_WORLD_SIZE",
-        "NODE_RANK",
-        "MASTER_ADDR",
-        "MASTER_PORT",
-        "CUDA_VISIBLE_DEVICES",
-    }
-)
-LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
-"""Variables that may differ between a rank and the server, because no library reads them at import."""
+from ...shared.late_imports import LATE_MODULES, is_late
 
 BASE = frozenset({"numpy", "torch"})
 """Packages that are preloaded whenever the ranks use them, regardless of the `preload` setting."""
@@ -80,10 +63,6 @@ class Preload(msgspec.Struct, frozen=True):
         Each module is imported with the same environment as before.
         """
         return msgspec.structs.replace(self, steps=(*self.steps[:kept], *_filtered(self.steps[kept:])))
-
-
-def is_late(name: str) -> bool:
-    return name in LATE_NAMES or name.startswith(LATE_PREFIXES)
 
 
 def preload_of(reported: Imported, wanted: str | None) -> Preload:

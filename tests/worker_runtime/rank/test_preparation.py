@@ -1,0 +1,68 @@
+"""What a hot spare does while it waits. `tests/faults/test_spare_preparation.py` has a real job."""
+
+import os
+import sys
+from queue import SimpleQueue
+from types import SimpleNamespace
+
+import pytest
+
+from perdure.checkpoint_io.saving.writer_client import EarlyWriter
+from perdure.protocol.host.children import has_ended, kill
+from perdure.worker_runtime.rank import preparation
+from perdure.worker_runtime.rank.first_uses import surroundings
+from perdure.worker_runtime.shared.late_imports import LATE_MODULES
+from perdure.worker_runtime.shared.torchrun_variables import SPARE
+
+
+@pytest.mark.parametrize(("count", "fails"), [(1, False), (3, False), (1, True)])
+def test_a_spare_imports_until_it_gets_an_order(monkeypatch, count, fails):
+    imported = []
+    orders = SimpleQueue()
+
+    def import_module(name):
+        imported.append(name)
+        if len(imported) == count:
+            orders.put("enter")
+        if fails:
+            raise ImportError(name)
+
+    monkeypatch.setattr(preparation, "import_module", import_module)
+    monkeypatch.setattr(preparation, "IDLE_S", 0)
+    monkeypatch.setitem(sys.modules, "torch", sys.modules.get("torch"))
+    monkeypatch.setenv(SPARE, "1")
+    monkeypatch.delenv("PERDURE_RUN_DIR", raising=False)
+    assert preparation.Preparation(-1).await_order(orders) == "enter"
+    assert imported == list(LATE_MODULES[:count])
+
+
+@pytest.mark.parametrize(("ranks_gpu", "local_rank", "created"), [(0, 0, [0]), (1, 2, [2]), (0, 2, []), (1, 4, [])])
+def test_a_context_is_created_only_on_a_gpu_that_the_trainer_will_use(monkeypatch, ranks_gpu, local_rank, created):
+    contexts = []
+    cuda = SimpleNamespace(device_count=lambda: 4, synchronize=contexts.append)
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(cuda=cuda))
+    monkeypatch.setenv("LOCAL_RANK", str(local_rank))
+    preparation._create_context(ranks_gpu)
+    assert contexts == created
+
+
+@pytest.mark.parametrize("variable", ["AWS_PROFILE", "PERDURE_SIGNING_KEY", "CUDA_VISIBLE_DEVICES"])
+def test_only_the_variables_of_a_rank_assignment_may_change_unnoticed(monkeypatch, variable):
+    before = surroundings()
+    monkeypatch.setenv("RANK", "5")
+    monkeypatch.setenv("PERDURE_ROUND", "3")
+    assert surroundings() == before
+    monkeypatch.setenv(variable, "another")
+    assert surroundings() != before
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_an_early_writer_that_is_dead_or_has_inherited_other_settings_is_not_used(has_died):
+    early = EarlyWriter()
+    early.start(-1, still_fits=lambda: has_died)
+    child = early._child
+    if has_died:
+        kill(child.pidfd)
+        assert has_ended(child.pidfd, 60)
+    assert early.take(-1) is None
+    assert not os.path.exists(f"/proc/{child.pid}")
