@@ -32,6 +32,9 @@ DISK_CACHE = "torch._inductor.codecache"
 
 OPTIONAL_INTERNALS = ("_compile", "_sync_decision_cross_ranks", "_TorchCompileWrapper")
 
+FAILED_GUARD = "not 'perdure: compiled in an earlier round'"
+"""The reason for a recompilation in torch's log. Dynamo evaluates it, and expects False."""
+
 UNUSED_LIMIT = 8
 """How many more entries a function may keep than any round has used."""
 
@@ -74,7 +77,7 @@ class _Entry:
         self._names = {**guards.closure_vars, "G": guards.global_scope["G"]}
         if self.scope is not Scope.ANY_RANK:
             self._groups = present_groups()
-        guards.root.add_epilogue_lambda_guard(self._admits, ["'perdure: compiled in an earlier round' is None"], None)
+        guards.root.add_epilogue_lambda_guard(self._admits, [FAILED_GUARD], None)
 
     def _admits(self, local_variables: dict[str, Any]) -> bool:
         if self.state is _State.KEPT and self._still_fits(local_variables):
@@ -244,7 +247,7 @@ class CompiledCode:
         if unused:
             counts = argument_of("cache_size")
             for name in ENTRY_COUNTS:
-                setattr(counts, name, min(getattr(counts, name), used))
+                setattr(counts, name, min(getattr(counts, name, 0), used))
 
         entry = _Entry(is_recompilation=used > 0)
         function.entries.append(entry)

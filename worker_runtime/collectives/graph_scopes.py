@@ -95,14 +95,14 @@ def _scope_of_input(value: object) -> Scope:
 
 def _scope_of_function(function: Any) -> Scope:
     module = str(getattr(function, "__module__", ""))
+    if "c10d" in module:  # some of Inductor's passes over collectives communicate, so all ranks must compile
+        return Scope.SAME_RANK_WITHOUT_MESH
     if "HigherOrderOperator" in _class_names(function):
         is_local = WRAPPING_OPERATORS.fullmatch(function.name())
     else:
         is_local = LOCAL_OPERATORS.fullmatch(module)
     if is_local:
         return Scope.ANY_RANK
-    if "c10d" in module:  # some of Inductor's passes over collectives communicate, so all ranks must compile
-        return Scope.SAME_RANK_WITHOUT_MESH
     return Scope.SAME_RANK
 
 
