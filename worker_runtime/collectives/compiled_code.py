@@ -211,11 +211,9 @@ class CompiledCode:
         self._patches.intercept(owner, name, before)
 
     def _around_compile(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        entry = None
+        entry = _Entry(is_recompilation=False)  # a placeholder, if the real one cannot be recorded
         with self._falling_back():
             entry = self._begin_entry(partial(argument, original, args=args, kwargs=kwargs))
-        if entry is None:
-            return original(*args, **kwargs)
         outer = self._compiling
         self._compiling = entry
         is_guarded = False
