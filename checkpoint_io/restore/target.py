@@ -175,12 +175,16 @@ class Target:
             (container, key) = self._slots[name]
             value = values[name]
             container[key] = merged(name, self._pickled[name], value, filled) if name in self._pickled else value
+        if self._steps:  # otherwise no code runs that could change a tensor
+            self._run_steps()
+        for late, container, key in self._late:
+            late.load_state_dict(container[key])
+
+    def _run_steps(self) -> None:
         direct = (use for uses in self._uses.values() for use in uses if use.container[use.key] is use.tensor)
         with self.loader.checking({use.place.name: use.tensor for use in direct if not use.place.flexible}):
             while self._steps:  # each step releases what only it needed
                 self._steps.popleft()()
-        for late, container, key in self._late:
-            late.load_state_dict(container[key])
 
     # ---- building the tree --------------------------------------------------------------------------------------
 

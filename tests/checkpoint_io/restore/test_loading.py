@@ -9,6 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from perdure import checkpoint_io
+from perdure.checkpoint_io.restore import loading
 from perdure.checkpoint_io.restore.loading import Loader, Loading
 from perdure.checkpoint_io.restore.optimizer_casts import optimizer_dtypes_kept
 from perdure.checkpoint_io.restore.plan import MismatchReasons
@@ -176,3 +177,11 @@ def test_another_world_excuses_a_dropped_tensor_only_if_the_object_has_adapted()
     assert load({"ranks": 2, "error": one}, {"ranks": 1, "error": None})
     with pytest.raises(MismatchReasons, match=r"x\.average.*has dropped it"):
         load({"count": one, "average": one}, {"count": one, "average": None})
+
+
+def test_tensors_are_sampled_only_if_an_object_is_loaded(saved, monkeypatch):
+    path = saved({"w": torch.ones(9)})
+    monkeypatch.setattr(loading, "sample_of", pytest.fail)
+    state = {"w": torch.zeros(9)}
+    checkpoint_io.load(path, state)
+    assert state["w"].equal(torch.ones(9))
