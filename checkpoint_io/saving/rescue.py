@@ -6,13 +6,15 @@ checksums. There is no store after a fault, so the writers of replicated tensors
 
 If the controller allows it, the rank copies its own shard into a free staging buffer and leaves it to its writer
 process. The replicas of each node then divide the whole state, so that the next round finds it in the node's memory.
-All other shards are streamed (`streaming.py`), so a rescue neither needs a staging buffer nor waits for one.
+That copy comes first, because it also yields the checksums (`rescue_copy.py`). Its write begins last, so that no small
+shard waits behind it. All other shards are streamed (`streaming.py`), so a rescue neither needs a staging buffer nor
+waits for one.
 
 The controller's order takes the place of a `SavePlan`. The round has ended, so no interrupt arrives here.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import closing, suppress
 from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple
@@ -20,7 +22,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 from torch import Tensor
 
-from ...protocol.checkpoints import Tier
+from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ...protocol.host.directory_trial import TRIAL_S, within
 from ...protocol.reports.rescue import RescueOffer, RescueOrder
 from ..save_plan import SaveReason
@@ -30,12 +32,12 @@ from ..state.ownership import writers_of
 from ..state.values import dump_each
 from ..storage.location import location_of, storage
 from ..writer.messages import WriteSave
-from ..writer.transfer import Transfer
+from ..writer.transfer import Transfer, WriteTimeout
 from .buffers import describe_layout
 from .handle import Saving
 from .pipeline import Pipeline
-from .staging import Staging
-from .staging_buffer import StagingBuffer, StagingError
+from .rescue_copy import RescueCopy
+from .staging_buffer import StagingError
 from .streaming import StreamedShard
 
 LAYOUT = -1
@@ -89,25 +91,25 @@ class Rescues:
         if order.attempt == 0:
             self._streamed.clear()
         own_checkpoint = pipeline.pending.get(context.save_id(order.step))
-        staging = None
-        if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
-            staging = pipeline.buffers.staging
-        shards = RescueWriter(pipeline, order, began, writers, nodes or {}, staging, self._streamed)
-        wanted = order.tiers
-        failure: Exception | None = None
-        for rank in reversed(ranks):  # so that no small shard waits behind this rank's own
-            tiers = [tier for tier in wanted if (rank, tier) not in self._streamed]
-            if rank == context.rank and own_checkpoint is not None and not order.starts_over:
-                covered = self._covered_tiers(own_checkpoint, order, began)
-                tiers = [tier for tier in tiers if tier not in covered]
-            try:
-                if tiers:
-                    shards.write(rank, pipeline.flatten(state_of(rank), rank), tiers)
-            except Exception as error:
-                if (rank, order.tiers[0]) not in self._streamed:
-                    raise
-                failure = error  # only the second tier has failed, so the first still gets the other shards
-                wanted = order.tiers[:1]
+        shards = RescueWriter(pipeline, order, began, writers, nodes or {}, self._streamed)
+        with closing(shards):
+            if order.stages and own_checkpoint is None and self._is_writable(order.tiers[0]):
+                shards.stage(state_of(context.rank), order.tiers[0])
+            wanted = order.tiers
+            failure: Exception | None = None
+            for rank in reversed(ranks):
+                tiers = [tier for tier in wanted if (rank, tier) not in self._streamed]
+                if rank == context.rank and own_checkpoint is not None and not order.starts_over:
+                    covered = self._covered_tiers(own_checkpoint, order, began)
+                    tiers = [tier for tier in tiers if tier not in covered]
+                try:
+                    if tiers:
+                        shards.write(rank, state_of, tiers)
+                except Exception as error:
+                    if (rank, order.tiers[0]) not in self._streamed:
+                        raise
+                    failure = error  # only the second tier has failed, so the first still gets the other shards
+                    wanted = order.tiers[:1]
         if failure is not None:
             raise failure
 
@@ -141,7 +143,7 @@ class _Division(NamedTuple):
 
 
 class RescueWriter:
-    """Writes the shards of one rescue on one rank."""
+    """Writes the shards of one rescue on one rank. Call `close` afterwards."""
 
     def __init__(
         self,
@@ -150,12 +152,9 @@ class RescueWriter:
         began: float,
         writers: Sequence[int],
         nodes: Mapping[int, int],
-        staging: Staging | None,
         streamed: set[tuple[int, Tier]],
     ) -> None:
-        """staging: the buffers that may take this rank's own shard; None if it is streamed too.
-        streamed: receives the rank and tier of each shard that is streamed.
-        """
+        """streamed: receives the rank and tier of each shard that is streamed."""
         self._streamed = streamed
         self._pipeline = pipeline
         self._context = pipeline.current_context()
@@ -164,13 +163,21 @@ class RescueWriter:
         self._transfer = Transfer(began, self._context.world_size, order.limit_s, order.total_s)
         self._writers = writers
         self._nodes = nodes
-        self._staging = staging
+        self._borrowed: RescueCopy | None = None
+        self._staged_order: WriteSave | None = None
+        """Set once the borrowed buffer has this rank's shard."""
         self._is_atomic = pipeline.buffers.is_atomic
         self._hashed: dict[str, tuple[Tensor, bytes]] = {}
         """The large tensors of the previous shard. The next shard has the same ones, so they are hashed only once."""
 
-    def write(self, rank: int, flat: Flat, tiers: Sequence[Tier]) -> None:
-        """Write the shard of `rank` and report it."""
+    def write(self, rank: int, state_of: Callable[[int], Mapping[str, Any]], tiers: Sequence[Tier]) -> None:
+        """Write the shard of `rank` and report it, or start its write if it is staged."""
+        if rank == self._context.rank and self._staged_order is not None and self._borrowed is not None:
+            self._hand_over(self._staged_order, self._borrowed, tiers)
+        else:
+            self._stream(rank, self._pipeline.flatten(state_of(rank), rank), tiers)
+
+    def _stream(self, rank: int, flat: Flat, tiers: Sequence[Tier]) -> None:
         self._transfer.advance()  # the wait for an earlier write has had its own deadline
         layout = build_layout(flat, rank, self._context.world_size, atomic=self._is_atomic)
         known = self._known_checksums(flat)
@@ -179,10 +186,6 @@ class RescueWriter:
         division = self._divide(sizes)
         stream = StreamedShard(order, layout, flat, self._transfer, self._pipeline.send_report, atomic=self._is_atomic)
         with closing(stream):
-            if self._staging is not None and rank == self._context.rank:
-                staged_order = self._staged_order(order, stream, layout, division, tiers, known)
-                if self._stage(self._staging, stream, staged_order, layout):
-                    return
             checksums, _ = stream.hash(tiers[0], known)
             self._hashed = {
                 name: (flat.tensors[name], checksum) for name, checksum in zip(sizes, checksums, strict=True)
@@ -247,73 +250,82 @@ class RescueWriter:
 
     # ---- this rank's own shard, if it is staged ---------------------------------------------------------------
 
-    def _staged_order(
-        self,
-        order: WriteSave,
-        stream: StreamedShard,
-        layout: Layout,
-        division: _Division,
-        tiers: Sequence[Tier],
-        known: Mapping[str, bytes],
-    ) -> WriteSave:
-        """Hash the tensors that the node's other ranks stage, and return the order for a buffer that omits them."""
+    def stage(self, state: Mapping[str, Any], tier: Tier) -> None:
+        """Copy this rank's shard into a staging buffer, if one can take it. tier: the one that is written first."""
+        pipeline = self._pipeline
+        rank = self._context.rank
+        if pipeline.writer.is_writing(self._save):
+            return
+        flat = pipeline.flatten(state, rank)
+        whole = build_layout(flat, rank, self._context.world_size, atomic=self._is_atomic)
+        sizes = _shareable_sizes(whole)
+        division = self._divide(sizes)
         omitted: dict[str, int] = {}
         if not self._is_atomic:
-            omitted = {name: stager for name, stager in division.stagers.items() if stager != order.rank}
-        unhashed = {item.fqn: b"" for item in layout.items if item.fqn not in omitted}  # the writer hashes these
-        found, _ = stream.hash(tiers[0], {**unhashed, **known})
-        checksums = dict(zip(_shareable_sizes(layout), found, strict=True))
+            omitted = {name: stager for name, stager in division.stagers.items() if stager != rank}
+        order = self._order(rank, flat)
+        checksums = self._copy(flat, whole, omitted.keys(), order.report(SaveEvent.PROGRESS, tier))
+        if checksums is None:
+            return
+        self._hashed = {name: (flat.tensors[name], checksums[name]) for name in sizes}
         staged = [name for name in division.writers if name not in omitted]
-        return replace(
+        self._staged_order = replace(
             order,
+            layout=LAYOUT,
+            deadline_s=self._settings.save_timeout,
+            is_total=self._settings.save_is_total,
             omitted=tuple((name, checksums[name], stager) for name, stager in omitted.items()),
             writers=tuple(division.writers[name] for name in (*staged, *omitted)),
+            checksums=tuple(checksums.items()),
+        )
+
+    def _copy(self, flat: Flat, whole: Layout, omitted: Set[str], progress: SaveReport) -> dict[str, bytes] | None:
+        """Fill a borrowed staging buffer, and return all checksums. None if no buffer is free, or memory is short."""
+        staging = self._pipeline.buffers.staging
+        layout = whole.without(omitted)
+        buffer = None
+        with suppress(StagingError):
+            if staging is not None:
+                buffer = staging.borrow(layout)
+        if buffer is None:
+            return None
+        transfer = self._transfer
+        transfer.advance()
+        self._borrowed = RescueCopy(flat, layout, buffer)
+        work = partial(self._borrowed.run, whole, transfer.advance)
+        try:
+            with closing(self._borrowed):
+                return transfer.run(work, transfer.reporting(progress, self._pipeline.send_report))
+        except WriteTimeout:
+            raise
+        except OSError:
+            self.close()
+            return None
+
+    def _hand_over(self, order: WriteSave, copy: RescueCopy, tiers: Sequence[Tier]) -> None:
+        """Leave the staged shard with the writer process, which releases its buffer."""
+        writer = self._pipeline.writer
+        order = replace(
+            order,
+            buffer_id=copy.buffer.index,
             local_dir=order.local_dir if Tier.LOCAL in tiers else None,
             durable_dir=order.durable_dir if Tier.DURABLE in tiers else None,
         )
-
-    def _stage(self, staging: Staging, stream: StreamedShard, order: WriteSave, layout: Layout) -> bool:
-        """Leave the shard with the writer process. Return False if no staging buffer can take it."""
-        writer = self._pipeline.writer
-        layout = layout.without({name for name, _, _ in order.omitted})
-        if writer.is_writing(order.save):
-            return False
-        buffer = _filled_buffer(staging, stream, layout)
-        if buffer is None:
-            return False
         peers = [rank for rank, node in self._nodes.items() if node == self._nodes[order.rank]]
-        writer.use_layout(describe_layout(layout, LAYOUT, atomic=self._is_atomic), peers)
-        writer.use_buffer(buffer.index, buffer.fd, max(layout.buffer_bytes, PAGE))
+        writer.use_layout(describe_layout(copy.layout, LAYOUT, atomic=self._is_atomic), peers)
+        writer.use_buffer(copy.buffer.index, copy.buffer.fd, max(copy.layout.buffer_bytes, PAGE))
         self._pipeline.pending.add_rescue(order.save, order.tiers, self._context)
-        order = replace(
-            order,
-            layout=LAYOUT,
-            buffer_id=buffer.index,
-            deadline_s=self._settings.save_timeout,
-            is_total=self._settings.save_is_total,
-        )
         writer.write(order)
+        self._borrowed = None
         writer.offer()
-        return True
 
-
-def _filled_buffer(staging: Staging, stream: StreamedShard, layout: Layout) -> StagingBuffer | None:
-    """Copy a shard into a borrowed staging buffer. Return None if none is free, or memory is short."""
-    try:
-        buffer = staging.borrow(layout)
-    except StagingError:
-        return None
-    if buffer is None:
-        return None
-    try:
-        stream.copy_into(buffer, layout)
-    except OSError:
-        staging.release(buffer.index)
-        return None
-    except BaseException:
-        staging.release(buffer.index)
-        raise
-    return buffer
+    def close(self) -> None:
+        """Release a borrowed buffer that the writer process has not got, as soon as no thread writes to it."""
+        staging = self._pipeline.buffers.staging
+        if self._borrowed is not None and staging is not None:
+            index = self._borrowed.buffer.index
+            self._borrowed.ended.add_done_callback(lambda _: staging.release(index))
+        self._borrowed = None
 
 
 def _shareable_sizes(layout: Layout) -> dict[str, int]:

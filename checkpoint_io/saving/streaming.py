@@ -5,7 +5,6 @@ and states for which no staging buffer fits. If the wait ends early, the tensors
 completed, because `Transfer.check` fails from that moment on.
 """
 
-import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +27,6 @@ from ..writer.shard_contents import ShardContents, Span
 from ..writer.shard_file import ByteMemory, ByteSource, ShardUnwritable, WrittenShard, write_shard
 from ..writer.transfer import POLL_S, Transfer
 from .buffers import describe_layout
-from .staging_buffer import StagingBuffer
 from .tensor_reader import TensorReader
 
 T = TypeVar("T")
@@ -136,22 +134,6 @@ class StreamedShard:
         """Write the shard to `tier`, and return the report of that. Raises ShardUnwritable, WriteTimeout."""
         files = self._run(partial(self._write, tier), tier)
         return self._transfer.written(self._order.report(SaveEvent.WRITTEN, tier), files)
-
-    def copy_into(self, buffer: StagingBuffer, layout: Layout) -> None:
-        """Fill a staging buffer with the tensors of `layout`, extending its file if necessary. Raises OSError."""
-        at = 0
-        mapped = buffer.memory
-        for part in _TensorFile(layout, self._reader, [(0, layout.buffer_bytes)]).parts():
-            rest = memoryview(part)
-            while rest:
-                count = min(len(rest), CHUNK, len(mapped) - at)
-                if count > 0:  # twice as fast as a system call
-                    mapped[at : at + count] = rest[:count]
-                else:
-                    count = os.pwrite(buffer.fd, rest[:CHUNK], at)
-                rest = rest[count:]
-                at += count
-                self._transfer.advance()
 
     def _run(self, work: Callable[[], T], tier: Tier) -> T:
         wait = self._transfer.reporting(self._order.report(SaveEvent.PROGRESS, tier), self._send_report)

@@ -99,6 +99,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
         is offered to readers, or the rank is gone.
     max_tries: how often the durable write is tried; 0 means until the deadline.
     writers: as in `AssignWriters`, if they are known in advance.
+    checksums: the name and checksum of each tensor that the rank has hashed while it copied it.
     """
 
     save: SaveId
@@ -123,6 +124,7 @@ class WriteSave(msgspec.Struct, frozen=True, tag="write", omit_defaults=True):
     omitted: tuple[Omitted, ...] = ()
     has_durable: bool = False
     writers: tuple[int, ...] | None = None
+    checksums: tuple[tuple[str, bytes], ...] = ()
 
     @property
     def is_periodic(self) -> bool:

@@ -44,7 +44,7 @@ class SaveTask:
         """Delays the release of the staging buffer while any thread hashes it."""
         self.hashed_parts = 0
         """The number of tensors and chunks that have been hashed."""
-        self._checksums: dict[str, bytes] = {}
+        self._checksums = dict(order.checksums)
         self._offered: tuple[MemoryFile, ...] = ()
 
     def sources(self, tier: Tier) -> list[ByteSource]:

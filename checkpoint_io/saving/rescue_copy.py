@@ -1,0 +1,74 @@
+"""Copies a rescue's tensors into a borrowed staging buffer, and computes their checksums in the same pass.
+
+All ranks idle during this pass, so it reads each tensor once, in several threads. The writer process and the shards of
+dead replicas use the same checksums.
+
+The buffer is laid out for other contents, and may be too small because its rank now stages a dead rank's part too.
+The rest is appended to its file.
+"""
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+
+import numpy as np
+
+from ..state.flatten import Flat
+from ..state.layout import PAGE, Layout
+from .staging_buffer import StagingBuffer
+from .tensor_reader import TensorReader
+
+PIECE = 1 << 20
+"""Bytes that are copied and then hashed while they are in the CPU cache."""
+
+
+class RescueCopy(TensorReader):
+    """Stages each tensor of `layout` as it is read. Create it in the training thread.
+
+    Attributes:
+        ended: Is done once no thread writes to the buffer any more.
+    """
+
+    def __init__(self, flat: Flat, layout: Layout, buffer: StagingBuffer) -> None:
+        super().__init__(flat.tensors | flat.local)
+        self.layout = layout
+        self.buffer = buffer
+        self.ended = Future[None]()
+        self._mapped = np.frombuffer(buffer.memory, np.uint8)
+        self._offsets = {item.fqn: item.data_at for item in layout.staged}
+        self._appending = threading.Lock()
+        """The kernel serializes writes to a file too, but a thread that waits there spins."""
+
+    def run(self, whole: Layout, advance: Callable[[], None]) -> dict[str, bytes]:
+        """Fill the buffer, and return the checksums of the tensors of `whole`, staged or not. Raises OSError."""
+        try:
+            checksums = self.checksums(whole.items, advance)
+            for at, frame in self.layout.frames:
+                self._put(at, memoryview(frame))
+            for item in self.layout.items:
+                end = item.at + item.length
+                self._put(end, memoryview(bytes(-end % PAGE)))
+            return checksums
+        finally:
+            self.ended.set_result(None)
+
+    def pieces(self, name: str) -> Iterator[memoryview]:
+        at = self._offsets.get(name)
+        if at is None:
+            yield from super().pieces(name)
+            return
+        for part in super().pieces(name):
+            for begin in range(0, len(part), PIECE):
+                piece = part[begin : begin + PIECE]
+                self._put(at, piece)
+                at += len(piece)
+                yield piece
+
+    def _put(self, at: int, data: memoryview) -> None:
+        mapped = self._mapped[at : at + len(data)]
+        done = len(mapped)
+        mapped[:] = np.frombuffer(data, np.uint8)[:done]  # twice as fast as a system call, and releases the GIL
+        while done < len(data):
+            with self._appending:
+                done += os.pwrite(self.buffer.fd, data[done:], at + done)
