@@ -6,6 +6,7 @@ checkpoint on the durable tier is *committed* (`CommitOrder`) by renaming its di
 """
 
 import hashlib
+import signal
 from collections.abc import Iterable
 from enum import Enum
 from math import inf
@@ -31,6 +32,8 @@ GIVEN_UP = "given up: another rank did not save it"
 WITHDRAWN = "withdrawn"
 """The failure reason of a standby checkpoint that its rank has dropped. The report ends at the agent."""
 
+RANK_IS_DYING = signal.SIGURG
+"""The agent's signal to a writer process. The rank's socket closes only once the kernel has freed the rank's memory."""
 
 SKIPPED = "skipped: "
 """Starts the failure reason of a shard that was not staged."""

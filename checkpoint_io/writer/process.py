@@ -19,8 +19,8 @@ Rules:
   or dies.
 - After a fault, the ranks of the next round can read the staged shards (`offers.py`). The write of a standby
   checkpoint begins only then (`saving/standby.py`).
-- If its rank is gone, the process finishes the pending shards, until the agent closes its socket. Without an agent it
-  exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
+- If its rank is gone or dying, the process finishes the pending shards, until the agent closes its socket. Without an
+  agent it exits at once. It removes unfinished files, and ignores stop signals: Ctrl-C must not tear a checkpoint.
 - The process is not niced. When trainers use every core, a niced write takes longer, and measured up to twice the total
   cost, because every step waits for the slowest rank.
 """
@@ -43,7 +43,7 @@ from time import monotonic
 
 import msgspec
 
-from ...protocol.checkpoints import GIVEN_UP, REPLACED, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from ...protocol.checkpoints import GIVEN_UP, RANK_IS_DYING, REPLACED, SaveEvent, SaveId, SaveReport, SaveReports, Tier
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
 from ...protocol.log_events.checkpoints import CheckpointsEvent
@@ -582,10 +582,12 @@ def main(descriptor: int, agent: int, readers: int = -1) -> None:
         os.setpgid(0, 0)  # the agent kills the rank's group
     for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
+    end = socket.socket(fileno=descriptor)
+    signal.signal(RANK_IS_DYING, lambda number, frame: end.shutdown(socket.SHUT_RD))  # queued requests still arrive
     # The parent blocked these signals, so that none could arrive before they are ignored.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     try:
-        ShardWriter(socket.socket(fileno=descriptor), _optional_socket(agent), _optional_socket(readers)).run()
+        ShardWriter(end, _optional_socket(agent), _optional_socket(readers)).run()
     except BaseException:
         sys.stderr.write(f"perdure: checkpoint writer (pid {os.getpid()}): {traceback.format_exc()}")
         os._exit(1)

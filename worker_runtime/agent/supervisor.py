@@ -419,6 +419,7 @@ class RankSupervisor:
         if not process.finished and process.code is None and process.is_exiting():
             self._receiver.drain(process)
             self._receiver.report_saves(process.staged.orphan())
+            process.notify_writer()
             step = self._receiver.read_progress(process)
             self._context.do(self._machine.dying(process.slot, process.generation, step))
 

@@ -3,7 +3,7 @@
 import os
 import socket
 import threading
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import replace
 
 import pytest
@@ -15,9 +15,11 @@ from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.checkpoint_io.writer import offers
 from perdure.checkpoint_io.writer.offers import MemoryFile, request
-from perdure.protocol.checkpoints import Resume, SaveId, Tier
+from perdure.protocol.checkpoints import RANK_IS_DYING, Resume, SaveId, Tier
+from perdure.protocol.host.children import has_ended
+from perdure.protocol.host.syscalls import pidfd_open
 
-from ..saving.test_saver import DEADLINE_S
+from ..saving.test_saver import DEADLINE_S, stopped
 
 
 def test_a_changed_or_released_buffer_is_not_restored(tmp_path):
@@ -94,3 +96,19 @@ def test_a_reader_waits_for_as_long_as_the_hashing_advances(monkeypatch, advance
         finally:
             shard.done.set()
             writer.join()
+
+
+def test_the_writer_of_a_dying_rank_takes_its_last_requests_before_the_socket_closes(tmp_path):
+    agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
+    with agent, end, closing(checkpointer):
+        checkpointer.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0))
+        assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
+        writer = checkpointer.saver.pipeline.writer._children[-1].pid
+        with os.fdopen(pidfd_open(writer)) as pidfd:
+            with stopped(writer):
+                saving = checkpointer.save(2, {"w": torch.ones(9)})
+                os.kill(writer, RANK_IS_DYING)
+            assert has_ended(pidfd.fileno(), DEADLINE_S)
+        assert saving.wait(DEADLINE_S)
+        assert saving.failures == {}

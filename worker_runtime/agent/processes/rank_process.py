@@ -17,6 +17,7 @@ from pathlib import Path
 
 import trio
 
+from ....protocol.checkpoints import RANK_IS_DYING
 from ....protocol.host.children import exit_code, shared_stdin, start, zombie_exit_code
 from ....protocol.host.process_id import ProcessId, identify
 from ....protocol.host.signals import WARNINGS
@@ -35,7 +36,18 @@ from .oom import OomWatch
 from .output import Outlets, RankStream, StderrTail, open_channel
 from .reaper import claim_child, orphans, release_child
 from .staged_shards import StagedShards
-from .tree import ProcessEntry, command_of, family, is_exiting, is_living, kill_all, open_process, rank_marks, send
+from .tree import (
+    ProcessEntry,
+    command_of,
+    family,
+    is_exiting,
+    is_living,
+    kill_all,
+    open_process,
+    rank_marks,
+    read_entry,
+    send,
+)
 
 DRAIN_S = 0.25
 """How long to wait for a dead rank's remaining output. Its children may keep the pipe open indefinitely."""
@@ -142,6 +154,14 @@ class RankProcess:
     def is_exiting(self) -> bool:
         """Whether the process will never run user code again. This may be true long before it has exited."""
         return self.code is not None or is_exiting(self.pid)
+
+    def notify_writer(self) -> None:
+        """Let the checkpoint writer of a dying rank confirm and write its shards, which the next round waits for."""
+        if not self.staged.writer:
+            return
+        entry = read_entry(self.staged.writer)
+        if entry is not None and entry.parent == self.pid:
+            send(entry.key, RANK_IS_DYING)
 
     def kill_at_once(self) -> list[tuple[int, int]]:
         """Send SIGKILL to the whole process tree without waiting, and return the keys of the signalled processes."""

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import trio
 
+from perdure.protocol.checkpoints import RANK_IS_DYING
 from perdure.protocol.host.process_id import is_alive
 from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.processes import rank_process as processes
@@ -334,5 +335,30 @@ def test_proc_is_not_scanned_if_a_dead_rank_left_no_orphans(
         process = await spawn(["/bin/true"], SLOT, 1, env)
         await wait_exit(process)
         assert await finish(process, 0.1) == TERMINATED
+
+    run(main)
+
+
+def test_only_a_writer_that_is_the_child_of_the_rank_is_notified_of_its_death(run, env, python, line_from, monkeypatch):
+    source = """
+import time
+child = os.fork()
+if child:
+    say(child)
+time.sleep(1000)
+"""
+
+    async def main():
+        process = await spawn(python(source), SLOT, 1, env)
+        child = int(await line_from(process))
+        sent = []
+        with monkeypatch.context() as patch:
+            patch.setattr(processes, "send", lambda key, number: sent.append((key[0], number)))
+            for writer in (0, os.getpid(), child):
+                patch.setattr(type(process.staged), "writer", writer)
+                process.notify_writer()
+        await kill(process, 0.1)
+        await finish(process, 0.1)
+        assert sent == [(child, RANK_IS_DYING)]
 
     run(main)
