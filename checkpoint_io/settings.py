@@ -31,6 +31,7 @@ class CheckpointSettings(msgspec.Struct, frozen=True):
     save_interval: int | str | None = DEFAULTS.save_interval
     non_persistent_save_interval: int | str | None = DEFAULTS.non_persistent_save_interval
     non_persistent_local_ckpt_algo: str = DEFAULTS.non_persistent_local_ckpt_algo
+    replication: int = DEFAULTS.replication
     async_save: bool = DEFAULTS.async_save
     on_busy: str = DEFAULTS.on_busy
     save_timeout: float = DEFAULTS.save_timeout

@@ -13,6 +13,7 @@ waits for one.
 The controller's order takes the place of a `SavePlan`. The round has ended, so no interrupt arrives here.
 """
 
+import os
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from functools import partial
@@ -42,6 +43,9 @@ from .streaming import StreamedShard
 
 LAYOUT = -1
 """The id under which the writer process knows the layout of a rescue."""
+PAUSE_S = 5.0
+PAUSE_SHARE = 0.1
+"""A carried write pauses for the next round's set-up for at most that time, and this fraction of `save_timeout`."""
 
 
 class Rescues:
@@ -113,6 +117,18 @@ class Rescues:
         if failure is not None:
             raise failure
 
+    def yield_to_setup(self) -> None:
+        """Pause the write of the checkpoint that a new round restores from memory, if it would take a rank's core.
+
+        Only a write that stays on this node is paused, because it would not survive the loss of the node anyway.
+        """
+        context = self._pipeline.current_context()
+        settings = self._pipeline.settings
+        if context.resume is None or context.resume.writing is not Tier.LOCAL or settings.replication:
+            return
+        if len(os.sched_getaffinity(0)) <= context.node_ranks:
+            self._pipeline.writer.pause(min(PAUSE_S, PAUSE_SHARE * settings.save_timeout))
+
     def _covered_tiers(self, own_checkpoint: Saving, order: RescueOrder, began: float) -> frozenset[Tier]:
         """Return the tiers on which the rank's earlier write has not failed. Wait for it, unless the order stages."""
         wait = partial(own_checkpoint.wait_for, order.tiers[0])
@@ -173,6 +189,7 @@ class RescueWriter:
     def write(self, rank: int, state_of: Callable[[int], Mapping[str, Any]], tiers: Sequence[Tier]) -> None:
         """Write the shard of `rank` and report it, or start its write if it is staged."""
         if rank == self._context.rank and self._staged_order is not None and self._borrowed is not None:
+            state_of(rank)  # modules may outlive the round, and must not keep a replica's buffers
             self._hand_over(self._staged_order, self._borrowed, tiers)
         else:
             self._stream(rank, self._pipeline.flatten(state_of(rank), rank), tiers)
