@@ -1,4 +1,7 @@
-"""Measure perdure's share of a recovery (abort, rescue and restore) for a Llama with AdamW on two ranks, by size."""
+"""Measure a recovery of a Llama with AdamW on two ranks, by size: the time to the next finished step, and its parts.
+
+perdure's parts are the abort, the rescue and the restore. A hot spare replaces the rank that is killed.
+"""
 
 import json
 import os
@@ -14,6 +17,8 @@ from harness import ENVIRONMENT, Row, argument_parser, isolate_network, parse_op
 
 FAULTS = ("exception", "SIGKILL")
 RUN_S = 600
+STEPS = 6
+"""A fault occurs at the start of this step of a round."""
 
 
 def note(name: str, index: int, value: float) -> None:
@@ -48,12 +53,15 @@ def train(round: Any, kind: str, layers: int) -> None:
     model = build(kind, layers)
     note("bytes", 0, 12 * sum(each.numel() for each in model.parameters()))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+    note("built", round.index, time.time())
     state, began = perdure.exact_state(model=model, optimizer=optimizer), time.time()
     done = round.checkpointer.restore(state) or 0
     note("restore", round.index, time.time() - began)
     note("resumed", round.index, done)
-    for step in range(done + 1, done + 7) if round.index < len(FAULTS) else ():
-        if step == done + 6 and round.rank == 1:
+    for step in range(done + 1, done + STEPS + 1):
+        if step == done + STEPS and round.index == len(FAULTS):
+            return
+        if step == done + STEPS and round.rank == 1:
             note("finished", round.index + 1, step - 1)
             note("fault", round.index + 1, time.time())
             if FAULTS[round.index] == "SIGKILL":
@@ -64,9 +72,10 @@ def train(round: Any, kind: str, layers: int) -> None:
         model(tokens, labels=tokens).loss.backward()
         with round.update(step, state):
             optimizer.step()
+        note(f"step {step}", round.index, time.time())
         round.ping(step)
         # Without replicas, a dead process can only be restored from a periodic checkpoint.
-        if round.checkpointer.due(step) or (kind, FAULTS[round.index], step) == ("fsdp", "SIGKILL", done + 4):
+        if round.checkpointer.due(step) or (kind, round.index, step) == ("fsdp", FAULTS.index("SIGKILL"), done + 4):
             round.checkpointer.save(step, state)
 
 
@@ -80,7 +89,8 @@ def copy_s(nbytes: int) -> float:
 
 def measure(kind: str, layers: int) -> list[Row]:
     with tempfile.TemporaryDirectory() as root:
-        flags = ["--nproc=2", f"--save={root}/saves", "--save-interval=1000", "--no-plain", "--run-dir=run"]
+        flags = ["--nproc=3", "--active-world-size=2", "--granularity=rank"]
+        flags += [f"--save={root}/saves", "--save-interval=1000", "--no-plain", "--run-dir=run"]
         rank = [sys.executable, os.path.abspath(__file__), f"--kinds={kind}", f"--layers={layers}", "--as-rank"]
         command = [sys.executable, "-m", "perdure", "run", *flags, "--", *rank]
         subprocess.run(command, cwd=root, env=os.environ | ENVIRONMENT, stdout=sys.stderr, check=True, timeout=RUN_S)
@@ -90,11 +100,16 @@ def measure(kind: str, layers: int) -> list[Row]:
     for index, fault in enumerate(FAULTS, 1):
         case = f"{kind} {most['bytes', 0] / 1e6:.0f} MB, {fault}"
         rescue_s, restore_s = most["entered", index] - most["fault", index], most["restore", index]
+        finished = most["finished", index]
+        next_step_s = most[f"step {finished + 1}", index] - most["fault", index]
+        usual_step_s = most[f"step {finished - 1}", index - 1] - most[f"step {finished - 2}", index - 1]
         rows += [
+            Row(case, "fault to the next finished step", "ms", [next_step_s * 1e3], [usual_step_s * 1e3], "a step"),
+            Row(case, "the script's build", "ms", [(most["built", index] - most["entered", index]) * 1e3], [], ""),
             Row(case, "abort and rescue", "ms", [rescue_s * 1e3], [], ""),
             Row(case, "restore", "ms", [restore_s * 1e3], [], ""),
             Row(case, "both", "ms", [(rescue_s + restore_s) * 1e3], [plain_s * 1e3], "a plain copy"),
-            Row(case, "finished steps lost", "steps", [most["finished", index] - most["resumed", index]], [], ""),
+            Row(case, "finished steps lost", "steps", [finished - most["resumed", index]], [], ""),
         ]
     return rows
 
@@ -106,6 +121,10 @@ def main() -> None:
     parser.add_argument("--as-rank", action="store_true", help="run as a rank of the job that this benchmark starts")
     options = parse_options(parser, kinds=["ddp"], layers=[1])
     if options.as_rank:
+        import torch._dynamo  # so that the hot spare has imported all that a round needs
+        import torch.distributed.fsdp  # noqa: F401
+        from transformers import LlamaForCausalLM  # noqa: F401
+
         import perdure
 
         perdure.resilient(lambda round: train(round, options.kinds[0], options.layers[0]))()
