@@ -1,7 +1,7 @@
 """Reports what the ranks set up at its first use, so that hot spares can do that ahead (see `preparation.py`).
 
 A hot spare may be on a node without ranks, so the report is a file in the run directory. In a job with
-`active_world_size`, the last rank writes it once it trains, and again at growing intervals. The report has only what
+`active_world_size`, the last rank writes it periodically while it trains. The report has only what
 gives the same result before the training function:
 
 - The imports of torch and the standard library. Other libraries may read the rank when they are imported.
@@ -28,9 +28,8 @@ from ..shared.torchrun_variables import SPARE
 
 FIRST_STEPS = 2
 """How many steps of a round precede its first report."""
-FIRST_PAUSE_S = 1.0
-LONGEST_PAUSE_S = 60.0
-"""The initial and the longest interval between reports."""
+INTERVAL_S = 2.0
+"""The interval between reports. A new hot spare waits for the next one."""
 
 SET_BY_TORCH = frozenset({"CUDA_MODULE_LOADING", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"})
 NEVER_IGNORED = frozenset({"CUDA_VISIBLE_DEVICES", SIGNING_KEY})
@@ -91,7 +90,6 @@ class FirstUsesReporter:
         self._first_step = inf
         """The step from which this process reports in the current round."""
         self._due = 0.0
-        self._pause_s = FIRST_PAUSE_S
         self._writing: threading.Thread | None = None
         if SPARE in os.environ:  # it may become the last rank, and must then report what it has imported ahead
             self._install()
@@ -115,7 +113,6 @@ class FirstUsesReporter:
     def begin_round(self, enter: Enter, resumed_step: int) -> None:
         self._first_step = inf
         self._due = 0.0
-        self._pause_s = FIRST_PAUSE_S
         if enter.settings.active_world_size is None:
             return
         self._install()
@@ -127,8 +124,7 @@ class FirstUsesReporter:
         is_writing = self._writing is not None and self._writing.is_alive()
         if step < self._first_step or monotonic() < self._due or is_writing:
             return
-        self._due = monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        self._due = monotonic() + INTERVAL_S
         with suppress(Exception):  # hot spares then prepare less
             modules = tuple(name for name in list(self._modules) if sys.modules.get(name) is not None)
             report = FirstUses(time(), modules, has_writer=has_writer, gpu=self._gpu())
