@@ -62,7 +62,9 @@ class Attribute(NamedTuple):
 
 
 def _shallow_nodes(state: Any) -> Iterator[Node]:
-    return iter(Graph(is_shallow=True).add(entries_of(state)))
+    """Leave out the models, which this walk would only sort. That is slow, and a save may ask in every step."""
+    entries = {name: entry for name, entry in entries_of(state).items() if not is_a(entry, torch.nn.Module)}
+    return iter(Graph(is_shallow=True).add(entries))
 
 
 def possible_options(state: Any) -> Iterator[tuple[str, Attribute]]:
