@@ -157,7 +157,7 @@ from trainer_kit import emit, set_flag
 from perdure.checkpoint_io.saving import cadence, interval
 
 cadence.next_local_intervals = lambda *_: (interval.LocalIntervals(3, 1), "a test")
-FULL_ROUNDS = 2
+FULL_ROUNDS = 3
 
 def wait_for(condition):
     until = time.monotonic() + 60
@@ -169,8 +169,8 @@ def is_last_step(round, step, first, saver):
     '''Choose the worst moments: after the update that follows a write, or a step for trying a failing tier.'''
     if round.index == 0:
         return step == 11
-    if round.index == 1:
-        return step == first + 1
+    if round.index < FULL_ROUNDS:
+        return step == first + round.index
     is_after_write = torch.tensor(int(saver.pipeline.pending.steps.get(step - 1) == "local"))
     dist.all_reduce(is_after_write, dist.ReduceOp.MIN)
     return bool(is_after_write)
@@ -190,6 +190,8 @@ def train(round):
         if round.index < FULL_ROUNDS and step > 1:
             wait_for(lambda: spills().is_local_failing)
         is_last = is_last_step(round, step, first, saver)
+        if is_last and (round.index, round.rank) == (2, 0):
+            rescue_kit.strike(round, "raise")
         training.forward().backward()
         training.update()
         emit("updated", round, step=step)
@@ -217,6 +219,6 @@ def test_a_death_costs_one_step_while_the_local_tier_is_full_and_after_it_has_ro
         local = {"non_persistent_local_ckpt_dir": disk / "local", "non_persistent_save_interval": "auto"}
         job = launch(f"FILLER = {str(filler)!r}{FULL_TIER}", nproc=2, save=tmp_path / "save", save_interval=16, **local)
         assert_same_bits(job)
-    assert lost_steps(job) == [1, 1, 1], job.output()
+    assert lost_steps(job) == [1, 1, 0, 1], job.output()
     kept = {each.name for each in (tmp_path / "save").glob("iter_*")}
     assert kept.isdisjoint({"iter_0000010", "iter_0000011"}), "standby checkpoints do not accumulate"
