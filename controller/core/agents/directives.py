@@ -27,7 +27,7 @@ from ..saves.orders import first_rank
 from ..saves.outcomes import exit_interval_step
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
-from ..state.phase import ENDING, JobPhase, Timer
+from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
 
@@ -83,7 +83,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
 
 def _warms_spares(job: JobState) -> bool:
     """Whether hot spares may warm up: the round trains, no restart is near, and processes can be reused."""
-    if not job.round.trains or job.phase is not JobPhase.RUNNING or job.stop.holds:
+    if not job.round.trains or job.phase not in IN_THE_FUNCTION or job.stop.holds:
         return False
     return Timer.GROW not in job.timers and not job.budget.recovery.restarts_processes(job.settings)
 

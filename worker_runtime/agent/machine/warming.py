@@ -13,7 +13,7 @@ import msgspec
 
 from ....protocol.log_events.processes import WarmUpEvent
 from ....protocol.messages.agent_rank import Enter, Interrupt, WarmUpEnded
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Report, SlotAssignment, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, SlotAssignment, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
 from .actions import Action, KillProcess, SendToRank
@@ -60,6 +60,8 @@ def reconcile(local: LocalSlot, directive: Directive, terms: JobTerms, now: floa
     if local.warm_up is WarmUpStage.RUNNING and not is_wanted:
         local.warm_up = WarmUpStage.INTERRUPTED
         local.warm_up_until = now + LEAVE_LIMIT_S
+        if directive.phase is Phase.RELEASE:  # no recovery waits, and the next function would lack the process
+            local.warm_up_until = now + terms.settings.recovery_timeout
         return [SendToRank(local.slot, local.generation, Interrupt(local.warm_up_round, "the warm-up is called off"))]
     if local.warm_up is WarmUpStage.CLEANING_UP and not is_wanted:
         local.warm_up_until = min(local.warm_up_until, now + terms.settings.recovery_timeout)

@@ -56,7 +56,11 @@ def refuse(action: str) -> NoReturn:
 
 
 def _callers() -> Iterator[FrameType]:
-    return (frame for frame, _ in traceback.walk_stack(currentframe()))
+    """Yield the frames of the present call, innermost first, as far as they belong to the warm-up."""
+    for frame, _ in traceback.walk_stack(currentframe()):
+        if frame.f_globals.get("__name__") == f"{__package__}.run":
+            return
+        yield frame
 
 
 def is_exempt_code() -> bool:

@@ -79,8 +79,8 @@ class WarmUp:
         runtime.link.interrupter.begin(self._call)
         runtime.poll_warm_up = self._poll
         try:
-            with self._confinement:
-                self._warm_up(function)
+            self._warm_up(function)
+            self._confinement.close()  # a process that has failed stays confined, because its threads may still run
         except BaseException as error:
             if os.getpid() != runtime.pid or isinstance(error, KeyboardInterrupt):
                 raise
@@ -123,9 +123,11 @@ class WarmUp:
         memory = GpuMemory()
         try:
             self._call.run(self._call_function, function)
-        except RoundInterrupted as interrupt:
+        except BaseException as error:
+            if not self._is_complete and self._call.wanted is None:
+                raise
             self._runtime.leaks.end_round(NO_ROUND)
-            forget(interrupt)
+            forget(error)  # the interrupt, or a consequence of it
         finally:
             self._call.close()
         if os.getpid() != self._runtime.pid:
