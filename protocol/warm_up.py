@@ -18,3 +18,8 @@ def warming_up() -> bool:
         ```
     """
     return WARMING_UP in os.environ
+
+
+def pretended_rank(world_size: int) -> int:
+    """Return the rank of a warm-up. It is in the middle, because scripts log and write on the first or last rank."""
+    return world_size // 2

@@ -1,4 +1,4 @@
-"""Warm spares in real jobs. tests/worker_runtime/warm_up has the variants of the confinement and the rollback."""
+"""Warm spares in real jobs. tests/worker_runtime/rank/warm_up has the variants of confinement and rollback."""
 
 import pytest
 
@@ -49,12 +49,12 @@ def train(round, options):
     options.lr *= round.world_size
     CACHE.setdefault("offset", round.rank)
     os.environ.setdefault("FIRST_RANK", str(round.rank))
-    names = ["name"]
-    dist.broadcast_object_list(names)
+    sizes = [None if round.rank else 2]
+    dist.broadcast_object_list(sizes)
     offset = CACHE["offset"] + int(os.environ["FIRST_RANK"]) + first_rank() + torch.rand(())
     model = build()
     optimizer = torch.optim.Adam(model.parameters(), options.lr)
-    loader = DataLoader(DATA, 2, sampler=DistributedSampler(DATA), num_workers=int(round.warming_up))
+    loader = DataLoader(DATA, int(sizes[0]), sampler=DistributedSampler(DATA), num_workers=int(round.warming_up))
     for step, batch in round.steps(8, model=model, optimizer=optimizer, loader=loader):
         if step == 4 and "HOLD" in os.environ and round.index == 0:
             emit("holding", round)
@@ -91,6 +91,7 @@ def test_a_warm_spare_takes_over_with_the_same_bits(launch, tmp_path, kind):
     assert results(job) == expected
     spare = job.wait_round(1)[0]
     assert (out / f"{spare.pid}.log").read_text() == "rank 0\n"
+    assert [each for each in job.events("compiled") if each.pid == spare.pid] == []
     assert "a line of the warm-up" not in job.output()
     assert not list(job.run_dir.glob("warm-up-*"))
 
@@ -155,3 +156,48 @@ def test_an_exit_during_a_warm_up_does_not_end_the_job(launch):
     job.kill(job.wait_round(0)[1])
     assert len(job.wait_round(1)) == 2
     assert job.finish() == 0, job.output()
+
+
+OWN_LOOP = """
+import perdure.inprocess, torch, torch.distributed as dist
+from torch.utils.tensorboard import SummaryWriter
+
+torch.manual_seed(0)
+
+@perdure.inprocess.Wrapper()
+def train():
+    round = perdure.current_round()
+    address = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+    dist.init_process_group("gloo", init_method=address, rank=round.rank, world_size=round.world_size)
+    writer = SummaryWriter(f"{os.environ['OUT']}/round{round.index}-rank{round.rank}-{round.warming_up}")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    optimizer = torch.optim.Adam(model.parameters())
+    state = perdure.exact_state(model=model, optimizer=optimizer)
+    for step in range((round.checkpointer.restore(state) or 0) + 1, 6):
+        if step == 3 and "HOLD" in os.environ and round.index == 0:
+            emit("holding", round)
+            wait_flag("never")
+        optimizer.zero_grad()
+        loss = model(torch.randn(2) + round.rank).square().sum()
+        writer.add_scalar("loss", loss.item(), step)
+        loss.backward()
+        with round.update(step, state):
+            optimizer.step()
+        round.ping(step)
+        if round.checkpointer.due(step):
+            round.checkpointer.save(step, state)
+    emit("result", round, values=[each.tolist() for each in model.parameters()])
+
+train()
+"""
+
+
+def test_a_hand_written_loop_with_tensorboard_in_the_wrapper_of_nvrx(launch, tmp_path):
+    expected = results(launch(OWN_LOOP, nproc=2, env={"OUT": str(tmp_path / "plain")}))
+    out = tmp_path / "out"
+    job = launch(OWN_LOOP, env={"OUT": str(out), "HOLD": "1"}, save=tmp_path / "saves", save_interval=2, **OPTIONS)
+    assert "the spare is warm after" in job.wait_log("warm_up")["text"], job.output()
+    job.wait_log("checkpoint", "step 2 ")
+    job.kill(job.wait_event("holding", rank=1))
+    assert results(job) == expected
+    assert not list(out.glob("*-True"))

@@ -15,12 +15,15 @@ torch.manual_seed(0)
 def train(round):
     reserved = torch.cuda.memory_reserved(round.local_rank)
     emit("entered", round, reserved=reserved)
-    torch.cuda.set_device(0 if round.warming_up and has_flag("intrude") else round.local_rank)
+    torch.cuda.set_device(round.local_rank)
+    if round.warming_up and has_flag("intrude"):
+        torch.empty(1, device="cuda:1")
+        set_flag("allocated")
     dist.init_process_group("nccl", device_id=torch.device("cuda", round.local_rank))
     model = fully_shard(nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.2)).cuda())
     optimizer = torch.optim.Adam(model.parameters())
     for step, _ in round.steps(5, model=model, optimizer=optimizer):
-        if step == 3 and "HOLD" in os.environ:
+        if step == 3 + round.index and "HOLD" in os.environ:
             emit("holding", round)
             wait_flag("release" if round.index else "never")
         optimizer.zero_grad()
@@ -47,6 +50,7 @@ def test_a_warm_spare_takes_over_with_the_same_bits(launch_on_gpus, tmp_path):
     job.kill(job.wait_event("holding", rank=0))
 
     assert job.wait_round(1)[0].more["reserved"] == 0
-    job.wait_log("warm_up", "a GPU that a rank may be using")
+    job.wait_log("warm_up", "stays cold")
+    assert not list(job.run_dir.glob("warm-up-*/**/said-allocated"))
     job.set_flag("release")
     assert results(job) == expected

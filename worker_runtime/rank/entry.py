@@ -39,6 +39,7 @@ from .round import Round, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
 from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
+from .warm_up.broadcasts import record_broadcasts
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -311,6 +312,8 @@ class _SupervisedCall:
         setup = self._runtime.setup
         with scope_of(round) as scope:
             scope.enter_context(same_run(enter, self._link.warn_once))
+            if enter.settings.warm_spares:
+                scope.enter_context(record_broadcasts(enter.rank, enter.world_size))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept = self._kept

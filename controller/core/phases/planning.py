@@ -1,5 +1,7 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
+from collections import Counter
+
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
@@ -80,6 +82,8 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         size = world_size(len(ready), target, job.settings.min_world_size, *job.script.size_rules(job.settings))
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, len(ready)))
+    if job.settings.warm_spares:
+        ready = _prefer_warm(job, ready, size)
     assignments = place(ready, job.round.assignments, size)
     if write_policy.begin_wait_for_write(job, assignments):
         return False
@@ -90,6 +94,18 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     write_policy.keep_writes_for(job, plan)
     _open_round(job, index, assignments, plan)
     return True
+
+
+def _prefer_warm(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
+    """Leave out the processes that have never run the function, such as a quick respawn, if the others suffice."""
+    warm = [record for record in ready if record.served == record.state.generation or record.state.has_warmed_up]
+    if job.settings.granularity == "node":
+        needed = dict(Counter(record.node for record in ready)) | job.round.ranks_on
+        found = Counter(record.node for record in warm)
+        warm = [record for record in warm if found[record.node] >= needed[record.node]]
+    if len(warm) < size:
+        return ready
+    return warm
 
 
 def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRecord]) -> ResumePlan | None:

@@ -16,6 +16,7 @@ from ....protocol.messages.agent_rank import Enter, Interrupt, WarmUpEnded
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, SlotAssignment, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
+from ....protocol.warm_up import pretended_rank
 from .actions import Action, KillProcess, SendToRank
 from .hang import RankProgress
 from .reconcile import JobTerms, assignment_of, enter_message
@@ -69,8 +70,8 @@ def reconcile(local: LocalSlot, directive: Directive, terms: JobTerms, now: floa
 
 
 def _enter_message(local: LocalSlot, directive: Directive, terms: JobTerms) -> Enter:
-    """Return the order to warm up as a rank in the middle. Scripts log and write on the first rank or the last."""
-    rank = directive.world_size // 2
+    """Return the order to warm up. It names neither the job's store nor a checkpoint."""
+    rank = pretended_rank(directive.world_size)
     enter = enter_message(local, SlotAssignment(local.slot, local.generation, rank), directive, terms)
     per_node = max(directive.world_size // enter.group_world_size, 1)
     return msgspec.structs.replace(

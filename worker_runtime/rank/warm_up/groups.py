@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from .broadcasts import replay_broadcast
 from .confinement import Confinement
 
 OPTIONAL_INTERNALS = (
@@ -95,7 +96,7 @@ def install(confinement: Confinement) -> None:
     original = _c10d.broadcast_object_list
     for module in list(sys.modules.values()):
         if inspect.ismodule(module) and vars(module).get("broadcast_object_list") is original:
-            confinement.redirect(module, "broadcast_object_list", _keep_objects)
+            confinement.redirect(module, "broadcast_object_list", replay_broadcast)
 
 
 def _create_group(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -128,7 +129,3 @@ def _meet_nobody(original: object, url: str, rank: int, world_size: int | None, 
     if world_size is None or world_size < 0:
         world_size = int(os.environ["WORLD_SIZE"])
     yield _bindings.HashStore(), rank, world_size
-
-
-def _keep_objects(*_: object, **__: object) -> None:
-    """Leave this rank's objects in place. torch would read their size from a tensor that nothing has filled."""

@@ -21,6 +21,7 @@ import msgspec
 
 from ....protocol.config.knobs import limits_of
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
+from ....protocol.host.versions import numbers
 from ....protocol.log_events.processes import WarmUpEvent
 from ....protocol.messages.agent_rank import Enter, WarmUpEnded
 from ....protocol.messages.log_line import LogLine
@@ -49,9 +50,11 @@ from .files import ShadowFiles, silence_output
 from .process_state import find_running_thread, preserve_process
 from .variables import CannotRollBack, Variables
 
-OPTIONAL_INTERNALS = ("_accelerator_setDeviceIndex", "_cuda_setDevice", "_lazy_init")
+OPTIONAL_INTERNALS = ("_accelerator_setDeviceIndex", "_cuda_setDevice", "_lazy_call", "_lazy_init")
 
 COMPLETE = "the warm-up is complete"
+LIMITS_WITHOUT_CONTEXT = (2, 13)
+"""From this version on, torch is known to limit the memory of a GPU without creating a context there."""
 OTHER_GPU = "use a GPU that a rank may be using"
 
 
@@ -100,6 +103,8 @@ class WarmUp:
         if not isinstance(error, CannotRollBack):
             fault = self._runtime.faults.exception(error, NO_ROUND, -1)
             reason = f"its warm-up has failed at {fault.place}: {fault.message}"
+        if self._foreign_gpus():
+            reason = f"a warm-up must not {OTHER_GPU}"
         reason = shortened(" ".join(reason.split()), USER_TEXT_LIMIT)
         if self._variables is None:
             self._log(f"the spare stays cold, because {reason}", "warning")
@@ -140,7 +145,7 @@ class WarmUp:
 
     def _call_function(self, function: Callable[[Round], Any]) -> None:
         if self._foreign_gpus():
-            raise CannotRollBack(f"its warm-up would {OTHER_GPU}")
+            refuse(OTHER_GPU)
         variables = Variables(self._inputs)
         self._call.enter_atomic()
         self._prepare(variables)
@@ -244,6 +249,18 @@ class WarmUp:
                 self._confinement.redirect(torch._C, name, set_device)
         if self._enter.shares_gpu:
             self._confinement.redirect(torch.cuda, "_lazy_init", initialize)
+        elif numbers(torch.__version__) >= LIMITS_WITHOUT_CONTEXT:
+            torch.cuda._lazy_call(partial(self._forbid_foreign_memory, torch.cuda))
+
+    def _forbid_foreign_memory(self, cuda: Any) -> None:
+        """Make allocations on other GPUs fail. torch calls this once CUDA is initialized, which may be much later."""
+        if not self._confinement.is_active or cuda.get_allocator_backend() != "native":
+            return
+        for index in range(cuda.device_count()):
+            if not self._is_own_gpu(index):
+                fraction = cuda.get_per_process_memory_fraction(index)
+                self._confinement.callback(cuda.set_per_process_memory_fraction, fraction, index)
+                cuda.set_per_process_memory_fraction(0.0, index)
 
     # ---- afterwards ---------------------------------------------------------------------------------------------
 

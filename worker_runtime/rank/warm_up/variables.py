@@ -15,7 +15,6 @@ import io
 import itertools
 import operator
 import queue
-import re
 import sys
 import zlib
 from collections import OrderedDict, deque
@@ -25,10 +24,13 @@ from importlib import import_module
 from types import CodeType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
+from ....protocol.patching.patches import fields_of
 from ..setup_changes.history import functions_in
 from ..setup_changes.own_code import OwnCode
 from ..setup_changes.parts import ATTRIBUTES, CLOSURE, GENERATOR_STATE, Part, is_generator
 from ..setup_changes.values import Digest, Missing, class_of, is_a
+
+OPTIONAL_INTERNALS = ("_import_module",)
 
 MAX_OBJECTS = 500_000
 """Recording and comparing this many objects takes some seconds, for which a fault may have to wait."""
@@ -39,8 +41,6 @@ UNOPENED = (
     *("perdure.checkpoint_io", "perdure.protocol", "perdure.worker_runtime"),
 )
 """The objects of these modules mirror state of the process, such as threads or compiled code, which stays."""
-COMPILED_GLOBAL = re.compile(r"^__|_\d+_c\d+$")
-"""Matches the globals that `torch.compile` adds to the module of a function, and that the compiled code needs."""
 CONTAINERS = (OrderedDict, dict, list, set, deque)
 CACHED_FUNCTION = type(functools.cache(id))
 
@@ -92,7 +92,7 @@ class Variables:
         if is_a(value, ModuleType):
             return any(value is module for module in self._modules.values())
         if is_a(value, type):
-            return self._own.has(vars(value).get("__module__"))
+            return self._own.has(value.__module__)
         module = str(class_of(value).__module__)
         if self._own.has(module) or is_a(value, _torch_class("nn", "Module")):
             return True
@@ -112,10 +112,10 @@ class Variables:
             return []  # a thread or the kernel has the rest of their state
         found = self._record_part(value, ATTRIBUTES)
         if is_a(value, FunctionType):
-            wrapped = vars(value).get("__wrapped__")
+            wrapped = fields_of(value).get("__wrapped__")
             return [*found, *self._record_part(value, CLOSURE), value.__defaults__, value.__kwdefaults__, wrapped]
         if is_a(value, type):
-            return [*found, *vars(value).values(), *value.__bases__]
+            return [*found, *fields_of(value).values(), *value.__bases__]
         if is_a(value, CACHED_FUNCTION):
             self._rollbacks.append(functools.partial(_clear_cache, value, value.cache_info()))
             return [value.__wrapped__]
@@ -139,6 +139,7 @@ class Variables:
         except Exception as error:
             raise CannotRollBack(f"the function imports a module that cannot be imported twice: {error}") from error
         self._unload_new_modules()
+        _forget_traced_modules()
         for roll_back in self._rollbacks:
             roll_back()
         for value, mark in self._marks:
@@ -155,11 +156,28 @@ class Variables:
         return names
 
 
+def _forget_traced_modules() -> None:
+    """Drop all compiled code if Dynamo refers to a module that has been unloaded, with the warm-up's values in it."""
+    tracer: Any = sys.modules.get("torch._dynamo.symbolic_convert")
+    if tracer is None:
+        return
+    tracer._import_module.cache_clear()
+    loaded = set(map(id, list(sys.modules.values())))
+    stale: list[tuple[dict[str, Any], str]] = []
+    for module in list(sys.modules.values()):
+        names: dict[str, Any] = object.__getattribute__(module, "__dict__") if is_a(module, ModuleType) else {}
+        aliases = [name for name in list(names) if str(name).startswith("__import_") and is_a(names[name], ModuleType)]
+        stale += [(names, alias) for alias in aliases if id(names[alias]) not in loaded]
+    for names, alias in stale:
+        del names[alias]
+    if stale:
+        sys.modules["torch._dynamo"].reset()
+
+
 def _reassign(owner: Any, part: Part, values: dict[Any, Any]) -> None:
     present = part.read(owner)
     for key in present.keys() - values.keys():
-        if not (is_a(owner, ModuleType) and COMPILED_GLOBAL.search(key)):
-            part.write(owner, key, Missing.ABSENT)
+        part.write(owner, key, Missing.ABSENT)
     for key, value in values.items():
         if present.get(key, Missing.ABSENT) is not value:
             part.write(owner, key, value)
@@ -186,7 +204,7 @@ def _refill(container: Any, items: list[Any]) -> None:
     if is_a(container, dict):
         for key, value in zip(items[::2], items[1::2], strict=True):
             kind.__setitem__(container, key, value)
-    elif kind is set:
+    elif is_a(container, set):
         kind.update(container, items)
     else:
         kind.extend(container, items)
