@@ -1,204 +1,207 @@
-"""Compare how much of its undisturbed speed one training keeps under SIGKILLs, for perdure and five other systems.
+"""Measure the time that a fault loses and the time that is added to a step, for perdure and five other systems.
 
-Every system runs the same training (`peers/goodput_training.py`) under the same schedule of faults. Goodput is the time
-of the run without faults and without fault tolerance, divided by the system's time. Each result is added to a JSON file
-at once, so several invocations can fill one table. The runs' logs go to a directory beside it.
+Every system runs the same training (`peers/goodput_training.py`) under the same schedule of faults. Goodput is the
+training's speed as a share of its speed without faults and fault tolerance. Each result is added to a JSON file at
+once, so several invocations can fill one table. The jobs' logs go to a directory beside it.
 """
 
 import argparse
 import json
 import shutil
-import statistics
+import subprocess
 import sys
+import time
+import traceback
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import goodput_chart
 import goodput_run
-import peer_packages
-from goodput_columns import COLUMNS, DDP, WORKLOADS, Column
-from goodput_results import (
-    Results,
-    Run,
-    column_of,
-    evaluate,
-    footnote,
-    in_order,
-    load,
-    median_text,
-    range_text,
-    store,
-    summarize,
-)
-from goodput_systems import PLAIN, SYSTEMS, Setup, system_named
+import goodput_tables
+from goodput_accounting import account
+from goodput_plan import ALL_GROUPS, GROUPS, PERIOD_S, Case, cases_of, schedule, with_references
+from goodput_results import Results, Run, Table, evaluate, is_complete, load, store, unchecked_steps
+from goodput_systems import BASELINE, PLAIN, SYSTEMS, baseline
+from goodput_workloads import WORKLOADS, Fault
 from harness import BenchmarkFailed, argument_parser, isolate_network, machine, parse_options, print_table, progress
+from peer_packages import Revision, install_all
 
 ROOT = Path(__file__).resolve().parents[1]
-WAIT_S = 0.16
-"""The fixed wait in the forward pass, which makes a step take about `Workload.step_s`."""
 
 
-class Case(NamedTuple):
-    """What identifies a run in the results."""
-
-    system: str
-    column: Column
-    seed: int
-
-
-def case_of(run: Run) -> Case:
-    return Case(run["system"], column_of(run), run["seed"])
-
-
-def cases(options: argparse.Namespace, results: Results) -> list[Case]:
-    """Return the runs to do. The systems take turns, so that a change in the machine's speed affects them alike."""
-    columns = [COLUMNS[name] for name in options.columns or (["ddp"] if options.mtbf else COLUMNS)]
-    columns = [Column(each.workload, mtbf_s) for each in columns for mtbf_s in options.mtbf or [each.mtbf_s]]
-    wanted = (Case(name, each, seed) for each in columns for seed in options.seeds for name in options.systems)
-    done = {case_of(run) for run in results["runs"] if options.missing and "problem" not in run}
-    possible = (case for case in dict.fromkeys(wanted) if system_named(case.system).can_run(case.column.workload))
-    return [case for case in possible if case not in done]
+def plan(options: argparse.Namespace, results: Results) -> list[Case]:
+    """Return the jobs to run, in their order."""
+    known = dict(SYSTEMS)
+    if options.baseline:
+        known[BASELINE] = baseline(options.baseline)
+    systems = {name: system for name, system in known.items() if name in options.systems}
+    done = {run["name"] for run in results["runs"] if options.missing and is_complete(run)}
+    groups: list[list[Case]] = []
+    for group in ALL_GROUPS if options.all else GROUPS:
+        wanted = [
+            case._replace(periods=options.periods or case.periods, seeds=tuple(options.seeds), mtbf_s=options.mtbf)
+            for case in cases_of(group, systems)
+            if case.workload.name in options.workloads and case.fault in options.faults and case.name not in done
+        ]
+        groups.append(wanted)
+    return with_references(groups)
 
 
-def reference_for(column: Column, options: argparse.Namespace, results: Results) -> dict[str, Any]:
-    """Return the time and the weights of the training without fault tolerance. Run it unless the results have them."""
-    workload = DDP if column.workload.durable_interval else column.workload  # the reference saves nothing
-    known, steps = results["undisturbed"].setdefault(workload.name, {}), options.steps or column.steps
-    if str(steps) not in known:
-        shorter = {each.steps for each in WORKLOADS.values() if each.durable_interval and each.steps < steps}
-        record = goodput_run.run(PLAIN, Setup(workload, [*shorter, steps], options.wait), 0, 0)
-        if record["cut_off"]:
-            raise BenchmarkFailed(f"the run without faults did not finish\n{record['output']}")
-        known |= {mark: end | {"median_step_ms": record["median_step_ms"]} for mark, end in record["reached"].items()}
-        store(options.results, results)
-        progress(f"{workload.title}, {PLAIN.label}: {record['step_ms']} ms per step")
-    return known[str(steps)]
+def print_plan(cases: list[Case]) -> None:
+    rows = [["job", "faults", "interval", "seconds", "ends at minute"]]
+    total_s = 0.0
+    for case in cases:
+        total_s += case.expected_s
+        faults = len(list(schedule(case)))
+        rows.append([case.name, str(faults), str(case.interval), f"{case.expected_s:.0f}", f"{total_s / 60:.1f}"])
+    print_table(rows)
 
 
-def measure(case: Case, options: argparse.Namespace, results: Results) -> Run:
-    name, (workload, mtbf_s), seed = case
-    system, steps = system_named(name), options.steps or case.column.steps
-    record: Run = {"system": name, "label": system.label, "workload": workload.name, "mtbf_s": mtbf_s, "seed": seed}
-    record |= {"steps": steps, "machine": machine()}
-    if system.package is not None and not system.package.directory.exists():
-        return record | {"problem": "skipped: not installed, use --install"}
-    if workload.durable_interval and not shutil.which("bindfs"):
-        return record | {"problem": "skipped: install bindfs"}
-    record["reference"] = reference_for(case.column, options, results)
-    setup = Setup(workload, [steps], options.wait, options.interval or system.interval(case.column))
-    if setup.interval:
-        record["interval"] = setup.interval
-    logs = options.results.with_suffix(".logs") / f"{name}-{workload.name}-{mtbf_s:g}-{seed}"
+def requirement_of(case: Case) -> str | None:
+    """Return what is missing to run a job."""
+    if case.system.package is not None and not case.system.package.directory.exists():
+        return f"{case.system.label} is not installed: use --install"
+    if case.workload.durable_interval and not shutil.which("bindfs"):
+        return "slow storage needs bindfs: install it"
+    return None
+
+
+def measure(case: Case, options: argparse.Namespace) -> Run:
+    """Run a job and return its record. No failure of a job ends the invocation."""
+    run: Run = {"name": case.name, "system": case.system.name, "label": case.system.label}
+    run |= {"workload": case.workload.name, "fault": case.fault, "period_s": case.period_s, "interval": case.interval}
+    run |= {"scheduled": len(list(schedule(case))), "machine": machine(), "failure": requirement_of(case)}
+    if run["failure"]:
+        return run
+    logs = options.results.with_suffix(".logs") / case.name
+    started = time.monotonic()
     try:
-        return record | goodput_run.run(system, setup, mtbf_s, seed, logs)
+        with goodput_run.running(case, logs, options.patience) as driver:
+            observed = driver.run()
+            run["observed"] = observed._replace(events=[])._asdict()  # the events are in the logs
+            run |= account(observed, case.seeds, case.stretch_s)
     except BenchmarkFailed as failure:
-        return record | {"problem": "failed to start", "output": str(failure)}
+        run["failure"] = str(failure)
+    except Exception:
+        progress(traceback.format_exc())
+        if "stretches" not in run:  # otherwise only the cleanup has failed
+            run["failure"] = traceback.format_exc()
+    return run | {"seconds": round(time.monotonic() - started, 1)}
 
 
-def cells_of(row: dict[str, Any]) -> list[str]:
-    rate = f"{row['mtbf_s']:g} s" if row["mtbf_s"] else "no faults"
-    case = [row["workload"], rate, row["label"], str(row["seed"]), str(row["steps"])]
-    if "problem" in row:
-        return [*case, row["problem"], *[""] * 9]
-    cut_off = f", cut off at step {row['cut_off']['step']}" if row["cut_off"] else ""
-    return [
-        *case,
-        f"{row['seconds']:.1f} s{cut_off}",
-        f"{row['goodput']:.1%}",
-        str(len(row["faults_at_s"])),
-        str(row["recomputed"]),
-        {True: "identical", False: "DIFFERENT", None: ""}[row["identical"]],
-        str(row.get("interval", "")),
-        f"{row['step_ms']} ms",
-        f"{row['added_ms']:+.1f} ms" if "added_ms" in row else "",
-        f"{row['shared_memory_copies']} copies" if row["system"].startswith("perdure") else "",
-        str(row.get("durable_checkpoints", "")),
-    ]
+def outcome(case: Case, results: Results) -> str:
+    run = results["runs"][-1]
+    if run["failure"]:
+        return f"FAILED: {run['failure'].splitlines()[0]}"
+    facts = [f"{run['seconds']:.0f} s", f"step {run['step_ms']:.1f} ms"]
+    job = evaluate(results).get((case.system.name, case.workload, case.fault))
+    if job and job.goodput:
+        facts.append(f"goodput {goodput_tables.spread_text(job.goodput, '%', 100)}")
+    if job and job.lost_ms:
+        facts.append(f"lost {goodput_tables.spread_text(job.lost_ms, 'ms', form='.0f')} in {len(job.faults)} faults")
+    if job and job.system == goodput_tables.WARM and job.fault in (Fault.DEATH, Fault.NODE):
+        facts.append(f"{sum(cost['warm_spare'] for cost in job.faults)} met a warm spare")
+    return ", ".join(facts)
 
 
-def print_summary(summary: list[Run]) -> None:
-    texts = {(cell["label"], column_of(cell)): f"{median_text(cell)} ({range_text(cell)})" for cell in summary}
-    labels, columns = (list(dict.fromkeys(key[part] for key in texts)) for part in (0, 1))
-    head = [["", *(each.workload.title for each in columns)], ["median (range)", *(each.faults for each in columns)]]
-    print()
-    print_table([*head, *([label, *(texts.get((label, each), "") for each in columns)] for label in labels)])
-    print(footnote(summary))
+def measure_all(cases: list[Case], options: argparse.Namespace, results: Results) -> None:
+    deadline = time.monotonic() + 60 * options.minutes
+    for number, case in enumerate(cases):
+        needed = cases[number : number + 2] if case.system is PLAIN else [case]  # a reference is useless by itself
+        if time.monotonic() + sum(job.expected_s for job in needed) > deadline:
+            progress(f"{len(cases) - number} jobs do not fit into --minutes: run them with --missing")
+            return
+        results["runs"].append(measure(case, options))
+        store(options.results, results)
+        progress(f"{number + 1}/{len(cases)} {case.name}: {outcome(case, results)}")
 
 
-def print_timelines(rows: list[dict[str, Any]]) -> None:
-    """Print the median of each part of each system's recoveries."""
-    groups: dict[str, list[dict[str, float]]] = {}
-    for row in rows:
-        groups.setdefault(f"{row['label']}, {row['workload']}", []).extend(row.get("recoveries", ()))
-    for label, found in groups.items():
-        if found:
-            total_ms = statistics.median(sum(parts.values()) for parts in found)
-            print(f"\n{label}: {total_ms:.0f} ms from a fault to the next finished step (median of {len(found)})")
-        for name in dict.fromkeys(name for parts in found for name in parts):
-            values = [parts.get(name, 0.0) for parts in found]
-            if max(values):
-                print(f"  {name:<14}{statistics.median(values):7.1f} ms  ({min(values):.1f} to {max(values):.1f})")
+def check_weights(options: argparse.Namespace, results: Results) -> None:
+    """Compute the undisturbed weights of the steps at which the jobs have ended."""
+    for workload, steps in unchecked_steps(results).items():
+        progress(f"training {workload.title} to step {max(steps)} to compare weights; the machine need not be idle")
+        try:
+            digests = goodput_run.undisturbed_weights(workload, steps, options.patience)
+        except BenchmarkFailed as failure:
+            progress(f"FAILED: {failure}")
+            continue
+        results["weights"].setdefault(workload.name, {}).update(digests)
+        store(options.results, results)
+
+
+def show(table: Table, options: argparse.Namespace) -> None:
+    if options.json:
+        rows = [job._asdict() | {"workload": job.workload.name} for job in table.values()]
+        aims = dict(goodput_tables.aims(table))
+        print(json.dumps({"benchmark": "goodput", "machine": machine(), "rows": rows, "aims": aims}))
+        return
+    for title, rows in goodput_tables.tables(table).items():
+        if options.markdown:
+            print(f"**{title}**\n\n{goodput_tables.markdown(rows)}")
+        else:
+            print(title)
+            print_table(rows)
+        print()
+    print(goodput_tables.footnote(table.values()))
 
 
 def parse() -> argparse.Namespace:
-    parser = argument_parser("Compare the goodput of perdure and other systems under one schedule of SIGKILLs.")
-    names = f"{', '.join(SYSTEMS)}; perdure:N and perdure:auto use that save_interval and no rescue"
-    parser.add_argument("--systems", nargs="*", default=list(SYSTEMS), help=f"{names}; none: only show the results")
-    parser.add_argument("--columns", nargs="+", choices=list(COLUMNS), help="default: all, or ddp with --mtbf")
-    parser.add_argument("--seeds", "--seed", type=int, nargs="+", default=[0, 1, 2], help="schedules of faults")
-    parser.add_argument("--missing", action="store_true", help="skip the runs that the results already have")
-    parser.add_argument("--keep-reference", action="store_true", help="reuse the last run without fault tolerance")
-    parser.add_argument("--mtbf", type=float, nargs="+", help="mean seconds between faults, instead of the column's")
-    parser.add_argument("--steps", type=int, help="length of the training (default: depends on the column)")
-    parser.add_argument("--wait", type=float, default=WAIT_S, help="seconds of simulated GPU time in each step")
-    parser.add_argument("--interval", type=int, help="steps between checkpoints (default: Young and Daly's)")
-    parser.add_argument("--results", type=Path, default=ROOT / "build/goodput.json", help="file to add the results to")
-    parser.add_argument("--install", action="store_true", help="first install the missing peers into build/peers")
-    parser.add_argument("--timeline", action="store_true", help="show the parts of each system's recoveries")
-    parser.add_argument(
-        "--chart", type=Path, nargs="?", const=ROOT / "docs/goodput.svg", help="run nothing, and draw the results"
-    )
-    quick = {"systems": ["perdure", "torchrun"], "columns": ["ddp"], "seeds": [0], "steps": 50}
+    parser = argument_parser("Measure the time lost per fault, the time added per step, and goodput.")
+    systems, workloads, faults = [*SYSTEMS, BASELINE], list(WORKLOADS), [fault.value for fault in Fault]
+    add = parser.add_argument
+    add("--systems", nargs="*", choices=systems, default=systems, help="with none, only compare the weights")
+    add("--workloads", nargs="+", choices=workloads, default=workloads)
+    add("--faults", nargs="+", choices=faults, default=faults)
+    add("--all", action="store_true", help="run every combination of these, and not only the most telling ones")
+    add("--baseline", metavar="REVISION", help="also run perdure as it was at this git revision")
+    add("--seeds", type=int, nargs="+", default=[0, 1, 2], help="schedules of faults")
+    add("--periods", type=int, help="periods with one fault each, per seed (default: 2 for the closest peers, else 1)")
+    add("--mtbf", type=float, default=PERIOD_S, help="seconds between deaths")
+    add("--minutes", type=float, default=float("inf"), help="start no job that would end later than this")
+    add("--patience", type=float, default=1.0, help="multiply the timeouts by this, on a slow machine")
+    add("--missing", action="store_true", help="skip the jobs that the results already have")
+    add("--results", type=Path, default=ROOT / "build/goodput.json", help="file to add the results to")
+    add("--install", action="store_true", help="first install the missing peers into build/peers")
+    add("--plan", action="store_true", help="run nothing, and list the jobs with their expected durations")
+    add("--markdown", action="store_true", help="run nothing, and print the results as Markdown")
+    add("--chart", type=Path, nargs="?", const=ROOT / "docs/goodput.svg", help="run nothing, and draw the results")
+    quick = {"systems": ["perdure", "torchrun"], "workloads": ["ddp"], "faults": ["death"], "seeds": [0]}
     options = parse_options(parser, **quick, results=ROOT / "build/goodput-quick.json")
-    try:
-        for name in options.systems:
-            system_named(name)
-    except ValueError as error:
-        parser.error(str(error))
-    if options.chart and not options.results.exists():
-        parser.error(f"{options.results} does not exist: run the benchmark without --chart first")
+    if (options.chart or options.markdown) and not options.results.exists():
+        parser.error(f"{options.results} does not exist: run the benchmark without --chart and --markdown first")
     return options
+
+
+def prepare(options: argparse.Namespace) -> None:
+    if options.install:
+        install_all()
+    if options.baseline:
+        try:
+            Revision(options.baseline).install()
+        except subprocess.CalledProcessError:
+            sys.exit(f"git cannot export --baseline {options.baseline}: name a revision of this repository")
+    isolate_network()
 
 
 def main() -> int:
     options = parse()
-    if options.install:
-        peer_packages.install_all()
-    results = load(options.results, options.wait)
-    if options.systems and not options.chart:
-        isolate_network()
-        if not options.keep_reference:
-            results["undisturbed"] = {}
-        for case in cases(options, results):
-            run = measure(case, options, results)
-            results["runs"] = [*(old for old in results["runs"] if case_of(old) != case), run]
-            store(options.results, results)
-            progress("  ".join(cells_of(evaluate(run))).rstrip())
-    rows = in_order([evaluate(run) for run in results["runs"]])
-    summary = summarize(rows)
+    results = load(options.results)
+    earlier = len(results["runs"])
+    if not (options.chart or options.markdown):
+        cases = plan(options, results)
+        minutes = sum(case.expected_s for case in cases) / 60
+        progress(f"{len(cases)} jobs need about {minutes:.1f} minutes on an idle machine with two cores")
+        if options.plan:
+            print_plan(cases)
+            return 0
+        prepare(options)
+        measure_all(cases, options, results)
+        check_weights(options, results)
+    table = evaluate(results)
     if options.chart:
-        options.chart.write_text(goodput_chart.draw(summary))
-    if options.json:
-        print(json.dumps({"benchmark": "goodput", "machine": machine(), "rows": rows, "summary": summary}))
-    else:
-        head = ["workload", "fault every", "system", "seed", "steps", "from the first step", "goodput", "faults"]
-        head += ["recomputed", "weights", "interval", "step", "added to the median", "shared memory", "durable saves"]
-        print_table([head, *map(cells_of, rows)])
-        if summary:
-            print_summary(summary)
-        if options.timeline:
-            print_timelines(rows)
-    return 1 if any(row.get("problem", "").startswith("failed") for row in rows) else 0
+        options.chart.write_text(goodput_chart.draw(table))
+    show(table, options)
+    has_failed = any(run["failure"] for run in results["runs"][earlier:])
+    return int(has_failed or any(job.is_exact is False for job in table.values()))
 
 
 if __name__ == "__main__":

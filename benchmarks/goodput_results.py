@@ -1,7 +1,7 @@
 """The results file of `goodput.py`, and the figures that follow from it.
 
-Each run holds the *reference* that it is compared with: the time and the weights of the training without faults and
-fault tolerance. Each invocation measures it again, because the machine's speed drifts.
+`runs` has one record for each job, in the order in which they ran. A job is compared with the last reference before it.
+`weights` has the digests of the undisturbed training, by workload and step.
 """
 
 import json
@@ -9,27 +9,25 @@ import statistics
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from goodput_columns import DDP, WORKLOADS, Column
+from goodput_systems import PLAIN
+from goodput_workloads import WORKLOADS, Fault, Workload
 
-FORMAT = 2
+FORMAT = 3
 
 Results = dict[str, Any]
 Run = dict[str, Any]
 
 
-def load(path: Path, wait_s: float) -> Results:
-    """Return the results so far. Exit if they are of another training."""
-    empty = {"format": FORMAT, "method": {"wait_s": wait_s}, "undisturbed": {}, "runs": []}
-    results = json.loads(path.read_text()) if path.exists() else empty
-    if (found := results["method"]["wait_s"]) != wait_s:
-        sys.exit(f"{path} has results for --wait {found}, not {wait_s}: choose another file with --results")
-    if "format" in results:
-        return results
-    shared, references = {"workload": DDP.name, "seed": results["method"]["seed"]}, results["undisturbed"]
-    runs = [run | shared | {"reference": references[str(run["steps"])]} for run in results["runs"]]
-    return empty | {"undisturbed": {DDP.name: references}, "runs": runs}
+def load(path: Path) -> Results:
+    """Return the results so far. Exit if they come from another method."""
+    if not path.exists():
+        return {"format": FORMAT, "runs": [], "weights": {}}
+    results = json.loads(path.read_text())
+    if results.get("format") != FORMAT:
+        sys.exit(f"{path} has results of an earlier method: delete it, or choose another file with --results")
+    return results
 
 
 def store(path: Path, results: Results) -> None:
@@ -39,58 +37,106 @@ def store(path: Path, results: Results) -> None:
     unfinished.replace(path)
 
 
-def column_of(run: Run) -> Column:
-    return Column(WORKLOADS[run["workload"]], run["mtbf_s"])
+def is_complete(run: Run) -> bool:
+    return "stretches" in run and run["failure"] is None
 
 
-def in_order(rows: Sequence[Run]) -> list[Run]:
-    """Sort by column, and then from the best to the worst."""
-    return sorted(rows, key=lambda row: (list(WORKLOADS).index(row["workload"]), row["mtbf_s"], -row.get("goodput", 0)))
+class Spread(NamedTuple):
+    """A figure's median and range over the seeds."""
+
+    median: float
+    low: float
+    high: float
 
 
-def evaluate(run: Run) -> Run:
-    """Return `run` with its seconds, goodput and bit-equality. A run that was cut off counts with the steps it has."""
-    if "problem" in run:
-        return run
-    end = run["cut_off"] or run["reached"][str(run["steps"])]
-    share = (end.get("step", run["steps"]) - 1) / (run["steps"] - 1)
-    identical = None if run["cut_off"] else end["digests"] == run["reference"]["digests"]
-    goodput = share * run["reference"]["seconds"] / end["seconds"]
-    if (own_ms := run.get("median_step_ms")) and (plain_ms := run["reference"].get("median_step_ms")):
-        run = run | {"added_ms": round(own_ms - plain_ms, 2)}
-    return run | {"seconds": end["seconds"], "goodput": round(goodput, 4), "identical": identical}
+def spread_of(values: Sequence[float]) -> Spread | None:
+    return Spread(statistics.median(values), min(values), max(values)) if values else None
 
 
-def summarize(rows: Sequence[Run]) -> list[Run]:
-    """Return the median and the range over the seeds, for each system in each column."""
-    groups: dict[object, list[Run]] = {}
-    for row in rows:
-        if "goodput" in row:
-            groups.setdefault((row["system"], column_of(row)), []).append(row)
-    return in_order([_summary(runs) for runs in groups.values()])
+class Figures(NamedTuple):
+    """What a job has measured.
+
+    goodput: the steps of a stretch, as a share of those that the reference finishes in the same time.
+    added_ms: the time added to the reference's step. Only a job without faults has a value for each seed.
+    lost_ms: the mean time lost per fault of a seed.
+    median_faults: the faults of the seed with the median `lost_ms`.
+    is_exact: whether the weights are bit-identical to those of the undisturbed training, or None if that is unknown.
+    """
+
+    system: str
+    label: str
+    workload: Workload
+    fault: Fault
+    period_s: float
+    reference_ms: float | None
+    goodput: Spread | None
+    added_ms: Spread | None
+    lost_ms: Spread | None
+    faults: list[dict[str, Any]]
+    median_faults: list[dict[str, Any]]
+    is_complete: bool
+    is_exact: bool | None
 
 
-def _summary(runs: Sequence[Run]) -> Run:
-    values = [run["goodput"] for run in runs]
-    return {key: runs[0][key] for key in ("system", "label", "workload", "mtbf_s")} | {
-        "seeds": sorted(run["seed"] for run in runs),
-        "goodput": round(statistics.median(values), 4),
-        "range": [min(values), max(values)],
-        "cut_off": any(run["cut_off"] for run in runs),
-        "identical": all(run["identical"] is not False for run in runs),
-    }
+def mean_of(faults: Sequence[dict[str, Any]], key: str) -> float:
+    return statistics.mean(fault[key] for fault in faults)
 
 
-def median_text(cell: Run) -> str:
-    return f"{cell['goodput']:.1%}{'†' * cell['cut_off']}{'*' * (not cell['identical'])}"
+def figures_of(run: Run, reference_ms: float | None, weights: dict[str, list[str]]) -> Figures:
+    stretches, fault = run["stretches"], Fault(run["fault"])
+    stretch_ms = 1e3 * run["stretch_s"]
+    goodput: list[float] = []
+    added_ms: list[float] = []
+    if reference_ms is not None and fault is Fault.NONE:
+        added_ms = [stretch_ms / stretch["steps"] - reference_ms for stretch in stretches if stretch["steps"]]
+    elif reference_ms is not None and fault is Fault.DEATH:
+        added_ms = [run["step_ms"] - reference_ms]
+    if reference_ms is not None and fault in (Fault.NONE, Fault.DEATH):
+        goodput = [stretch["steps"] * reference_ms / stretch_ms for stretch in stretches]
+    seeds = [stretch["faults"] for stretch in stretches if stretch["faults"]]
+    seeds.sort(key=lambda faults: mean_of(faults, "lost_ms"))
+    expected = weights.get(str(run["weights"].get("step")))
+    return Figures(
+        system=run["system"],
+        label=run["label"],
+        workload=WORKLOADS[run["workload"]],
+        fault=fault,
+        period_s=run["period_s"],
+        reference_ms=reference_ms,
+        goodput=spread_of(goodput),
+        added_ms=spread_of(added_ms),
+        lost_ms=spread_of([mean_of(faults, "lost_ms") for faults in seeds]),
+        faults=[cost for faults in seeds for cost in faults],
+        median_faults=seeds[len(seeds) // 2] if seeds else [],
+        is_complete=is_complete(run) and sum(map(len, seeds)) == run["scheduled"],
+        is_exact=None if expected is None else run["weights"]["digests"] == expected,
+    )
 
 
-def range_text(cell: Run) -> str:
-    return " to ".join(f"{100 * each:.1f}" for each in cell["range"]) if len(cell["seeds"]) > 1 else "one run"
+Table = dict[tuple[str, Workload, Fault], Figures]
 
 
-def footnote(cells: Sequence[Run]) -> str:
-    notes = ["† A run did not finish."] if any(cell["cut_off"] for cell in cells) else []
-    if not all(cell["identical"] for cell in cells):
-        notes.append("* A run's final weights are not bit-identical.")
-    return " ".join(notes) or "All runs end with bit-identical weights."
+def evaluate(results: Results) -> Table:
+    """Return the figures of the newest job of each system, workload and kind of fault."""
+    references = [run for run in results["runs"] if run["system"] == PLAIN.name and is_complete(run)]
+    reference_ms = {run["workload"]: run["step_ms"] for run in reversed(references)}  # for jobs before the first one
+    table: Table = {}
+    for run in results["runs"]:
+        training = WORKLOADS[run["workload"]].reference.name
+        if run in references:
+            reference_ms[training] = run["step_ms"]
+        elif run["system"] != PLAIN.name and "stretches" in run:
+            figures = figures_of(run, reference_ms.get(training), results["weights"].get(training, {}))
+            table[figures.system, figures.workload, figures.fault] = figures
+    return table
+
+
+def unchecked_steps(results: Results) -> dict[Workload, list[int]]:
+    """Return the steps whose undisturbed weights are needed to check the jobs, and not yet known."""
+    steps: dict[Workload, set[int]] = {}
+    for run in results["runs"]:
+        training = WORKLOADS[run["workload"]].reference
+        step = run.get("weights", {}).get("step")
+        if step and run["system"] != PLAIN.name and str(step) not in results["weights"].get(training.name, {}):
+            steps.setdefault(training, set()).add(step)
+    return {training: sorted(found) for training, found in steps.items()}

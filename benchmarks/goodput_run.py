@@ -1,59 +1,32 @@
-"""Runs one training under a schedule of SIGKILLs, and evaluates the events that its ranks report.
+"""Runs one job of `goodput.py`, injects its faults, and records what happened.
 
-All times count from the end of the first step, so a system's start-up is not part of them.
+A job starts, settles, and trains its quiet steps. Then come the stretches of its seeds, which have a fixed length in
+seconds, so a slow system takes no longer than a fast one. Last, the ranks report their weights, and the job is killed.
 """
 
 import json
 import os
-import random
 import shutil
 import signal
-import statistics
 import subprocess
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
-from itertools import count, islice, pairwise, takewhile
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from goodput_columns import DDP, DURABLE_BYTES_PER_S, RANKS
-from goodput_systems import Replace, Setup, System
-from harness import Event, Job
+from goodput_accounting import Injected, Observed, finish_times, latest_weights
+from goodput_plan import Case, Injection, schedule
+from goodput_systems import PLAIN, Aftermath, Setup
+from goodput_workloads import DURABLE_BYTES_PER_S, RANKS, Fault, Workload
+from harness import BenchmarkFailed, Event, Job
 
-START_S = 120.0
-POLL_S = 0.05
-CUT_OFF, MIN_CUT_OFF_S = 3.0, 120.0
-"""A run is cut off after this many times the training's nominal duration, but not before this many seconds."""
-STALL_S = 60.0
-"""A run is also cut off if it finishes no step for this long."""
-
-
-class Fault(NamedTuple):
-    at_s: float
-    rank: int
-
-
-def schedule(mtbf_s: float, seed: int) -> Iterator[Fault]:
-    """Yield one fault for each period of `mtbf_s`, at a random time in the middle 60 % of it. For 0, yield none.
-
-    Exponential gaps would give the few faults of a short run a mean that is far from `mtbf_s`. The ranks take turns.
-    """
-    generator = random.Random(f"{seed} {mtbf_s:g}")
-    first_rank = generator.randrange(RANKS)
-    for period in count() if mtbf_s else ():
-        yield Fault((period + generator.uniform(0.2, 0.8)) * mtbf_s, (first_rank + period) % RANKS)
-
-
-def shared_memory_bytes() -> int:
-    """Return the machine's use of tmpfs and shared memory, where perdure keeps its staging buffers and local tier."""
-    return 1024 * int(Path("/proc/meminfo").read_text().partition("Shmem:")[2].split()[0])
-
-
-# ---- running --------------------------------------------------------------------------------------------------
+START_S, SETTLING_S, END_S = 75.0, 25.0, 20.0
+"""The limits for the first step, for the imports after it, and for the last step."""
+BUSY_SHARE = 0.3
+"""A process is still starting while it uses more than this share of a core."""
+POLL_S = 0.01
 
 
 @contextmanager
@@ -75,163 +48,176 @@ def slow_storage() -> Iterator[Path]:
             subprocess.run(["fusermount", "-uz", mount], capture_output=True, check=False, timeout=START_S)
 
 
-class Watched(NamedTuple):
-    """What the benchmark saw of a run: the times of its SIGKILLs, the time of its end, and the peak shared memory."""
-
-    kills: list[float]
-    ended: float
-    peak_bytes: int
-
-
-def latest_steps(job: Job, after: float) -> dict[int, Event]:
-    """Return the last step that each rank has finished since `after`."""
-    return {event["rank"]: event for event in job.events("step", after=after)}
+def cpu_seconds(pids: Sequence[int]) -> dict[int, float]:
+    found: dict[int, float] = {}
+    for pid in pids:
+        with suppress(OSError):  # the process has exited
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            found[pid] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return found
 
 
-def watch(job: Job, last_step: int, step_s: float, faults: Iterator[Fault], replace: Replace | None) -> Watched:
-    """Kill ranks on schedule until the training has finished, has failed or is cut off.
+def processes_of(job: Job, node: str) -> list[int]:
+    """Return the job's processes on a node, the oldest first."""
+    found: list[int] = []
+    for pid in sorted(job.members()):
+        with suppress(OSError):  # the process has exited
+            if f"PERDURE_NODE={node}".encode() in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
+                found.append(pid)
+    return found
 
-    A fault that is due during a recovery waits until all ranks have finished a step, so a slow system still advances.
-    """
-    job.wait_for("first step", lambda: len(latest_steps(job, 0.0)) == RANKS, START_S)
-    began = progressed = finished_at(job.events("step"), 1)
-    kills: list[float] = []
-    fault, peak_bytes = next(faults, None), 0
-    while len({event["rank"] for event in job.events("weights", after=began, step=last_step)}) < RANKS:
-        now = time.monotonic()
-        peak_bytes = max(peak_bytes, shared_memory_bytes())
-        progressed = max([progressed, *(event["t"] for event in job.events("step", after=progressed))])
-        if now - began > max(CUT_OFF * last_step * step_s, MIN_CUT_OFF_S) or now - progressed > STALL_S:
-            break
-        if any(process.poll() for process in job.essential):
-            break
-        wait_s = POLL_S if fault is None else began + fault.at_s - now
-        if fault is not None and wait_s <= 0 and (pid := victim(job, fault.rank, kills, last_step)):
-            kills.append(time.monotonic())
+
+def kill(pids: Sequence[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-            if replace is not None:
-                replace(fault.rank)
-            fault = next(faults, None)
-        time.sleep(wait_s if 0 < wait_s < POLL_S else POLL_S)
-    return Watched(kills, time.monotonic(), peak_bytes)
 
 
-def victim(job: Job, rank: int, kills: Sequence[float], last_step: int) -> int | None:
-    """Return the process that trains as `rank`, or None during a recovery and after the last step."""
-    entered = job.events("enter")[-1]["t"]
-    steps = latest_steps(job, entered)
-    if (kills and entered < kills[-1]) or len(steps) < RANKS or steps[rank]["step"] == last_step:
-        return None
-    return steps[rank]["pid"] if Path(f"/proc/{steps[rank]['pid']}").exists() else None
+def warm_ups(job: Job) -> Iterator[Event]:
+    """Yield an event for each warm-up that perdure has logged as complete."""
+    offset_s = time.time() - time.monotonic()
+    for log in job.folder.glob("run/perdure.jsonl"):
+        for line in map(json.loads, log.read_text().split("\n")[:-1]):
+            if line["event"] == "warm_up" and "is warm" in line["text"]:
+                t = datetime.fromisoformat(line["time"]).timestamp() - offset_s
+                yield {"t": t, "kind": "warm", "slot": line.get("slot")}
 
 
-def run(system: System, setup: Setup, mtbf_s: float, seed: int, logs: Path | None = None) -> dict[str, Any]:
-    """Run the training once, and return its record for the results file. Its output and events are copied to `logs`."""
-    steps, workload = setup.steps, setup.workload
-    slow_s = max(steps) * workload.step_s / 0.7
-    expected = len(list(takewhile(lambda fault: fault.at_s < slow_s, schedule(mtbf_s, seed))))
-    idle_bytes = shared_memory_bytes()
+class Driver:
+    """Takes a started job through its stages. `patience` multiplies the limits, for a slow or busy machine."""
+
+    def __init__(self, job: Job, case: Case, aftermath: Aftermath | None, patience: float) -> None:
+        self.job, self.case, self.aftermath, self.patience = job, case, aftermath, patience
+        self.injected: list[Injected] = []
+        self.step_s = case.workload.step_s
+
+    def run(self) -> Observed:
+        """Raise BenchmarkFailed if the job fails before its first stretch. A later failure is part of the result."""
+        self.wait_for_step(1, START_S)
+        self.settle()
+        settled = self.wait_for_step(self.newest_step() + 1, END_S)
+        last_quiet = self.newest_step() + self.case.quiet_steps
+        began = self.wait_for_step(last_quiet, END_S + self.case.quiet_steps * self.step_s)
+        if self.case.quiet_steps:
+            self.step_s = (began - settled) / self.case.quiet_steps
+        end = began + len(self.case.seeds) * self.case.stretch_s
+        failure = None
+        try:
+            for injection in schedule(self.case):
+                self.sleep_until(began + injection.at_s)
+                self.inject(injection, end)
+            self.sleep_until(end)
+            self.order_weights()
+        except BenchmarkFailed as error:
+            failure = str(error)
+        events = sorted([*self.job.events(), *warm_ups(self.job)], key=lambda event: event["t"])
+        return Observed(events, self.injected, settled, began, time.monotonic(), failure)
+
+    def limit(self, seconds: float) -> float:
+        return seconds * self.patience
+
+    def newest_step(self) -> int:
+        return max(finish_times(self.job.events("step")))
+
+    def wait_for_step(self, step: int, limit_s: float) -> float:
+        """Return the time at which all ranks have finished `step`."""
+        self.job.wait_for(f"step {step}", lambda: step in finish_times(self.job.events("step")), self.limit(limit_s))
+        return finish_times(self.job.events("step"))[step]
+
+    def sleep_until(self, moment: float) -> None:
+        while (left_s := moment - time.monotonic()) > 0:
+            if any(process.poll() is not None for process in self.job.essential):
+                raise BenchmarkFailed(f"the job has ended\n{self.job.tail()}")
+            time.sleep(min(left_s, 0.5))
+
+    def settle(self) -> None:
+        """Wait until only the ranks are busy, because the imports of spares and fork servers take one of two cores."""
+        ranks = {event["pid"] for event in self.job.events("step")}
+        deadline = time.monotonic() + self.limit(SETTLING_S)
+        while time.monotonic() < deadline:
+            before = cpu_seconds(self.job.members())
+            time.sleep(1.0)
+            after = cpu_seconds([pid for pid in self.job.members() if pid not in ranks])
+            if all(used_s - before.get(pid, 0.0) < BUSY_SHARE / self.patience for pid, used_s in after.items()):
+                return
+
+    def inject(self, injection: Injection, end: float) -> None:
+        """Inject a fault at its phase. It is left out if the job does not reach that phase before `end`.
+
+        For a system that returns to a periodic checkpoint, the phase is that within the interval, and otherwise within
+        the step. An exception always comes in the middle of the forward pass's wait.
+        """
+        cycle = self.case.interval if self.case.system.fallback_share == 1 else 1
+        cycle = max(cycle, 1)
+        whole_steps, fraction = divmod(injection.phase * cycle, 1)
+        since = time.monotonic()
+        while (step := self.step_after(since, injection.rank, cycle, int(whole_steps))) is None:
+            if time.monotonic() > end:
+                return
+            self.sleep_until(time.monotonic() + POLL_S)
+        if self.case.fault is Fault.EXCEPTION:
+            self.order_exception(injection)
+            return
+        victims = processes_of(self.job, step["node"]) if self.case.fault is Fault.NODE else []
+        self.sleep_until(step["t"] + fraction * self.step_s)
+        self.injected.append(Injected(injection.seed, time.monotonic()))
+        kill([*victims, step["pid"]])
+        if self.aftermath is not None:
+            self.aftermath(step)
+
+    def step_after(self, since: float, rank: int, cycle: int, position: int) -> Event | None:
+        """Return a step that `rank` has finished after `since` at `position` in the cycle.
+
+        The step must be a new one of the present round, so that recoveries never overlap and a slow system advances.
+        """
+        steps = self.job.events("step", after=since, rank=rank)
+        if not steps or steps[-1]["step"] % cycle != position:
+            return None
+        entered = self.job.events("enter")[-1]["t"]
+        if self.injected and entered < self.injected[-1].t:
+            return None
+        finished = finish_times(self.job.events("step")).get(steps[-1]["step"], 0.0)
+        return steps[-1] | {"t": finished} if finished > entered else None
+
+    def order_weights(self) -> None:
+        """Wait for the weights of a new step, so that they depend on every recovery."""
+        newest = self.newest_step()
+        (self.job.folder / "weights").touch()
+
+        def are_reported() -> bool:
+            return latest_weights(self.job.events("weights")).get("step", 0) > newest
+
+        self.job.wait_for("weights of a new step", are_reported, self.limit(END_S))
+
+    def order_exception(self, injection: Injection) -> None:
+        since = time.monotonic()
+        (self.job.folder / f"raise-{injection.rank}").touch()
+        self.job.wait_for("exception", lambda: bool(self.job.events("raised", after=since)), self.limit(END_S))
+        self.injected.append(Injected(injection.seed, self.job.events("raised", after=since)[0]["t"]))
+
+
+@contextmanager
+def running(case: Case, logs: Path, patience: float) -> Iterator[Driver]:
+    """Start a job. When the context ends, the job is killed, and its output and events are copied to `logs`."""
     with (
         tempfile.TemporaryDirectory(prefix="perdure-bench-", dir="/dev/shm") as checkpoints,
-        slow_storage() if workload.durable_interval else nullcontext() as durable,
+        slow_storage() if case.workload.durable_interval else nullcontext() as durable,
         Job() as job,
     ):
-        replace = system.start(job, setup._replace(faults=expected, checkpoints=Path(checkpoints), durable=durable))
-        faults = islice(schedule(mtbf_s, seed), expected if system.uses_up_spares else None)
-        watched = watch(job, max(steps), workload.step_s, faults, replace)
-        events, log = job.events(), read_log(job.folder / "run" / "perdure.jsonl")
-        record = account(events, watched.kills, watched.ended, steps, workload.step_s)
-        if durable is not None:
-            record["durable_checkpoints"] = len([*durable.glob("*.pt"), *durable.glob("iter_???????")])
-        if logs is not None:
-            logs.mkdir(parents=True, exist_ok=True)
-            for path in (job.events_file, *job.folder.glob("*.log")):
+        try:
+            setup = Setup(case.workload, Path(checkpoints), durable, case.fault, case.interval, case.losses)
+            yield Driver(job, case, case.system.start(job, setup), patience)
+        finally:
+            shutil.rmtree(logs, ignore_errors=True)
+            logs.mkdir(parents=True)
+            for path in (job.events_file, *job.folder.glob("*.log"), *job.folder.glob("run/perdure.*")):
                 shutil.copy(path, logs)
-        if record["cut_off"]:
-            record["output"] = job.tail()
-    record["recoveries"] = [parts for kill in watched.kills if (parts := timeline(events, log, kill))]
-    record["shared_memory_copies"] = round((watched.peak_bytes - idle_bytes) / RANKS / workload.rank_bytes, 2)
-    return record
 
 
-def read_log(path: Path) -> list[Event]:
-    """Return the lines of perdure's log, if there is one, with the monotonic time as `t`."""
-    lines = [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
-    offset_s = time.time() - time.monotonic()
-    return [{**line, "t": datetime.fromisoformat(line["time"]).timestamp() - offset_s} for line in lines]
-
-
-# ---- accounting -----------------------------------------------------------------------------------------------
-
-
-def finished_at(steps: Sequence[Event], step: int) -> float:
-    """Return when the last rank finished `step` for the first time."""
-    return max({event["rank"]: event["t"] for event in reversed(steps) if event["step"] == step}.values())
-
-
-def account(
-    events: Sequence[Event], kills: Sequence[float], ended: float, marks: Sequence[int], step_s: float = DDP.step_s
-) -> dict[str, Any]:
-    """Evaluate a run's events, which are in time order.
-
-    Returns:
-        `reached`: for each step in `marks` at which all ranks reported their weights, the seconds until the last report
-        and the distinct digests. `recomputed`: how often a step that all ranks had finished was finished again.
-        `step_ms`: the mean time of the steps without a fault, checkpoints included, and `median_step_ms` their median.
-        `cut_off`: the seconds and the step at which an unfinished run ended.
-    """
-    steps = [event for event in events if event["kind"] == "step"]
-    began = finished_at(steps, 1)
-    reached: dict[str, Any] = {}
-    for mark in marks:
-        weights = {event["rank"]: event for event in events if event["kind"] == "weights" and event["step"] == mark}
-        if len(weights) == RANKS:
-            seconds = max(event["t"] for event in weights.values()) - began
-            reached[str(mark)] = {
-                "seconds": round(seconds, 3),
-                "digests": sorted({w["digest"] for w in weights.values()}),
-            }
-    times = Counter((event["step"], event["rank"]) for event in steps)
-    repeats = (min(times[step, rank] for rank in range(RANKS)) - 1 for step in {step for step, _ in times})
-    pairs = pairwise(event for event in steps if event["rank"] == 0)
-    gaps = [(before["t"], after["t"]) for before, after in pairs if after["step"] == before["step"] + 1]
-    quiet = [until - since for since, until in gaps if not any(since - step_s < kill < until for kill in kills)]
-    return {
-        "reached": reached,
-        "faults_at_s": [round(kill - began, 2) for kill in kills],
-        "recomputed": sum(max(repeat, 0) for repeat in repeats),
-        "step_ms": round(1e3 * statistics.mean(quiet), 2) if quiet else None,
-        "median_step_ms": round(1e3 * statistics.median(quiet), 2) if quiet else None,
-        "cut_off": None
-        if str(max(marks)) in reached
-        else {"seconds": round(ended - began, 3), "step": steps[-1]["step"]},
-    }
-
-
-STAGES = {"enter": "restart", "joined": "process group", "built": "model", "restored": "restore", "step": "first step"}
-"""The part of a recovery that ends with each event of a trainer."""
-PHASES = {"respawn_ms": "new process", "checkpoint_ms": "commit"}
-"""Clearer names for phases in perdure's log."""
-SUMS = ("plan_ms", "total_ms")
-"""The keys in perdure's log that are sums of other phases."""
-
-
-def timeline(events: Sequence[Event], log: Sequence[Event], kill: float) -> dict[str, float]:
-    """Split the milliseconds from `kill` to the next finished step into parts. The slowest rank ends each part.
-
-    perdure's log splits `restart` further into its phases, and the remainder is the time until the fault was detected.
-    """
-    parts: dict[str, float] = {}
-    entered = next((event["t"] for event in events if event["kind"] == "enter" and event["t"] > kill), None)
-    later = [event for event in events if entered is not None and event["t"] >= entered]
-    ranks = {event["rank"]: event["t"] for event in reversed(later) if event["kind"] == "step"}
-    if len(ranks) < RANKS:
-        return parts
-    since = kill
-    for kind, name in STAGES.items():
-        until = max((e["t"] for e in later if e["kind"] == kind and e["t"] <= ranks[e["rank"]]), default=since)
-        parts[name], since = 1e3 * (until - since), until
-    if phases := next((line["phases"] for line in log if line["event"] == "recovered" and line["t"] > kill), None):
-        phases = {PHASES.get(key, key.removesuffix("_ms")): ms for key, ms in phases.items() if key not in SUMS}
-        parts = {"detection": parts.pop("restart") - sum(phases.values()), **phases, **parts}
-    return {name: round(ms, 1) for name, ms in parts.items()}
+def undisturbed_weights(workload: Workload, steps: Sequence[int], patience: float) -> dict[str, list[str]]:
+    """Return the ranks' digests after each of `steps`, from a training without waits, faults and fault tolerance."""
+    with Job() as job:
+        PLAIN.start(job, Setup(workload._replace(wait_s=0.0), job.folder, steps=steps))
+        limit_s = patience * (START_S + 5 * max(steps) * workload.step_s)
+        job.wait_for("weights", lambda: len(job.events("weights", step=max(steps))) == RANKS, limit_s)
+        return {str(step): latest_weights(job.events("weights", step=step))["digests"] for step in steps}

@@ -4,85 +4,100 @@ The checkpoints for recovery go to tmpfs. A system saves them at Young and Daly'
 """
 
 import math
+import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from goodput_columns import DDP, RANKS, Column, Workload
-from harness import PEERS, PERDURE, Job, free_port
-from peer_packages import LM_RESILIENCY, NVRX, TORCHFT, Package, python_path
+from goodput_workloads import DDP, RANKS, Fault, Workload
+from harness import PEERS, PERDURE, Event, Job, free_port
+from peer_packages import LM_RESILIENCY, NVRX, TORCHFT, Package, Revision, python_path
 
 RARE_INTERVAL = 100
 """Steps between checkpoints in a run without faults."""
+ENDLESS = 1_000_000
+"""The last step of a training that runs until the benchmark ends it."""
 
 
 class Setup(NamedTuple):
     """One run of the training.
 
-    steps: the steps after which the trainers report their weights. The greatest is the last step.
-    wait_s: the fixed wait in each forward pass.
+    checkpoints, durable: the directories on tmpfs and on slow storage.
     interval: the steps between checkpoints, or 0 to leave that to the system.
-    faults: the number of faults in a run at 70 % goodput, for a system that needs a hot spare for each.
-    checkpoints, durable: the directories on tmpfs and on slow storage. `goodput_run.run` sets these and `faults`.
+    losses: the number of processes or nodes that will be lost, for a job that needs a spare for each.
+    steps: the steps after which the trainers report their weights. The greatest is the last step.
     """
 
     workload: Workload
-    steps: list[int]
-    wait_s: float
-    interval: int = 0
-    faults: int = 0
-    checkpoints: Path | None = None
+    checkpoints: Path
     durable: Path | None = None
+    fault: Fault = Fault.NONE
+    interval: int = 0
+    losses: int = 0
+    steps: Sequence[int] = (ENDLESS,)
 
     def trainer(self, job: Job, name: str, *more: str) -> list[str]:
         """Return the trainer's script and its arguments."""
         workload = self.workload
-        arguments = [f"--events={job.events_file}", f"--wait={self.wait_s * workload.waits}", *more]
+        arguments = [f"--events={job.events_file}", f"--wait={workload.wait_s}", *more]
         arguments += [f"--width={workload.width}", f"--layers={workload.layers}", f"--interval={self.interval}"]
         if workload.is_sharded:
             arguments += ["--sharded"]
+        if workload.is_compiled:
+            arguments += ["--compiled"]
         if self.durable is not None:
             arguments += [f"--durable={self.durable}", f"--durable-interval={workload.durable_interval}"]
         arguments += [f"--checkpoints={self.checkpoints}", "--steps", *map(str, self.steps)]
         return [str(PEERS / f"goodput_{name}.py"), *arguments]
 
 
-Replace = Callable[[int], None]
-"""Replaces the process of a rank that was just killed, for a system that leaves this to the scheduler."""
+Aftermath = Callable[[Event], None]
+"""Does the cluster's part after a kill, such as starting a process. It gets the victim's last step."""
 
 
 class System(NamedTuple):
     """A system that is compared.
 
+    importers: the number of processes that import torch at the start, or take as long. It gives the expected duration.
     save_cost_s: the training time that a periodic checkpoint of `DDP` costs, if the system recovers from those.
-    uses_up_spares: whether it never replaces a process. It then gets no more faults than it has hot spares.
+    faults: the kinds of fault that the benchmark can inject under this system.
+    uses_up_spares: whether it never replaces a process. It then gets a hot spare for each death.
     needs_replicas: whether it recovers only from a rank with the same state.
     fallback_share: the share of faults that need a periodic checkpoint although the dead rank has a replica. If this
         is below 1, the system chooses its own interval for a sharded model.
     """
 
+    name: str
     label: str
-    start: Callable[[Job, Setup], Replace | None]
+    start: Callable[[Job, Setup], Aftermath | None]
+    importers: float
     save_cost_s: float | None = None
-    package: Package | None = None
+    package: Package | Revision | None = None
+    faults: Sequence[Fault] = (Fault.NONE, Fault.DEATH, Fault.EXCEPTION)
     uses_up_spares: bool = False
     needs_replicas: bool = False
     fallback_share: float = 1.0
 
-    def can_run(self, workload: Workload) -> bool:
-        return not (self.needs_replicas and workload.is_sharded)
+    @property
+    def is_perdure(self) -> bool:
+        return self.name in (*OURS, BASELINE)
 
-    def interval(self, column: Column) -> int:
+    def can_run(self, workload: Workload, fault: Fault) -> bool:
+        if workload.is_compiled and not self.is_perdure:  # the peers' trainers do not restore a loader
+            return False
+        return fault in self.faults and not (self.needs_replicas and workload.is_sharded)
+
+    def interval(self, workload: Workload, mtbf_s: float) -> int:
         """Return Young and Daly's checkpoint interval in steps, or 0 if the system needs none."""
-        if self.save_cost_s is None or (self.fallback_share < 1 and column.workload.is_sharded):
+        if self.save_cost_s is None or (self.fallback_share < 1 and workload.is_sharded):
             return 0
-        if not column.mtbf_s:
+        if not mtbf_s:
             return RARE_INTERVAL
-        cost_s = self.save_cost_s * column.workload.rank_bytes / DDP.rank_bytes
-        return max(round(math.sqrt(2 * cost_s * column.mtbf_s / self.fallback_share) / column.workload.step_s), 1)
+        cost_s = self.save_cost_s * workload.rank_bytes / DDP.rank_bytes
+        return max(round(math.sqrt(2 * cost_s * mtbf_s / self.fallback_share) / workload.step_s), 1)
 
 
 def start_ranks(job: Job, command: list[str], processes: int, **environment: str) -> None:
@@ -96,22 +111,41 @@ def plain(job: Job, setup: Setup) -> None:
     job.essential += job.processes
 
 
-def perdure(job: Job, setup: Setup, save_interval: str | None = None) -> None:
-    """Start perdure with one hot spare. With `save_interval`, the trainer has a loop of its own and no rescues."""
-    options = [f"--nproc={RANKS + 1}", f"--active-world-size={RANKS}", "--granularity=rank"]
-    if save_interval is None:
-        options += [f"--non-persistent-local-ckpt-dir={setup.checkpoints}"]
-        interval = setup.interval
-        if setup.durable is not None:
-            options += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
-            interval = min(interval, setup.workload.durable_interval // 2)  # local checkpoints must be more frequent
-        options += [f"--non-persistent-save-interval={interval or 'auto'}"]
-    else:
-        directory = setup.durable or setup.checkpoints
-        options += [f"--save={directory}", f"--save-interval={save_interval}", "--most-recent-k=2"]
-    trainer = setup._replace(durable=None).trainer(job, "perdure", f"--rescue={int(save_interval is None)}")
-    run = [*PERDURE, "run", f"--run-dir={job.folder / 'run'}", *options, "--", sys.executable, *trainer]
-    job.essential.append(job.start(run))
+def perdure(job: Job, setup: Setup, flags: Sequence[str] = (), revision: Revision | None = None) -> Aftermath | None:
+    """Start perdure with one spare process, or with reserve nodes if nodes are to be lost."""
+    settings = [f"--active-world-size={RANKS}", f"--non-persistent-local-ckpt-dir={setup.checkpoints}", *flags]
+    interval = setup.interval
+    if setup.durable is not None:
+        settings += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
+        interval = min(interval, setup.workload.durable_interval // 2)  # local checkpoints must be more frequent
+    settings += [f"--non-persistent-save-interval={interval or 'auto'}", f"--run-dir={job.folder / 'run'}"]
+    environment = {} if revision is None else {"PYTHONPATH": python_path(revision.directory)}
+    trainer = ["--", sys.executable, *setup._replace(durable=None).trainer(job, "perdure")]
+    if setup.fault is Fault.NODE:
+        return perdure_on_nodes(job, setup, settings, trainer, environment)
+    run = [*PERDURE, "run", f"--nproc={RANKS + 1}", "--granularity=rank", *settings, *trainer]
+    job.essential.append(job.start(run, **environment))
+    return None
+
+
+def perdure_on_nodes(
+    job: Job, setup: Setup, settings: list[str], trainer: list[str], environment: dict[str, str]
+) -> Aftermath:
+    """Start an agent with one process for each rank and each reserve. The controller is on none of these nodes.
+
+    All reserves start with the job, because here the imports of a new node would take a core from the recovery.
+    """
+    nodes = RANKS + setup.losses
+    settings = [*settings, f"--job={job.folder.name}", f"--agents={nodes}", "--replication=1"]
+    job.essential.append(job.start([*PERDURE, "controller", "--host=127.0.0.1", *settings], **environment))
+    for number in range(nodes):
+        agent = [*PERDURE, "run", "--external-controller", "--nproc=1", *settings, *trainer]
+        job.start(agent, PERDURE_NODE=f"node{number}", **environment)
+
+    def delete_local_tier(step: Event) -> None:
+        shutil.rmtree(setup.checkpoints / step["node"], ignore_errors=True)
+
+    return delete_local_tier
 
 
 def elastic(job: Job, launcher: list[str], trainer: list[str], *packages: Package) -> None:
@@ -124,7 +158,7 @@ def elastic(job: Job, launcher: list[str], trainer: list[str], *packages: Packag
     job.essential.append(job.start(command, PYTHONPATH=path, **environment))
 
 
-TORCHRUN = ["torch.distributed.run", "--run-path", "--start-method=fork"]
+TORCHRUN = ["goodput_torchrun", "--run-path", "--start-method=fork"]
 """Forked trainers have torch imported. ft_launcher cannot fork, because it then signals its own process group."""
 
 
@@ -144,15 +178,15 @@ def ft_launcher(job: Job, setup: Setup) -> None:
 
 
 def nvrx_in_process(job: Job, setup: Setup) -> None:
-    """Start a hot spare for each fault, because the library never replaces a process. The store outlives all ranks."""
+    """Start a hot spare for each death, because the library never replaces a process. The store outlives all ranks."""
     port = free_port()
     serve = f"torch.distributed.TCPStore('127.0.0.1', {port}, None, True, wait_for_workers=False)"
     job.start([sys.executable, "-c", f"import signal, torch.distributed; store = {serve}; signal.pause()"])
     trainer = setup.trainer(job, "nvrx", f"--store-port={port}")
-    start_ranks(job, trainer, RANKS + setup.faults, PYTHONPATH=python_path(NVRX.directory))
+    start_ranks(job, trainer, RANKS + setup.losses, PYTHONPATH=python_path(NVRX.directory))
 
 
-def torchft(job: Job, setup: Setup) -> Replace:
+def torchft(job: Job, setup: Setup) -> Aftermath:
     address = f"127.0.0.1:{free_port()}"
     environment = {"PYTHONPATH": python_path(TORCHFT.directory), "TORCHFT_LIGHTHOUSE": f"http://{address}"}
     environment |= {"TORCHFT_USE_OTEL": "false"}
@@ -170,8 +204,8 @@ def torchft(job: Job, setup: Setup) -> Replace:
         commands.write(f"{rank}\n".encode())
         commands.flush()
 
-    def replace(rank: int) -> None:
-        assign(rank)
+    def replace(step: Event) -> None:
+        assign(step["rank"])
         spares.append(start_spare())
 
     spares = [start_spare() for _ in range(RANKS + 1)]
@@ -181,22 +215,29 @@ def torchft(job: Job, setup: Setup) -> Replace:
     return replace
 
 
-PLAIN = System("no fault tolerance", plain)
+def perdure_system(name: str, label: str, flags: Sequence[str] = (), revision: Revision | None = None) -> System:
+    start = partial(perdure, flags=flags, revision=revision)
+    return System(name, label, start, 6.5, 0.04, revision, tuple(Fault), fallback_share=0.05)
+
+
+def baseline(revision: str) -> System:
+    """Return perdure as it was at a git revision."""
+    return perdure_system(BASELINE, f"perdure at {revision}", revision=Revision(revision))
+
+
+BASELINE = "baseline"
+OURS = ("perdure-warm", "perdure")
+ONLY_DEATHS = (Fault.NONE, Fault.DEATH)
+PLAIN = System("plain", "no fault tolerance", plain, 2)
 SYSTEMS = {
-    "perdure": System("perdure", perdure, 0.04, fallback_share=0.05),
-    "torchft": System("torchft 0.2.0", torchft, package=TORCHFT, needs_replicas=True),
-    "nvrx": System("NVRx 0.7.0, in process", nvrx_in_process, 0.06, NVRX, uses_up_spares=True),
-    "ft_launcher": System("NVRx 0.7.0, ft_launcher", ft_launcher, 0.06, NVRX),
-    "lm-resiliency": System("lm-resiliency 0.2.0", lm_resiliency, 0.02, LM_RESILIENCY),
-    "torchrun": System("torchrun + DCP", torchrun, 0.04),
+    system.name: system
+    for system in (
+        perdure_system("perdure-warm", "perdure, warm spare", ["--warm-spares"]),
+        perdure_system("perdure", "perdure, hot spare"),
+        System("torchft", "torchft 0.2.0", torchft, 4, package=TORCHFT, faults=ONLY_DEATHS, needs_replicas=True),
+        System("nvrx", "NVRx 0.7.0, in process", nvrx_in_process, 3, 0.06, NVRX, uses_up_spares=True),
+        System("ft_launcher", "NVRx 0.7.0, ft_launcher", ft_launcher, 4, 0.06, NVRX, ONLY_DEATHS),
+        System("lm-resiliency", "lm-resiliency 0.2.0", lm_resiliency, 2.5, 0.02, LM_RESILIENCY, ONLY_DEATHS),
+        System("torchrun", "torchrun + DCP", torchrun, 2.5, 0.04, faults=ONLY_DEATHS),
+    )
 }
-
-
-def system_named(name: str) -> System:
-    """Return one of `SYSTEMS`, or for `perdure:N` and `perdure:auto` perdure with only that `save_interval`."""
-    if name in SYSTEMS:
-        return SYSTEMS[name]
-    family, _, interval = name.partition(":")
-    if family != "perdure" or not (interval.isdecimal() or interval in ("auto", "continuous")):
-        raise ValueError(f"unknown system {name!r}: choose from {', '.join(SYSTEMS)}, perdure:N and perdure:auto")
-    return System(f"perdure, save_interval {interval}", partial(perdure, save_interval=interval))

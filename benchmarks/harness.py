@@ -246,7 +246,9 @@ class Job:
     def events(self, kind: str | None = None, after: float = 0.0, **wanted: Any) -> list[Event]:
         """Return the matching events so far in time order, ignoring a partly written last line."""
         if self.events_file.stat().st_size > self._bytes_read:  # keep polling cheap for the job's sake
-            *lines, _ = self.events_file.read_bytes()[self._bytes_read :].split(b"\n")
+            with self.events_file.open("rb") as file:
+                file.seek(self._bytes_read)
+                *lines, _ = file.read().split(b"\n")
             self._events += map(json.loads, lines)
             self._bytes_read += sum(len(line) + 1 for line in lines)
         found = [event for event in self._events if event["t"] > after]

@@ -4,6 +4,7 @@ They stay out of the project's environment, whose tests need other versions, and
 Run this file to install all of them.
 """
 
+import compileall
 import os
 import platform
 import shutil
@@ -52,6 +53,30 @@ class Package(NamedTuple):
             sys.exit(f"{self} is not in {ROOT}: run {Path(__file__).resolve()} to install it")
         sys.path.insert(0, str(self.directory))
         os.environ["PYTHONPATH"] = python_path(self.directory)
+
+
+class Revision(NamedTuple):
+    """perdure itself at a git revision."""
+
+    name: str
+
+    @property
+    def directory(self) -> Path:
+        """Named `site-packages`, because perdure preloads only the modules of installed packages."""
+        return ROOT.parent / "revisions" / self.name / "site-packages"
+
+    def install(self) -> None:
+        """Export and compile the revision unless it is there. An interrupted export does not count as one."""
+        if self.directory.exists():
+            return
+        unfinished = self.directory.with_name("exporting")
+        shutil.rmtree(unfinished, ignore_errors=True)
+        export = ["git", "archive", "--prefix=perdure/", self.name, "--", ".", ":!tests", ":!benchmarks"]
+        archive = subprocess.run(export, cwd=ROOT.parents[1], stdout=subprocess.PIPE, check=True).stdout
+        unfinished.mkdir(parents=True)
+        subprocess.run(["tar", "-x"], cwd=unfinished, input=archive, check=True)
+        compileall.compile_dir(unfinished, quiet=1)
+        unfinished.rename(self.directory)
 
 
 NVRX = Package(

@@ -1,4 +1,4 @@
-"""The training of `goodput.py` under perdure. With `--rescue=0`, a fault returns to the last periodic checkpoint."""
+"""The training of `goodput.py` under perdure. It also runs under releases that have no warm spares."""
 
 import argparse
 
@@ -9,39 +9,25 @@ from goodput_training import Training, parse_options
 import perdure
 
 
-def with_rescues(round: perdure.Round, training: Training) -> None:
-    loop = round.steps(training.last_step, model=training.parallel, optimizer=training.optimizer)
-    done = loop.step
-    for step, _ in loop:
-        if step == done + 1:
-            training.report("restored", step=done)
-        training.forward().backward()
-        training.optimizer.step()
-        training.finished(step)
-    if done == training.last_step:
-        training.report_weights(done)
-
-
-def without_rescues(round: perdure.Round, training: Training) -> None:
-    state = perdure.exact_state(model=training.parallel, optimizer=training.optimizer)
-    for step in training.steps_after(round.checkpointer.restore(state) or 0):
-        training.forward().backward()
-        training.optimizer.step()
-        training.finished(step)
-        round.ping(step)
-        if round.checkpointer.due(step):
-            round.checkpointer.save(step, state)
-
-
 @perdure.resilient
 def train(round: perdure.Round, options: argparse.Namespace, events: Events) -> None:
-    training = Training(options, events, round.rank)
+    is_warming_up = getattr(round, "warming_up", False)
+    training = Training(options, None if is_warming_up else events, round.rank)
     dist.init_process_group("gloo")
     training.build()
-    (with_rescues if options.rescue else without_rescues)(round, training)
+    loop = round.steps(
+        training.last_step, model=training.parallel, optimizer=training.optimizer, loader=training.loader
+    )
+    done = loop.step
+    for step, batch in loop:
+        if step == done + 1:
+            training.report("restored", step=done)
+        training.forward(batch).backward()
+        training.optimizer.step()
+        training.finished(step)
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    parsed = parse_options(rescue=int)
+    parsed = parse_options()
     train(parsed, Events(parsed.events))

@@ -73,19 +73,20 @@ def main() -> None:
     training.build(partial(TolerantDataParallel, manager))
     if not generator_file(training, 0).exists():
         save_generator(training, 0)
-    while True:
+    is_restored = False
+    while manager.current_step() < training.last_step:
         manager.start_quorum()
-        if manager.current_step() == training.last_step and not manager.errored():
-            break
         if not manager.errored():
             load_generator(training, manager.current_step())
+            if not is_restored:
+                training.report("restored", step=manager.current_step())
+                is_restored = True
             loss = training.forward()
             save_generator(training, manager.current_step() + 1)
             loss.backward()
         if manager.should_commit():
             training.optimizer.step()
             training.finished(manager.current_step())
-    training.report_weights(training.last_step)  # a new replica may have received the last step
     manager.shutdown(wait=False)
 
 

@@ -1,0 +1,73 @@
+"""The trainings and the faults of `goodput.py`. Each workload but `compiled` differs from `ddp` in one way."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+RANKS = 2
+DURABLE_BYTES_PER_S = 10_000_000
+
+
+class Fault(StrEnum):
+    """The kind of fault that a job suffers."""
+
+    NONE = "none"
+    EXCEPTION = "exception"
+    DEATH = "death"
+    NODE = "node"
+
+
+FAULT_TITLES = {Fault.NONE: "no faults", Fault.EXCEPTION: "exception", Fault.DEATH: "death", Fault.NODE: "lost node"}
+
+
+class Workload(NamedTuple):
+    """A variant of the training.
+
+    step_s: the approximate time of a step, from which checkpoint intervals and limits are derived.
+    wait_s: the fixed wait in each forward pass, which stands for the time in which the host waits for a GPU.
+    quiet_steps: the least number of steps over which a job's normal step is measured before its first fault.
+    is_compiled: whether the model has compiled transformer blocks and a loader, instead of linear layers.
+    durable_interval: if not 0, each system also saves to slow storage after this many steps.
+    """
+
+    name: str
+    title: str
+    step_s: float = 0.2
+    wait_s: float = 0.16
+    quiet_steps: int = 18
+    width: int = 1000
+    layers: int = 4
+    is_sharded: bool = False
+    is_compiled: bool = False
+    durable_interval: int = 0
+
+    @property
+    def rank_bytes(self) -> int:
+        """The size of a rank's parameters and AdamW moments, if the model has linear layers."""
+        return 3 * 4 * self.layers * self.width * (self.width + 1) // (RANKS if self.is_sharded else 1)
+
+    @property
+    def reference(self) -> "Workload":
+        """The same training without fault tolerance, which saves nothing."""
+        return DDP if self.durable_interval else self
+
+
+DDP = Workload("ddp", "DDP")
+FSDP = Workload("fsdp", "FSDP2", step_s=0.25, is_sharded=True)
+LARGE = Workload("large", "480 MB of state", step_s=1.0, wait_s=0.64, quiet_steps=6, width=2000, layers=10)
+SLOW = Workload("slow", "Slow storage", durable_interval=40)
+COMPILED = Workload("compiled", "Compiled FSDP2", step_s=0.25, width=256, is_sharded=True, is_compiled=True)
+WORKLOADS = {workload.name: workload for workload in (DDP, FSDP, LARGE, SLOW, COMPILED)}
+
+
+class Column(NamedTuple):
+    """A column of the goodput chart."""
+
+    workload: Workload
+    fault: Fault
+
+    @property
+    def title(self) -> str:
+        return "No faults" if self.fault is Fault.NONE else self.workload.title
+
+
+COLUMNS = [Column(DDP, Fault.NONE), *(Column(workload, Fault.DEATH) for workload in (DDP, FSDP, LARGE, SLOW))]
