@@ -7,7 +7,6 @@
   updates even a parameter that the next step does not use.
 """
 
-import mmap
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -17,9 +16,6 @@ from torch.optim import Optimizer
 
 from .contents import StateContents, parameters_of
 from .observer import StepObserver
-
-MAPPED_BYTES = 1 << 20
-"""From this size, zeros in host memory are left to the kernel."""
 
 
 class Carryover:
@@ -71,7 +67,7 @@ class Carryover:
             elif pending is not None:
                 parameter.grad = pending.to(parameter.device)
             elif name in zeroed and parameter.grad is None and parameter.requires_grad:
-                parameter.grad = _zeros_like(parameter)
+                parameter.grad = torch.zeros_like(parameter)
         names = {id(each): name for name, each in self._parameters.items()}
         for optimizer in self._contents.optimizers.values():
             allocated = zeroed.intersection(names.get(id(each)) for each in parameters_of(optimizer))
@@ -87,14 +83,3 @@ def _ids_of(optimizers: Iterable[Optimizer]) -> set[int]:
     for optimizer in optimizers:
         ids.update(map(id, parameters_of(optimizer)))
     return ids
-
-
-def _zeros_like(parameter: Tensor) -> Tensor:
-    """Return a zero gradient. On the host it takes neither time nor memory, because `zero_grad` usually discards it."""
-    is_plain = type(parameter) is torch.nn.Parameter and parameter.is_cpu and parameter.layout is torch.strided
-    if not is_plain or not parameter.is_contiguous() or parameter.nbytes < MAPPED_BYTES:
-        return torch.zeros_like(parameter)
-    memory = mmap.mmap(-1, parameter.nbytes, flags=mmap.MAP_PRIVATE)
-    flat = torch.frombuffer(memory, dtype=parameter.dtype)
-    # A view would not do, because `zero_grad` may call `detach_`.
-    return flat.as_strided(parameter.shape, parameter.stride()).detach()

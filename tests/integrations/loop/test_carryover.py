@@ -1,20 +1,15 @@
-"""The zeros that replace a restored parameter's gradient take no memory until they are used."""
+"""The zeros that replace a restored parameter's gradient are an ordinary tensor."""
 
-import resource
+from types import SimpleNamespace
 
-import torch
 from torch import nn
 
-from perdure.integrations.loop.carryover import _zeros_like
+from perdure.integrations.loop.carryover import Carryover
 
 
-def test_a_large_zero_gradient_is_untouched_and_accumulates_like_any_other():
-    parameter = nn.Parameter(torch.ones(4096, 4096))
-    faults = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
-    parameter.grad = _zeros_like(parameter)
-    assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - faults < 1000
-    address = parameter.grad.data_ptr()
-    parameter.sum().backward()
-    assert parameter.grad.data_ptr() == address
-    assert parameter.grad.equal(parameter.detach())
-    assert not parameter.grad.detach_().zero_().any()
+def test_the_trainer_can_free_a_restored_gradient():
+    layer = nn.Linear(1024, 1024)
+    contents = SimpleNamespace(parameters=lambda: {"weight": layer.weight}, optimizers={}, refresh=lambda: None)
+    Carryover(contents, SimpleNamespace(applied=[])).restore({"allocated": "weight", "gradients": {}})
+    assert not layer.weight.grad.any()
+    layer.weight.grad.untyped_storage().resize_(0)
