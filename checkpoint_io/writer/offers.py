@@ -75,6 +75,12 @@ def is_same_user(end: socket.socket) -> bool:
     return _CREDENTIALS.unpack(credentials)[1] == os.geteuid()
 
 
+def peer_pid(end: socket.socket) -> int:
+    """Return the pid of the process that has created a socket pair."""
+    credentials = end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return _CREDENTIALS.unpack(credentials)[0]
+
+
 def answer(end: socket.socket, shard_of: Callable[[SaveId], Shard | None]) -> None:
     """Serve one reader, and close its connection. Each message without descriptors reports progress."""
     with end, suppress(OSError, msgspec.DecodeError), ThreadPoolExecutor(1, "perdure-offer") as pool:

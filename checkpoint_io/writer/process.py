@@ -78,7 +78,7 @@ from .messages import (
     receive_order,
     send,
 )
-from .offers import MemoryFile, answer, is_same_user
+from .offers import MemoryFile, answer, is_same_user, peer_pid
 from .shard_file import (
     DamagedCopy,
     ShardUnwritable,
@@ -601,18 +601,29 @@ def _optional_socket(descriptor: int) -> socket.socket | None:
     return socket.socket(fileno=descriptor)
 
 
+def _await_death_of_rank(end: socket.socket, agent_pid: int) -> None:
+    """End the rank's requests at the agent's signal. A scheduler may send the same signal to all processes of a job."""
+    while signal.sigwaitinfo({RANK_IS_DYING}).si_pid != agent_pid:
+        pass
+    end.shutdown(socket.SHUT_RD)  # queued requests still arrive
+
+
 def main(descriptor: int, agent: int, readers: int = -1) -> None:
     """Serve the rank on the socket `descriptor`. See `ShardWriter` for the other sockets, which may be -1."""
     if agent >= 0:
         os.setpgid(0, 0)  # the agent kills the rank's group
     for number in IGNORED:
         signal.signal(number, signal.SIG_IGN)
-    end = socket.socket(fileno=descriptor)
-    signal.signal(RANK_IS_DYING, lambda number, frame: end.shutdown(socket.SHUT_RD))  # queued requests still arrive
-    # The parent blocked these signals, so that none could arrive before they are ignored.
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    # The parent blocked these signals, so that none could arrive before they are ignored. `sigwaitinfo` needs its own
+    # signal to be blocked in all threads.
+    signal.pthread_sigmask(signal.SIG_SETMASK, {RANK_IS_DYING})
     try:
-        ShardWriter(end, _optional_socket(agent), _optional_socket(readers)).run()
+        end = socket.socket(fileno=descriptor)
+        agent_end = _optional_socket(agent)
+        if agent_end is not None:
+            arguments = (end, peer_pid(agent_end))
+            threading.Thread(target=_await_death_of_rank, args=arguments, name="perdure-signal", daemon=True).start()
+        ShardWriter(end, agent_end, _optional_socket(readers)).run()
     except BaseException:
         sys.stderr.write(f"perdure: checkpoint writer (pid {os.getpid()}): {traceback.format_exc()}")
         os._exit(1)

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 import threading
 from contextlib import closing, nullcontext
 from dataclasses import replace
@@ -112,3 +113,19 @@ def test_the_writer_of_a_dying_rank_takes_its_last_requests_before_the_socket_cl
             assert has_ended(pidfd.fileno(), DEADLINE_S)
         assert saving.wait(DEADLINE_S)
         assert saving.failures == {}
+
+
+def test_only_the_agent_can_tell_a_writer_that_its_rank_is_dying(tmp_path):
+    agent, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    checkpointer = Checkpointer(CheckpointSettings(node="n", save=str(tmp_path)), print, print, end.fileno())
+    with agent, end, closing(checkpointer):
+        checkpointer.begin(RoundContext(rank=0, world_size=1, epoch=1, round=0))
+        assert checkpointer.save(1, {"w": torch.ones(9)}).wait(DEADLINE_S)
+        children = checkpointer.saver.pipeline.writer._children
+        writer = children[-1].pid
+        subprocess.run(["sh", "-c", f"kill -{RANK_IS_DYING:d} {writer}"], check=True, timeout=DEADLINE_S)
+        for step in (2, 3):
+            saving = checkpointer.save(step, {"w": torch.ones(9)})
+            assert saving.wait(DEADLINE_S)
+            assert saving.failures == {}
+        assert [child.pid for child in children] == [writer]
