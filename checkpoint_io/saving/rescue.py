@@ -308,8 +308,8 @@ class RescueWriter:
             return None
         transfer = self._transfer
         transfer.advance()
-        self._borrowed = RescueCopy(flat, layout, buffer)
-        work = partial(self._borrowed.run, whole, transfer.advance)
+        self._borrowed = RescueCopy(flat, layout, buffer, transfer.advance)
+        work = partial(self._borrowed.run, whole)
         try:
             with closing(self._borrowed):
                 return transfer.run(work, transfer.reporting(progress, self._pipeline.send_report))

@@ -30,20 +30,22 @@ class RescueCopy(TensorReader):
         ended: Is done once no thread writes to the buffer any more.
     """
 
-    def __init__(self, flat: Flat, layout: Layout, buffer: StagingBuffer) -> None:
+    def __init__(self, flat: Flat, layout: Layout, buffer: StagingBuffer, advance: Callable[[], None]) -> None:
+        """advance: is called after each piece that is staged, and after each tensor."""
         super().__init__(flat.tensors | flat.local)
         self.layout = layout
         self.buffer = buffer
         self.ended = Future[None]()
-        self._mapped = np.frombuffer(buffer.memory, np.uint8)
+        self._advance = advance
+        self._mapped = np.frombuffer(buffer.lasting_memory(), np.uint8)  # a thread may go on after a timeout
         self._offsets = {item.fqn: item.data_at for item in layout.staged}
         self._appending = threading.Lock()
         """The kernel serializes writes to a file too, but a thread that waits there spins."""
 
-    def run(self, whole: Layout, advance: Callable[[], None]) -> dict[str, bytes]:
+    def run(self, whole: Layout) -> dict[str, bytes]:
         """Fill the buffer, and return the checksums of the tensors of `whole`, staged or not. Raises OSError."""
         try:
-            checksums = self.checksums(whole.items, advance)
+            checksums = self.checksums(whole.items, self._advance)
             for at, frame in self.layout.frames:
                 self._put(at, memoryview(frame))
             for item in self.layout.items:
@@ -51,6 +53,7 @@ class RescueCopy(TensorReader):
                 self._put(end, memoryview(bytes(-end % PAGE)))
             return checksums
         finally:
+            del self._mapped
             self.ended.set_result(None)
 
     def pieces(self, name: str) -> Iterator[memoryview]:
@@ -62,6 +65,7 @@ class RescueCopy(TensorReader):
             for begin in range(0, len(part), PIECE):
                 piece = part[begin : begin + PIECE]
                 self._put(at, piece)
+                self._advance()
                 at += len(piece)
                 yield piece
 

@@ -169,6 +169,11 @@ class StagingBuffer:
         assert self._bytes is not None
         return view_of(self._bytes)
 
+    def lasting_memory(self) -> memoryview:
+        """Like `memory`, but the bytes stay mapped for as long as the view exists, even if the buffer is closed."""
+        assert self._map is not None
+        return memoryview(self._map)
+
     def fill(self, sources: Sequence[Tensor], left_out: Set[str] = frozenset()) -> None:
         """Copy a state's tensors, except those named in `left_out`, into this staging buffer, and wait."""
         # Without this check, the copy would silently broadcast or convert.

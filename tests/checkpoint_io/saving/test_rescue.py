@@ -13,6 +13,7 @@ from perdure.checkpoint_io.format.names import local_name, sidecar_name
 from perdure.checkpoint_io.format.sidecar import decode_sidecar
 from perdure.checkpoint_io.restore.restore import ShardLocations, restore
 from perdure.checkpoint_io.saving import rescue_copy
+from perdure.checkpoint_io.saving.staging import Staging
 from perdure.checkpoint_io.saving.tensor_reader import TensorReader
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
@@ -20,6 +21,7 @@ from perdure.protocol.checkpoints import Resume, SaveId, Tier
 from perdure.protocol.reports.rescue import RescueOrder
 
 from .test_saver import DEADLINE_S
+from .test_staging import laid_out
 
 CONTEXT = RoundContext(rank=0, world_size=2, epoch=1, round=0, node_ranks=2)
 SAVE = SaveId(5, 1, 0)
@@ -88,6 +90,20 @@ def test_the_buffer_is_released_if_the_shard_of_a_dead_rank_fails(make_survivor)
     with pytest.raises(KeyError):
         survivor.saver.rescues.write(ORDER, [0, 1], {0: large_tensors()}.__getitem__, [0], {0: 0, 1: 0})
     assert None not in [staging.acquire() for _ in range(2)]
+
+
+def test_a_copy_advances_within_a_tensor_and_may_outlast_its_buffer():
+    """After a timeout, the rank may close its buffers while a thread is still copying."""
+    flat, layout = laid_out({"w": torch.ones(3 * rescue_copy.PIECE, dtype=torch.uint8)})
+    staging = Staging(layout, buffers=1)
+    advances = []
+
+    def advance():
+        advances.append(None)
+        staging.close()
+
+    assert rescue_copy.RescueCopy(flat, layout, staging.borrow(layout), advance).run(layout)
+    assert len(advances) >= 3
 
 
 @pytest.mark.parametrize(
