@@ -7,7 +7,6 @@ to the barrier. Otherwise it sends `Returned` and waits for `Finish`. All per-ro
 import functools
 import os
 import threading
-import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
@@ -16,6 +15,7 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
+from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS
 from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.settings import Settings
@@ -341,18 +341,17 @@ class _SupervisedCall:
                 self._preparation.end()
                 return order
             if isinstance(order, Enter) and order.warms_up:
-                self._warm_up(order, function)
-                self._link.send(ready)
+                self._warm_up(order, function, ready)
             # Ignore a late interrupt for a finished round, and an assignment as hot spare.
 
-    def _warm_up(self, enter: Enter, function: Callable[[Round], Any]) -> None:
-        """Warm this hot spare up. After a failure, the process runs no more code until the agent kills it."""
+    def _warm_up(self, enter: Enter, function: Callable[[Round], Any], ready: Ready) -> None:
+        """Warm this hot spare up, and report that it is back at the restart barrier."""
         from .warm_up.run import WarmUp  # most processes never need it
 
-        if not WarmUp(enter, self._runtime, self._inputs).run(function):
-            time.sleep(enter.settings.barrier_timeout)
-            os._exit(ExitCode.FAILED)
+        outcome = WarmUp(enter, self._runtime, self._inputs).run(function)
         self._random.put_back()
+        self._link.send(ready)
+        self._link.send(LogLine.of(outcome))
 
     def _wait_after_return(self, round_run: RoundRun) -> RoundRun | Finish | None:
         """Report the function's return and wait for the other ranks. Returns None if a fault ends the round first."""

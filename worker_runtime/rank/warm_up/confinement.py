@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 from ....protocol.patching.patches import Around, Patches
 from ..failure import is_user_code
 
-OPTIONAL_INTERNALS = ("_open_zipfile_writer",)
+OPTIONAL_INTERNALS = ("_aot_autograd", "_bootstrap", "_frozen_importlib", "_open_zipfile_writer")
 
 EXEMPT_MODULES = (
     "importlib._bootstrap",

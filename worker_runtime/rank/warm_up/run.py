@@ -13,18 +13,18 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from inspect import currentframe
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
 from ....protocol.config.knobs import limits_of
+from ....protocol.exit_codes import ExitCode
 from ....protocol.host.text import USER_TEXT_LIMIT, shortened
 from ....protocol.host.versions import numbers
 from ....protocol.log_events.processes import WarmUpEvent
 from ....protocol.messages.agent_rank import Enter, WarmUpEnded
-from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.patching.patches import ignored
 from ....protocol.warm_up import WARMING_UP
@@ -52,6 +52,8 @@ from .variables import CannotRollBack, Variables
 
 OPTIONAL_INTERNALS = ("_accelerator_setDeviceIndex", "_cuda_setDevice", "_lazy_call", "_lazy_init")
 
+KILL_LIMIT_S = 60.0
+"""How long a process whose warm-up has failed waits for the agent to kill it."""
 COMPLETE = "the warm-up is complete"
 LIMITS_WITHOUT_CONTEXT = (2, 13)
 """From this version on, torch is known to limit the memory of a GPU without creating a context there."""
@@ -74,8 +76,8 @@ class WarmUp:
         self._is_complete = False
         self._pings = 0
 
-    def run(self, function: Callable[[Round], Any]) -> bool:
-        """Warm up, and return whether the process can still take a rank. If not, the agent is about to kill it."""
+    def run(self, function: Callable[[Round], Any]) -> WarmUpEvent:
+        """Warm up, and return the line for the log. Does not return if the process is no longer fit for a rank."""
         runtime = self._runtime
         began = monotonic()
         runtime.link.interrupter.ensure()
@@ -87,17 +89,16 @@ class WarmUp:
         except BaseException as error:
             if os.getpid() != runtime.pid or isinstance(error, KeyboardInterrupt):
                 raise
-            return self._report_failure(error)
+            return self._give_up(error)
         finally:
             runtime.poll_warm_up = None
         shutil.rmtree(self._confinement.scratch, ignore_errors=True)
         if self._is_complete:
-            self._log(f"the spare is warm after {monotonic() - began:.1f} s", "info")
-        else:
-            self._log("the spare stays cold in this round, because its warm-up has been interrupted", "info")
-        return True
+            return WarmUpEvent(f"the spare is warm after {monotonic() - began:.1f} s")
+        return WarmUpEvent("the spare stays cold in this round, because its warm-up has been interrupted")
 
-    def _report_failure(self, error: BaseException) -> bool:
+    def _give_up(self, error: BaseException) -> WarmUpEvent:
+        """Have the agent kill this process, unless the function has not been called."""
         shutil.rmtree(self._confinement.scratch, ignore_errors=True)
         reason = str(error)
         if not isinstance(error, CannotRollBack):
@@ -107,13 +108,10 @@ class WarmUp:
             reason = f"a warm-up must not {OTHER_GPU}"
         reason = shortened(" ".join(reason.split()), USER_TEXT_LIMIT)
         if self._variables is None:
-            self._log(f"the spare stays cold, because {reason}", "warning")
-            return True
+            return WarmUpEvent(f"the spare stays cold, because {reason}", level="warning")
         self._runtime.link.send(WarmUpEnded(failure=reason))
-        return False
-
-    def _log(self, text: str, level: str) -> None:
-        self._runtime.link.send(LogLine.of(WarmUpEvent(text, level=level)))
+        sleep(KILL_LIMIT_S)
+        os._exit(ExitCode.FAILED)  # none of the script's code may run any more
 
     def _poll(self) -> None:
         """In the runtime thread, interrupt a function that should have ended."""

@@ -30,7 +30,7 @@ from ..setup_changes.own_code import OwnCode
 from ..setup_changes.parts import ATTRIBUTES, CLOSURE, GENERATOR_STATE, Part, is_generator
 from ..setup_changes.values import Digest, Missing, class_of, is_a
 
-OPTIONAL_INTERNALS = ("_import_module",)
+OPTIONAL_INTERNALS = ("_frozen_importlib", "_import_module", "_library", "_ops")
 
 MAX_OBJECTS = 500_000
 """Recording and comparing this many objects takes some seconds, for which a fault may have to wait."""
