@@ -9,8 +9,8 @@ compilation, and gives the entry a `Scope` (see `graph_scopes.py`).
 - If no kept entry fits a function's first call in a round, the function is compiled as in a new process. Otherwise the
   shapes of an earlier round would make it dynamic, so that it would have other kernels than on a replacement.
 - Entries that a round has not used do not count towards Dynamo's recompile limit, beyond which it runs eager code.
-- If a compilation was not observed, for example because torch lacks a private name, all code has the scope
-  `SAME_RANK_WITHOUT_MESH`.
+- If a compilation was not observed, for example because torch lacks a private name, or if Dynamo is set to skip guards,
+  all code has the scope `SAME_RANK_WITHOUT_MESH`.
 
 The keys of torch's on-disk caches lack the rank and the groups, so they are added for the graphs that depend on them.
 """
@@ -25,12 +25,20 @@ from types import CodeType
 from typing import Any
 
 from ...protocol.patching.patches import Call, Patches, argument
-from .graph_scopes import Scope, has_symbolic_sizes, holds_tensors, present_groups, scope_of_graph, scope_of_value
+from .graph_scopes import (
+    Scope,
+    has_symbolic_sizes,
+    holds_tensors,
+    present_groups,
+    scope_of_backend,
+    scope_of_graph,
+    scope_of_value,
+)
 
 DYNAMO = "torch._dynamo"
 DISK_CACHE = "torch._inductor.codecache"
 
-OPTIONAL_INTERNALS = ("_compile", "_sync_decision_cross_ranks", "_TorchCompileWrapper")
+OPTIONAL_INTERNALS = ("_compile", "_stance", "_sync_decision_cross_ranks")
 
 FAILED_GUARD = "not 'perdure: compiled in an earlier round'"
 """The reason for a recompilation in torch's log. Dynamo evaluates it, and expects False."""
@@ -146,7 +154,7 @@ class CompiledCode:
         dynamo: Any = sys.modules.get(DYNAMO)
         if dynamo is None:
             return
-        is_known = self._is_supported and not self._has_unobserved_code
+        is_known = self._is_supported and not self._has_unobserved_code and not _skips_guards(dynamo)
         if is_known:
             with self._falling_back():
                 self._discard_functions(dynamo, needed)
@@ -199,7 +207,7 @@ class CompiledCode:
             self._observe(variables.nn_module, "invoke_and_store_as_constant", _on_constant_result)
             self._observe(dynamo.guards.GuardBuilder, "EMPTY_NN_MODULE_HOOKS_DICT", _on_empty_hooks)
             self._observe(dynamo.output_graph.OutputGraph, "call_user_compiler", _on_graph)
-            self._observe(sys.modules["torch"]._TorchCompileWrapper, "__call__", _on_other_backend)
+            self._observe(dynamo.symbolic_convert.InstructionTranslatorBase, "exception_handler", _on_exception)
             self._patches.wrap(dynamo.convert_frame, "_compile", self._around_compile)
 
     def _observe(self, owner: object, name: str, observer: Callable[[_Entry, Call], None]) -> None:
@@ -290,6 +298,7 @@ def _on_empty_hooks(entry: _Entry, call: Call) -> None:
 
 def _on_graph(entry: _Entry, call: Call) -> None:
     graph = call.get(1, "gm")
+    entry.narrow(scope_of_backend(call.args[0].compiler_fn))
     entry.narrow(scope_of_graph(graph, call.get(2, "example_inputs")))
     # A replacement starts with static shapes. The ranks of a mesh may have to compute the same bits as each other.
     has_become_dynamic = entry.is_recompilation and has_symbolic_sizes(graph)
@@ -297,10 +306,20 @@ def _on_graph(entry: _Entry, call: Call) -> None:
         entry.narrow(Scope.SAME_RANK_WITHOUT_MESH)
 
 
-def _on_other_backend(entry: _Entry, call: Call) -> None:
-    """Note a backend other than Inductor, which may be the user's."""
-    if call.args[0].compiler_name not in ("eager", "aot_eager"):
+def _on_exception(entry: _Entry, call: Call) -> None:
+    """Note a KeyError in the traced code, because Dynamo does not guard that the key is missing."""
+    if type(call.get(1, "raised_exception")).__name__ == "ObservedKeyError":
         entry.narrow(Scope.SAME_RANK)
+
+
+def _skips_guards(dynamo: Any) -> bool:
+    """Return whether Dynamo is set to assume that Python values, which may hold the rank, never change."""
+    stance = getattr(dynamo.eval_frame, "_stance", None)
+    return (
+        getattr(stance, "skip_guard_eval_unsafe", False)
+        or getattr(dynamo.config, "skip_guards_on_constant_func_defaults", False)
+        or not getattr(dynamo.config, "guard_nn_modules", True)
+    )
 
 
 def _has_seen_code(dynamo: Any) -> bool:

@@ -8,12 +8,15 @@ applies torch's own local operators to plain tensors.
 
 import enum
 import hashlib
+import os
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from .backends import C10D
+
+OPTIONAL_INTERNALS = ("_compiler_name", "_post_fusion_custom_pass", "_pre_fusion_custom_pass")
 
 LOCAL_OPERATORS = re.compile(
     r"builtins|math|_?operator|einops\.einops"
@@ -26,6 +29,13 @@ WRAPPING_OPERATORS = re.compile(
     r"|flex_attention\w*|triton_kernel_wrapper_\w+|wrap\w*|(graphsafe_)?run_\w+_rng_state"
 )
 """Matches the higher-order operators that run only subgraphs or kernels."""
+
+OWN_BACKENDS = frozenset({"aot_eager", "eager", "inductor"})
+CUSTOM_PASSES = (
+    *("pre_grad_custom_pass", "joint_custom_pass", "joint_custom_pre_pass", "joint_custom_post_pass"),
+    *("post_grad_custom_pre_pass", "post_grad_custom_post_pass", "_pre_fusion_custom_pass", "_post_fusion_custom_pass"),
+)
+"""The options of Inductor and AOTAutograd with which the user's code rewrites a graph."""
 
 COMMUNICATORS = frozenset({"DeviceMesh", "DTensor", "ProcessGroup"})
 SYMBOLS = frozenset({"SymBool", "SymFloat", "SymInt"})
@@ -43,10 +53,26 @@ class Scope(enum.IntEnum):
 
 
 def scope_of_value(value: object) -> Scope:
-    """Return the scope of code that has read `value`. Such code may refer to the meshes of its round."""
+    """Return the scope of code that has read `value`."""
+    if value is os.environ:  # each round has its own variables, and Dynamo does not guard `os.getenv`
+        return Scope.NONE
     if COMMUNICATORS.isdisjoint(_class_names(value)):
         return Scope.ANY_RANK
-    return Scope.SAME_RANK_WITHOUT_MESH
+    return Scope.SAME_RANK_WITHOUT_MESH  # the code may refer to the meshes of its round
+
+
+def scope_of_backend(backend: Any) -> Scope:
+    """Return the scope of what Dynamo's `backend` compiles. The user's backends and passes may read the rank."""
+    ddp_optimizer = getattr(backend, "__self__", None)
+    backend = getattr(ddp_optimizer, "backend_compile_fn", backend)
+    if getattr(backend, "_compiler_name", None) not in OWN_BACKENDS:
+        return Scope.SAME_RANK
+    options: dict[str, object] = getattr(backend, "config", {})
+    configs = [sys.modules.get(name) for name in ("torch._functorch.config", "torch._inductor.config")]
+    for name in CUSTOM_PASSES:
+        if options.get(name) or any(getattr(config, name, None) for config in configs):
+            return Scope.SAME_RANK
+    return Scope.ANY_RANK
 
 
 def scope_of_graph(graph: Any, inputs: Iterable[object]) -> Scope:

@@ -1,8 +1,8 @@
 """Reports what the ranks set up at its first use, so that hot spares can do that ahead (see `preparation.py`).
 
 A hot spare may be on a node without ranks, so the report is a file in the run directory. In a job with
-`active_world_size`, the last rank writes it periodically while it trains. The report has only what
-gives the same result before the training function:
+`active_world_size`, the last rank keeps it up to date while it trains. The report has only what gives the same result
+before the training function:
 
 - The imports of torch and the standard library. Other libraries may read the rank when they are imported.
 - The CUDA context, if it is on the GPU `LOCAL_RANK`, has torch's allocator, and was created before the first fork.
@@ -15,7 +15,8 @@ import threading
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from time import monotonic, time
+from time import monotonic
+from typing import Literal
 
 import msgspec
 
@@ -37,9 +38,9 @@ INHERITED_STATUS = (b"Umask:", b"Uid:", b"Gid:", b"Cpus_allowed:")
 
 
 class FirstUses(msgspec.Struct, frozen=True):
-    """What a rank has set up in its training function. Only processes that are running when it is written use it."""
+    """What a rank has set up in its training function. A spare uses it only once it sees the file's time change."""
 
-    written_at: float
+    format: Literal[1] = 1
     modules: tuple[str, ...] = ()
     """In the order in which their imports began."""
     has_writer: bool = False
@@ -127,7 +128,7 @@ class FirstUsesReporter:
         self._due = monotonic() + INTERVAL_S
         with suppress(Exception):  # hot spares then prepare less
             modules = tuple(name for name in list(self._modules) if sys.modules.get(name) is not None)
-            report = FirstUses(time(), modules, has_writer=has_writer, gpu=self._gpu())
+            report = FirstUses(modules=modules, has_writer=has_writer, gpu=self._gpu())
             self._writing = threading.Thread(target=_write, args=(report,), name="perdure-first-uses", daemon=True)
             self._writing.start()
 
@@ -139,7 +140,13 @@ class FirstUsesReporter:
 
 
 def _write(report: FirstUses) -> None:
+    """Write `report`, or only update the file's time if it has that content."""
     path = report_path()
-    if path is not None:
-        with suppress(OSError):
-            write_atomic(path, msgspec.json.encode(report), alone=True)
+    if path is None:
+        return
+    data = msgspec.json.encode(report)
+    with suppress(OSError):
+        if path.exists() and path.read_bytes() == data:
+            os.utime(path)
+        else:
+            write_atomic(path, data, alone=True)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
@@ -80,7 +81,7 @@ class Preparation:
             yield self._start_writer
         for name in report.modules:
             if name not in sys.modules:
-                yield partial(import_module, name)
+                yield partial(_import_library, name)
         if report.gpu is not None:
             yield partial(_create_context, report.gpu)
 
@@ -92,21 +93,37 @@ class Preparation:
         EARLY_WRITER.start(self._agent, still_fits=lambda: surroundings() == before)
 
     def _read_reports(self, path: Path) -> None:
-        """Pass on each report that is written from now on. An older one may describe another script."""
-        known = _read(path)
-        while not self._over.wait(POLL_S):
-            data = _read(path)
-            if data != known:
-                known = data
-                with suppress(msgspec.DecodeError):
-                    self._reports.append(msgspec.json.decode(data, type=FirstUses))
+        """Pass on each report that is made from now on. An older one may describe another script."""
+        known = None
+        while not self._over.is_set():
+            with suppress(OSError, msgspec.DecodeError):
+                modified = _modification_time(path)
+                is_new = known is not None and modified != known
+                known = modified
+                if is_new:
+                    self._reports.append(msgspec.json.decode(path.read_bytes(), type=FirstUses))
+            self._over.wait(POLL_S)
 
 
-def _read(path: Path) -> bytes:
+def _modification_time(path: Path) -> int:
+    """Return 0 for a missing file. Opening the file makes NFS refresh its attributes."""
     try:
-        return path.read_bytes()
-    except OSError:
-        return b""
+        with path.open("rb") as file:
+            return os.fstat(file.fileno()).st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
+def _import_library(name: str) -> None:
+    """Import a module only if it belongs to torch or the standard library, whose names the user's files may have."""
+    package = name.partition(".")[0]
+    if package == "torch" or (package in sys.stdlib_module_names and _is_in_standard_library(package)):
+        import_module(name)
+
+
+def _is_in_standard_library(package: str) -> bool:
+    origin = getattr(find_spec(package), "origin", None) or ""
+    return origin in ("built-in", "frozen") or Path(origin).is_relative_to(Path(os.__file__).parent)
 
 
 def _create_context(ranks_gpu: int) -> None:

@@ -94,7 +94,24 @@ def hook(mesh):
     return gradient(torch.compile(block, backend="eager", fullgraph=True))
 
 def variable(mesh):
-    return run(lambda x: x + int(os.environ["RANK"]))
+    return run(lambda x: x + int(os.getenv("RANK")))
+
+def missing_key(mesh):
+    def add(x):
+        try:
+            return x + offsets[1]
+        except KeyError:
+            return x - 1
+
+    offsets = {dist.get_rank(): 1}
+    return run(add)
+
+class Replicated(Block):
+    def forward(self, x):
+        return self.up(x)
+
+def replicated(mesh):
+    return gradient(torch.compile(nn.parallel.DistributedDataParallel(Replicated()), backend=BACKEND))
 
 def coordinate(mesh):
     return run(lambda x: x + mesh.get_local_rank())
@@ -118,7 +135,11 @@ def adding_rank(graph, inputs):
     return lambda *inputs: [output + rank for output in graph(*inputs)]
 
 def backend(mesh):
-    return run(lambda x: x + 1, backend=adding_rank)
+    return torch._dynamo.optimize(adding_rank)(lambda x: x + 1)(torch.ones(2))
+
+def custom_pass(mesh):
+    with torch._functorch.config.patch(joint_custom_pass=lambda graph, inputs: graph):
+        return run(lambda x: x + 1)
 
 def zero_if_dynamic(x):
     return x * torch.fx.experimental.symbolic_shapes.has_static_value(x.shape[0])
@@ -139,7 +160,7 @@ def new_class(mesh):
 
 BACKEND = "aot_eager"
 CASES = [sharded, tensor_parallel, rank_constant, attribute, hook, variable, coordinate, assumed, allowed, backend]
-CASES += [shape_by_rank, dynamic, new_class]
+CASES += [shape_by_rank, dynamic, new_class, missing_key, replicated, custom_pass]
 """
 
 COMPILE_S = 600.0
@@ -182,17 +203,17 @@ def _counts(by_case, name):
 @pytest.mark.slow
 def test_a_graph_is_compiled_again_only_if_it_may_depend_on_what_has_changed():
     assert _counts(_run_rounds(ALL_KINDS), "graphs") == {
-        "sharded": (1, 0, 0),
-        **dict.fromkeys(["rank_constant", "assumed", "allowed", "backend"], (1, 0, 1)),
-        **dict.fromkeys(["attribute", "hook", "variable", "shape_by_rank"], (1, 0, 1)),
-        **dict.fromkeys(["tensor_parallel", "coordinate", "new_class"], (1, 1, 1)),
+        **dict.fromkeys(["sharded", "replicated"], (1, 0, 0)),
+        **dict.fromkeys(["rank_constant", "assumed", "allowed", "backend", "custom_pass"], (1, 0, 1)),
+        **dict.fromkeys(["attribute", "hook", "missing_key", "shape_by_rank"], (1, 0, 1)),
+        **dict.fromkeys(["tensor_parallel", "coordinate", "new_class", "variable"], (1, 1, 1)),
         "dynamic": (2, 2, 2),
     }
 
 
-WITHOUT_A_NAME = """
-del torch._dynamo.variables.nn_module.invoke_and_store_as_constant
-
+WITHOUT_A_NAME = "del torch._dynamo.variables.nn_module.invoke_and_store_as_constant"
+WITHOUT_GUARDS = "torch._dynamo.config.skip_guards_on_constant_func_defaults = True"
+PLAIN = """
 def plain(mesh):
     return run(lambda x: x + 1)
 
@@ -201,8 +222,9 @@ CASES = [plain, rank_constant]
 
 
 @pytest.mark.slow
-def test_all_code_is_compiled_again_if_torch_lacks_a_private_name():
-    assert _counts(_run_rounds(WITHOUT_A_NAME), "graphs") == {"plain": (1, 1, 1), "rank_constant": (1, 1, 1)}
+@pytest.mark.parametrize("change", [WITHOUT_A_NAME, pytest.param(WITHOUT_GUARDS, marks=pytest.mark.release)])
+def test_all_code_is_compiled_again_if_torch_lacks_a_private_name_or_skips_guards(change):
+    assert _counts(_run_rounds(change + PLAIN), "graphs") == {"plain": (1, 1, 1), "rank_constant": (1, 1, 1)}
 
 
 INDUCTOR = """

@@ -2,15 +2,17 @@
 
 import os
 import sys
+from pathlib import Path
 from queue import SimpleQueue
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from perdure.checkpoint_io.saving.writer_client import EarlyWriter
 from perdure.protocol.host.children import has_ended, kill
-from perdure.worker_runtime.rank import preparation
-from perdure.worker_runtime.rank.first_uses import surroundings
+from perdure.worker_runtime.rank import first_uses, preparation
+from perdure.worker_runtime.rank.first_uses import FirstUses, surroundings
 from perdure.worker_runtime.shared.late_imports import LATE_MODULES
 from perdure.worker_runtime.shared.torchrun_variables import SPARE
 
@@ -34,6 +36,30 @@ def test_a_spare_imports_until_it_gets_an_order(monkeypatch, count, fails):
     monkeypatch.delenv("PERDURE_RUN_DIR", raising=False)
     assert preparation.Preparation(-1).await_order(orders) == "enter"
     assert imported == list(LATE_MODULES[:count])
+
+
+def test_a_spare_imports_none_of_the_users_modules(monkeypatch, tmp_path):
+    imported = []
+    (tmp_path / "tabnanny.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(preparation, "import_module", imported.append)
+    for name in ("tabnanny", "iniconfig", "wave", "_struct", "torch.fx"):
+        preparation._import_library(name)
+    assert imported == ["wave", "_struct", "torch.fx"]
+
+
+def test_a_stored_report_opens_and_is_only_touched_if_nothing_has_changed(monkeypatch, tmp_path):
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path))
+    stored = Path(__file__).parents[2] / "stored" / "first-uses-1.json"
+    report = msgspec.json.decode(stored.read_bytes(), type=FirstUses)
+    assert report == FirstUses(modules=("torch._dynamo", "wave"), has_writer=True, gpu=7)
+    path = tmp_path / "first-uses.json"
+    first_uses._write(report)
+    os.utime(path, (0, 0))
+    before = path.stat()
+    first_uses._write(report)
+    assert path.stat().st_ino == before.st_ino
+    assert path.stat().st_mtime > before.st_mtime
 
 
 @pytest.mark.parametrize(("ranks_gpu", "local_rank", "created"), [(0, 0, [0]), (1, 2, [2]), (0, 2, []), (1, 4, [])])
