@@ -10,6 +10,9 @@ from ..state.round_context import RoundContext
 from .cadence import Cadence, DueStep, LocalCadence
 from .due_steps import DueSteps
 
+FALLBACK_STEPS = 10 * RETRY_STEPS
+"""Without a spill ahead, a failing local tier is tried at the multiples of this, however long `save_interval` is."""
+
 
 class Schedule:
     """The schedule of one process. `settled` is thread-safe; the other methods are for the training thread."""
@@ -50,12 +53,14 @@ class Schedule:
         """Try a failing local tier only at steps that the controller can predict, so that it can name spills.
 
         A write that fails loses its step, which a standby checkpoint would keep. So with those, the ranks wait for a
-        checkpoint that goes to both tiers, if one is coming.
+        checkpoint that goes to both tiers, if one is coming. A periodic one may be hours away, and the controller names
+        no further spill after one that was skipped, so that wait is limited.
         """
         retry = (step // RETRY_STEPS + 1) * RETRY_STEPS
         if not due.standby_steps or self._settings.save is None:
             return DueStep(retry)
-        is_one_coming = self._settings.save_interval is not None or max(spills, default=0) > retry
+        waits_for_periodic = self._settings.save_interval is not None and retry % FALLBACK_STEPS != 0
+        is_one_coming = waits_for_periodic or max(spills, default=0) > retry
         is_overdue = due.saved and due.step == step + 1
         if retry in spills or (is_overdue and not is_one_coming):
             return replace(due, step=retry, saved=True)

@@ -357,9 +357,9 @@ def _count_for_round(job: JobState, record: CheckpointRecord, round: RoundState)
 def _measure(job: JobState, record: CheckpointRecord, tier: Tier) -> None:
     """Learn from a checkpoint that the current round has completed on `tier`."""
     on = record.on[tier]
-    spills.note_complete(job, record, tier)
     if on.write_s:
         speeds.note_written(job, tier, on.write_s)
+    spills.note_complete(job, record, tier)  # the next spill depends on that speed
     if job.settings.save is None:
         lead_time.note_stored(job, on.seconds)
 

@@ -7,8 +7,8 @@ Rules:
    *spill*. Spills keep that tier busy for at most half of the time, and stay clear of its periodic checkpoints.
 3. A spill is kept like a rescue, until there is a newer checkpoint. So it neither displaces one nor accumulates.
 4. A rank that receives the order too late saves only locally, and the spill then counts as skipped.
-5. Standby checkpoints go to the durable tier meanwhile, and are kept like spills. Ranks then try the local tier only
-   with a checkpoint for both tiers, so with an automatic interval each round and each written spill names the next.
+5. Standby checkpoints go to the durable tier meanwhile, and are kept like spills. Ranks then rarely try the local
+   tier alone, so with an automatic interval each round and each written spill names the next.
 
 A failing durable tier needs no order, because every checkpoint goes to the local tier first.
 """

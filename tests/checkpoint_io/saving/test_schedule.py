@@ -50,7 +50,13 @@ def test_automatic_local_checkpoints_pause_for_a_slow_disk_and_cost_no_durable_o
 
 @pytest.mark.parametrize(
     ("has_standbys", "save_interval", "spills", "written"),
-    [(False, 100, (), [1, 10, 20, 30]), (True, 100, (), []), (True, None, (20,), [20, 30]), (True, 100, (30,), [30])],
+    [
+        (False, 1000, (), [1, *range(10, 111, 10)]),
+        (True, None, (90,), [90, 100, 110]),
+        (True, 1000, (30,), [30, 100]),
+        (True, 1000, (110,), [110]),
+        (True, 1000, (), [100]),
+    ],
 )
 def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby(
     has_standbys, save_interval, spills, written
@@ -60,7 +66,7 @@ def test_a_failing_local_tier_is_tried_at_predictable_steps_and_costs_no_standby
     orders = orders_with(spills=lambda: SpillSaves(1, spills, is_local_failing=True))
     schedule.begin(RoundContext(0, 1, 7, 1, orders=orders))
     found = []
-    for step in range(1, 35):
+    for step in range(1, 115):
         if has_standbys:
             schedule.expect_standbys(is_possible=True)
         schedule.reach(step)

@@ -5,7 +5,7 @@ import pytest
 from perdure.protocol.checkpoints import SaveEvent
 
 from ..harness_with_saves import LOCAL
-from .test_speeds import TIERS, measured
+from .test_speeds import TIERS, SlowJob, measured
 
 
 @pytest.mark.parametrize(
@@ -24,3 +24,15 @@ def test_the_ranks_of_each_round_know_of_a_failing_local_tier_until_it_works_aga
     assert (job.order("n1").is_local_failing, job.order("n1").spills) == (True, (130,))
     job.written(130, LOCAL)
     assert not job.order("n1").is_local_failing
+
+
+def test_a_spill_that_is_the_first_durable_checkpoint_names_the_next() -> None:
+    job = SlowJob(**TIERS | {"non_persistent_save_interval": "auto", "save_interval": 1000})
+    full = {"why": "ENOSPC, No space left on device", "seconds": 0.0}
+    job.sleep(10)
+    job.shards(1, SaveEvent.FAILED, LOCAL, alone=True, **full)
+    job.sleep(90)
+    job.shards(10, SaveEvent.FAILED, LOCAL, **full)
+    assert job.order("n1").spills == (10,)
+    job.writes(10, 100)
+    assert job.order("n1").spills == (10, 30)
