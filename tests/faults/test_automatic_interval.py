@@ -222,3 +222,15 @@ def test_a_death_costs_one_step_while_the_local_tier_is_full_and_after_it_has_ro
     assert lost_steps(job) == [1, 1, 0, 1], job.output()
     kept = {each.name for each in (tmp_path / "save").glob("iter_*")}
     assert kept.isdisjoint({"iter_0000010", "iter_0000011"}), "standby checkpoints do not accumulate"
+
+
+@pytest.mark.release
+def test_a_bucket_takes_the_standby_checkpoints_of_two_nodes(s3, launch, tmp_path):
+    with tmpfs(tmp_path / "disk", "8m") as disk:
+        filler = disk / "filler"
+        filler.write_bytes(bytes((8 << 20) - 100_000))
+        local = {"non_persistent_local_ckpt_dir": disk / "local", "non_persistent_save_interval": "auto"}
+        source = f"FILLER = {str(filler)!r}{FULL_TIER}"
+        job = launch(source, nproc=1, nodes=("n0", "n1"), save=f"{s3.url}/run", save_interval=16, **local)
+        assert_same_bits(job)
+    assert lost_steps(job) == [1, 1, 0, 1], job.output()
