@@ -184,9 +184,6 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
     if not settings.respawn and settings.restart_mode == "process":
         rule = "restart_mode = process needs respawn: every restart starts new processes"
         yield Violation(("restart_mode", "respawn"), rule, "set restart_mode to auto, or set respawn to true")
-    if settings.warm_spares and settings.restart_mode == "process":
-        rule = "warm_spares needs restart_mode = auto: a warm spare runs the training function twice in one process"
-        yield Violation(("warm_spares", "restart_mode"), rule, "leave out warm_spares, or set restart_mode to auto")
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
         rule = "replay_every needs a rerun_mode: no step is rerun while rerun_mode is disabled"
         yield Violation(("replay_every", "rerun_mode"), rule, "leave out replay_every, or rerun_mode")

@@ -54,6 +54,7 @@ from ..training import TrainingScan
 from .log_line import LogLine
 
 PROTOCOL_VERSION = 9
+"""Raised when an older peer would misread a message. It ignores an added field, which must come last."""
 
 
 SAVES_REMEMBERED = 8

@@ -27,9 +27,10 @@ from ..saves.orders import first_rank
 from ..saves.outcomes import exit_interval_step
 from ..state.commands import SendDirective
 from ..state.job_state import JobState
-from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
+from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
+from . import warm_spares
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -58,7 +59,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END
     tables = _tables(job)
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
-    warms_spares = _warms_spares(job)
+    warms_spares = warm_spares.are_allowed(job)
 
     commands: list[SendDirective] = []
     for name, agent in job.touched.items():
@@ -67,7 +68,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
         directive = shared
         if assigns_ranks and name in round.assignments_of:
             directive = _with_ranks(directive, round, agent)
-        if warms_spares and len(directive.assignments) < len(agent.slots):
+        if warms_spares and agent.node != round.cold_node and len(directive.assignments) < len(agent.slots):
             directive = replace(directive, warms_spares=True)
         if agent.has_slot_orders or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
@@ -79,13 +80,6 @@ def changed_directives(job: JobState) -> list[SendDirective]:
             commands.append(SendDirective(name, directive, is_witnessed and _only_aborts(before, directive)))
     job.touched.clear()
     return commands
-
-
-def _warms_spares(job: JobState) -> bool:
-    """Whether hot spares may warm up: the round trains, no restart is near, and processes can be reused."""
-    if not job.round.trains or job.phase not in IN_THE_FUNCTION or job.stop.holds:
-        return False
-    return Timer.GROW not in job.timers and not job.budget.recovery.restarts_processes(job.settings)
 
 
 def _only_aborts(before: Directive | None, abort: Directive) -> bool:

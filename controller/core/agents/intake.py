@@ -23,7 +23,7 @@ from ..state.job_state import Death, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import AgentRecord, SlotRecord, SlotStatus
 from ..state.round import RoundState
-from . import results
+from . import results, warm_spares
 
 NEVER_BEGAN = frozenset({2, 126, 127})
 """The exit codes of a script with bad arguments and of a command that cannot be run."""
@@ -68,6 +68,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             # or it has other news.
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
+            or (state.trains and not round.trains)
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
@@ -116,7 +117,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.awaits_repeat >= 0:
         _record_repeated_save(job, record)
     _record_rescue(job, record)
-    _record_training(job, state)
+    warm_spares.record_report(job, record)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:
@@ -219,13 +220,6 @@ def _record_rescue(job: JobState, record: SlotRecord) -> None:
     round.rescue.offers[round.rank_of[record]] = state.rescue
     if job.phase is JobPhase.PLANNING:  # a planned restart, which has its own checkpoint
         round.rescue.decline(round.index)
-        job.touch_all()
-
-
-def _record_training(job: JobState, state: SlotState) -> None:
-    """Record that the round has begun to train, which lets hot spares warm up."""
-    if state.trains and state.round == job.round.index and not job.round.trains:
-        job.round.trains = True
         job.touch_all()
 
 

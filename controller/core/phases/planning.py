@@ -98,7 +98,7 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
 
 def _prefer_warm(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
     """Leave out the processes that have never run the function, such as a quick respawn, if the others suffice."""
-    warm = [record for record in ready if record.served == record.state.generation or record.state.has_warmed_up]
+    warm = [record for record in ready if record.has_run_function]
     if job.settings.granularity == "node":
         needed = dict(Counter(record.node for record in ready)) | job.round.ranks_on
         found = Counter(record.node for record in warm)
@@ -222,9 +222,14 @@ def _charge_late_failures(job: JobState) -> str:
     return job.budget.spend_more(late_count, job.settings)
 
 
+def warm_up_allowance_s(job: JobState) -> float:
+    """Return how much longer a round waits for processes, so that it is not smaller because spares have warmed up."""
+    return job.settings.startup_timeout if job.roster.returning_spares() else 0.0
+
+
 def await_ranks(job: JobState) -> None:
     """Set the deadline for processes to become ready, and the backoff after rounds without progress."""
-    job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
+    job.arm(Timer.RESPAWN, job.settings.barrier_timeout + warm_up_allowance_s(job))
     if job.closed is None:
         return
     backoff_s = job.budget.backoff_s(job.settings, job.closed.times.ran_s)
@@ -254,6 +259,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         before=previous,
         moved=moved,
     )
+    job.roster.nodes_with_ranks = job.round.ranks_on
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     sizing.warn_if_smaller(job, previous.size)
     resizing.allow_if_elastic(job)

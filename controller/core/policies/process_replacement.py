@@ -85,8 +85,7 @@ def replace_processes(job: JobState) -> bool:
         job.script.open_function = 0
     recovery.renewed_after = job.round.index
     for record in job.roster.slots():
-        has_trained = record.served == record.state.generation or record.state.has_warmed_up
-        if record.standing in ALIVE and not record.dismissed and (is_reload or has_trained):
+        if record.standing in ALIVE and not record.dismissed and (is_reload or record.has_run_function):
             _replace(job, record)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     return True

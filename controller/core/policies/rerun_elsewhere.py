@@ -101,10 +101,10 @@ def _replace_with_spares(job: JobState, suspects: list[SlotRecord], step: int, *
 
     coming: also count hot spares that are still starting.
     """
-    reserves = job.reserves
+    reserves = set(job.reserves)
     if coming:
         unassigned = (record for record in job.roster.slots() if record.rank is None)
-        reserves += [record for record in unassigned if is_on_its_way(record, job.completed, job.settings.respawn)]
+        reserves |= {record for record in unassigned if is_on_its_way(record, job.completed, job.settings.respawn)}
     if sum(not reserve.suspect for reserve in reserves) < len(suspects):
         return False
     for record in suspects:

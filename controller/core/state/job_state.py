@@ -248,8 +248,9 @@ class JobState:
 
     @property
     def reserves(self) -> list[SlotRecord]:
-        """The hot spares: slots that wait at the restart barrier and have no rank in the current round."""
-        return [r for r in self.roster.slots() if r.rank is None and r.standing is SlotStatus.READY]
+        """The hot spares: slots that have no rank in the current round, and wait at the restart barrier or warm up."""
+        returning = self.roster.returning_spares()
+        return [r for r in self.roster.slots() if r.rank is None and (r.standing is SlotStatus.READY or r in returning)]
 
     @property
     def keeps_saves(self) -> bool:

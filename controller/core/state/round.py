@@ -72,6 +72,8 @@ class RoundState:
 
     trains: bool = False
     """Whether the training has begun; see `SlotState.trains`."""
+    cold_node: str = ""
+    """The node whose hot spares do not warm up yet, so that they can take ranks at once; empty if there is none."""
 
     faults: RoundFaults = field(default_factory=RoundFaults)
     hang: RoundHang = field(init=False)

@@ -13,7 +13,7 @@ import msgspec
 
 from ....protocol.log_events.processes import WarmUpEvent
 from ....protocol.messages.agent_rank import Enter, Interrupt, WarmUpEnded
-from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, Report, SlotAssignment, Stage
+from ....protocol.messages.controller_agent import Directive, ExitRecord, Report, SlotAssignment, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
 from ....protocol.warm_up import pretended_rank
@@ -61,8 +61,6 @@ def reconcile(local: LocalSlot, directive: Directive, terms: JobTerms, now: floa
     if local.warm_up is WarmUpStage.RUNNING and not is_wanted:
         local.warm_up = WarmUpStage.INTERRUPTED
         local.warm_up_until = now + LEAVE_LIMIT_S
-        if directive.phase is Phase.RELEASE:  # no recovery waits, and the next function would lack the process
-            local.warm_up_until = now + terms.settings.recovery_timeout
         return [SendToRank(local.slot, local.generation, Interrupt(local.warm_up_round, "the warm-up is called off"))]
     if local.warm_up is WarmUpStage.CLEANING_UP and not is_wanted:
         local.warm_up_until = min(local.warm_up_until, now + terms.settings.recovery_timeout)
@@ -106,8 +104,10 @@ def record_ready(local: LocalSlot) -> None:
         local.warm_up = WarmUpStage.OVER
 
 
-def deadline(local: LocalSlot) -> float | None:
+def deadline(local: LocalSlot, directive: Directive) -> float | None:
     """Return when an interrupted warm-up must have ended."""
+    if local.is_warming_up and assignment_of(local, directive) is not None:
+        return None  # the assignment has crossed the report of the warm-up, and a kill would end the new round
     if local.is_warming_up and local.warm_up_until < inf and local.alive and not local.killing:
         return local.warm_up_until
     return None
@@ -133,6 +133,8 @@ def first_stage(predecessor: LocalSlot) -> WarmUpStage:
     """Return whether a new process warms up. It does not if a warm-up alone may have ended the previous one."""
     state = predecessor.state
     if not state.has_warmed_up or predecessor.rounds or predecessor.warm_up is WarmUpStage.INTERRUPTED:
+        return WarmUpStage.DUE
+    if predecessor.is_warming_up and predecessor.warm_up_until < inf:  # the round has ended during the cleanup
         return WarmUpStage.DUE
     if predecessor.killing and not predecessor.is_warming_up:  # the controller has replaced it
         return WarmUpStage.DUE

@@ -47,7 +47,7 @@ class SlotWatchdog:
             yield self._startup_deadline(local) if self._table.begun else None
             yield deadline(local, settings.exit_timeout) if local.alive else None
             yield step_deadline(local, step_s)
-            yield warming.deadline(local)
+            yield warming.deadline(local, self._job.directive)
 
     def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         settings = self._job.settings
@@ -59,7 +59,7 @@ class SlotWatchdog:
 
     def _check_start(self, local: LocalSlot, now: float) -> list[Action]:
         """Kill a process whose start or warm-up is overdue."""
-        if (due := warming.deadline(local)) is not None and now >= due:
+        if (due := warming.deadline(local, self._job.directive)) is not None and now >= due:
             return warming.give_up(local, "its warm-up has not ended in time after an interrupt")
         if (due := self._startup_deadline(local)) is None or now < due:
             return []

@@ -47,3 +47,23 @@ def test_an_interrupted_warm_up_may_clean_up_and_is_repeated():
     assert stage(agent, S1) is Stage.GATE
     (enter,) = sent(agent.directed(1, msgspec.structs.replace(TRAINS, round=1), 23.0), S1)
     assert enter.warms_up
+
+
+def test_a_process_that_gets_a_rank_as_its_warm_up_begins_is_not_killed():
+    agent = warming_up()
+    agent.directed(1, run_order(1, SlotAssignment(S1, 1, 0)), 20.0)
+    assert KillProcess not in kinds(agent.tick({}, 22.0))
+    (enter,) = sent(agent.rank_message(S1, 1, Ready(port=9000), -1, 23.0), S1)
+    assert not enter.warms_up
+
+
+def test_the_successor_of_a_process_whose_cleanup_was_in_the_way_warms_up():
+    agent = warming_up()
+    agent.rank_message(S1, 1, WarmUpEnded(), -1, 19.0)
+    agent.directed(1, Directive(0, Phase.ABORT), 20.0)
+    assert KillProcess in kinds(agent.tick({}, 30.0))
+    agent.exited(S1, 1, ExitRecord(-9), -1, 31.0)
+    agent.directed(1, msgspec.structs.replace(TRAINS, round=1, generations={S1: 2}), 32.0)
+    agent.spawned(S1, 2, 1001, 32.0)
+    (enter,) = sent(agent.rank_message(S1, 2, Ready(port=9001), -1, 33.0), S1)
+    assert enter.warms_up
