@@ -25,6 +25,7 @@ from itertools import repeat
 from operator import add, getitem, sub
 from threading import get_ident, main_thread
 from time import monotonic_ns
+from types import MethodType
 from typing import Any
 
 from ...protocol.patching.patches import Decorator
@@ -38,11 +39,15 @@ FUNCTIONAL = "torch.distributed._functional_collectives"
 COMPILED_AUTOGRAD = "torch._dynamo.compiled_autograd"
 FSDP = "torch.distributed.fsdp."
 
+RENAMED = (
+    *("_allgather_base", "all_gather_single", "allgather_into_tensor_coalesced", "all_gather_single_coalesced"),
+    *("_reduce_scatter_base", "reduce_scatter_single", "reduce_scatter_tensor_coalesced"),
+    *("reduce_scatter_single_coalesced", "alltoall_base", "all_to_all_single"),
+)
+"""The collectives that have two names."""
 COLLECTIVES = (
     *("allreduce", "allreduce_coalesced", "broadcast", "reduce", "gather", "scatter", "alltoall", "barrier"),
-    *("allgather", "_allgather_base", "allgather_into_tensor_coalesced", "all_gather_single"),
-    *("reduce_scatter", "_reduce_scatter_base", "reduce_scatter_tensor_coalesced", "reduce_scatter_single"),
-    *("all_gather_single_coalesced", "reduce_scatter_single_coalesced", "alltoall_base", "all_to_all_single"),
+    *("allgather", "reduce_scatter", *RENAMED),
 )
 """Methods of `ProcessGroup`. Each version of torch has only some of these names."""
 
@@ -110,7 +115,8 @@ class Waits:
 
         # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
         collective.__code__ = collective.__code__.replace(co_name=name)
-        return _untraced(collective, original)
+        ours = _untraced(collective, original)
+        return _HiddenFromSubclasses(ours, original) if name in RENAMED else ours
 
     def _around_stream_wait(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def stream_wait(stream: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -183,6 +189,25 @@ class Waits:
     def _add(self, total: int, began: int) -> None:
         if get_ident() == self._main:
             self._page.words[total] += monotonic_ns() - began
+
+
+class _HiddenFromSubclasses:
+    """A method of `ProcessGroup` that is `ours`, except on the instances of a subclass in Python.
+
+    For those, torch looks for an override under both names of a collective. It would call the two wrappers in turn.
+    """
+
+    def __init__(self, ours: Any, original: Any) -> None:
+        self._ours = ours
+        self._original = original
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._ours(*args, **kwargs)
+
+    def __get__(self, group: object, kind: type) -> Any:
+        if kind is sys.modules[C10D].ProcessGroup:
+            return self._ours.__get__(group, kind)
+        return self._original if group is None else MethodType(self._original, group)
 
 
 def _collection_timer(page: BeatPage, main: int | None) -> Callable[[str, Any], object]:

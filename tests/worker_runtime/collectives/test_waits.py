@@ -246,3 +246,11 @@ def test_a_group_written_in_python_can_still_call_its_base_class(page: BeatPage)
 
     with pytest.raises(RuntimeError, match="No backend type associated with device type cpu"):
         Group(0, 1).allreduce([torch.ones(1)], dist.AllreduceOptions())
+
+
+def test_a_group_written_in_python_can_use_a_collective_with_two_names(page: BeatPage) -> None:
+    class Group(dist.ProcessGroup):
+        pass
+
+    with pytest.raises(RuntimeError, match="No backend type associated with device type cpu"):
+        Group(0, 1).alltoall_base(torch.ones(1), torch.ones(1), [], [])

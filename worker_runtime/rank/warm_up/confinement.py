@@ -1,11 +1,11 @@
 """Keeps the code of a warm-up from acting outside its process, and decides whose code is running.
 
-Most calls that change a file are redirected (`files.py`). An audit hook refuses the others, as well as programs that
-the script starts, signals that it sends, and HTTP requests that write. A refusal is a PermissionError. Nothing has
-happened then, so the script may catch it and go on.
+Most calls that change a file are redirected (`files.py`). An audit hook refuses the others, as well as programs and
+the signals that the script sends. `outputs.py` refuses what raises no audit event. A refusal is a PermissionError.
+Nothing has happened then, so the script may catch it and go on.
 
 Imports and the compiler are exempt. What they create does not depend on the training, and they rely on finding it
-later. Native code and programs that a library starts are out of reach.
+later.
 """
 
 import functools
@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from ....protocol.patching.patches import Around, Patches
 from ..failure import is_user_code
+from ..setup_changes.values import is_a
 
 OPTIONAL_INTERNALS = ("_aot_autograd", "_bootstrap", "_frozen_importlib", "_open_zipfile_writer")
 
@@ -41,14 +42,9 @@ CHANGED_PATHS = {
     "sqlite3.connect": (0,),
 }
 """The audit events that change files, each with the positions of those files among its arguments."""
-PROCESS_EVENTS = frozenset({"os.exec", "os.kill", "os.killpg", "os.posix_spawn", "os.system", "subprocess.Popen"})
-WRITING_REQUESTS = (b"POST ", b"PUT ", b"PATCH ", b"DELETE ")
-REFUSED_CALLS = {
-    "mlflow": ("start_run", "log_metric", "log_metrics", "log_param", "log_params"),
-    "safetensors.torch": ("serialize_file",),
-    "wandb": ("init", "log"),
-}
-"""Functions that write from native code or from another process, or whose run would stay open. By module."""
+PROGRAM_EVENTS = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
+QUERIES = frozenset({"file", "ldconfig", "lscpu", "nvidia-smi", "rocm-smi", "rocminfo", "uname", "which"})
+"""The programs with which libraries examine the machine."""
 
 
 def refuse(action: str) -> NoReturn:
@@ -107,26 +103,23 @@ class Confinement(Patches):
         self.callback(hook.__setstate__, (operator.is_, (), None, None))
         self.is_active = True
         self.callback(setattr, self, "is_active", False)  # noqa: FBT003
-        for module, names in REFUSED_CALLS.items():
-            self.when_imported(module, functools.partial(self._refuse_calls, names))
 
     def redirect(self, owner: Any, name: str, around: Around) -> None:
         """Like `wrap`, for a function of a module. A reference that an import has copied is harmless afterwards."""
         self.replace(owner, name, _Redirected(self, getattr(owner, name), around))
+
+    def redirect_copies(self, module: Any, name: str, around: Around) -> None:
+        """Like `redirect`, also in the modules that have imported the function by name."""
+        original = getattr(module, name)
+        for each in list(sys.modules.values()):
+            if is_a(each, ModuleType) and object.__getattribute__(each, "__dict__").get(name) is original:
+                self.redirect(each, name, around)
 
     def refuse_method(self, kind: type, name: str, action: str) -> None:
         def refused(*_: object, **__: object) -> None:
             refuse(action)
 
         self.replace(kind, name, refused)
-
-    def _refuse_calls(self, names: tuple[str, ...], module: ModuleType) -> None:
-        def refused(name: str, /, *_: object, **__: object) -> None:
-            refuse(f"call {module.__name__}.{name}")
-
-        for name in names:
-            if hasattr(module, name):
-                self.redirect(module, name, functools.partial(refused, name))
 
     def is_private(self, path: str) -> bool:
         """Whether an absolute path names a device, or a file that only this warm-up knows."""
@@ -137,21 +130,22 @@ class Confinement(Patches):
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             if arguments[2] & WRITE_FLAGS and not os.path.isdir(arguments[0]):  # `tempfile` names a directory
-                self._check_change(arguments[0])
+                self.check_change(arguments[0])
         elif event in CHANGED_PATHS:
             for position in CHANGED_PATHS[event]:
-                self._check_change(arguments[position])
+                self.check_change(arguments[position])
         elif event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
             if os.path.dirname(os.fsdecode(arguments[0])) in (tempfile.gettempdir(), "/dev/shm"):
                 self._temporary.add(os.fsdecode(arguments[0]))
-        elif event in PROCESS_EVENTS and is_called_by_user():
-            refuse(f"start or signal a process ({event})")
-        elif event == "http.client.send" and _is_writing_request(arguments[1]):
-            refuse(f"send data to {arguments[0].host}")
+        elif event in PROGRAM_EVENTS:
+            _check_program(arguments[0])
+        elif event in ("os.kill", "os.killpg") and is_called_by_user():
+            refuse("signal a process")
         elif event == "os.putenv" and is_exempt_code():
             self.kept_variables.add(os.fsdecode(arguments[0]))
 
-    def _check_change(self, file: Any) -> None:
+    def check_change(self, file: Any) -> None:
+        """Raise PermissionError unless the running code may change `file`."""
         if isinstance(file, int) or file in (":memory:", ""):
             return
         path = os.path.abspath(os.fsdecode(file))
@@ -159,8 +153,11 @@ class Confinement(Patches):
             refuse(f"change {path}")
 
 
-def _is_writing_request(data: object) -> bool:
-    return isinstance(data, bytes) and data.startswith(WRITING_REQUESTS)
+def _check_program(program: Any) -> None:
+    name = os.path.basename(os.fsdecode(program))
+    is_for_script = any(is_user_code(frame.f_code) for frame in _callers())
+    if is_for_script and name not in QUERIES and not is_exempt_code():
+        refuse(f"start the program {name}")
 
 
 class _Redirected:

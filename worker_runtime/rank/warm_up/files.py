@@ -140,6 +140,25 @@ def _mode_of(path: str) -> int:
         return 0
 
 
+def find_shared_file(run_directory: str) -> str:
+    """Return a file that this process has opened for reading and writing, or mapped for writing, or an empty string.
+
+    Native code can change such a file at any time, as with a database or `np.memmap`.
+    """
+    paths: list[str] = []
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # the descriptor of the listing itself
+            if descriptor > 2 and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDWR:
+                paths.append(os.readlink(f"/proc/self/fd/{descriptor}"))
+    with open("/proc/self/maps", "rb") as maps:
+        for line in maps:
+            fields = os.fsdecode(line).rstrip("\n").split(maxsplit=5)
+            if fields[1] == "rw-s":
+                paths += fields[5:]
+    ours = os.path.realpath(run_directory) + "/"
+    return next((path for path in paths if stat.S_ISREG(_mode_of(path)) and not path.startswith(ours)), "")
+
+
 def silence_output(confinement: Confinement, streams: Iterable[io.IOBase]) -> None:
     """Discard all output to the files that are open, until `confinement` is closed. `streams` may buffer some of it."""
     flush = partial(_flush, [sys.stdout, sys.stderr, *streams])

@@ -25,11 +25,6 @@ OPTIONAL_INTERNALS = (
 _c10d: Any = import_module("torch.distributed.distributed_c10d")
 _bindings: Any = import_module("torch._C._distributed_c10d")
 FAKE = "fake"
-RENAMED = (
-    *("all_gather_single_coalesced", "allgather_into_tensor_coalesced", "all_to_all_single", "alltoall_base"),
-    *("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced"),
-)
-"""Collectives with two names. For a subclass, torch would call perdure's wrappers of both names in turn, forever."""
 
 
 class _LoneGroup(_bindings.ProcessGroup):
@@ -41,12 +36,9 @@ class _LoneGroup(_bindings.ProcessGroup):
         fake = _bindings.FakeProcessGroup
         backend = getattr(fake, "_create_internal", fake)(rank, size)
         custom = _bindings.ProcessGroup.BackendType.CUSTOM
-        self.plain = _bindings.ProcessGroup(_bindings.HashStore(), rank, size)
-        """The same group without a class in Python."""
-        for each in (group, self.plain):
-            each._set_default_backend(custom)
-            for device in devices:
-                each._register_backend(torch.device(device), custom, backend)
+        group._set_default_backend(custom)
+        for device in devices:
+            group._register_backend(torch.device(device), custom, backend)
         self._size = size
 
     def allreduce(self, tensors: Any, opts: Any = None) -> Any:
@@ -67,18 +59,6 @@ class _LoneGroup(_bindings.ProcessGroup):
         """Do nothing. The fake backend refuses this call."""
 
 
-def _delegated(name: str) -> Callable[..., Any]:
-    def collective(group: _LoneGroup, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(group.plain, name)(*args, **kwargs)
-
-    return collective
-
-
-for _name in RENAMED:
-    if hasattr(_bindings.ProcessGroup, _name):
-        setattr(_LoneGroup, _name, _delegated(_name))
-
-
 def _finished(result: object) -> Any:
     """Return a finished operation with a result, which DDP needs."""
     future: Any = torch.futures.Future[Any]()
@@ -93,10 +73,7 @@ def install(confinement: Confinement) -> None:
     confinement.redirect(import_module("torch.distributed.rendezvous"), "_rendezvous_helper", _meet_nobody)
     for kind in (distributed.TCPStore, distributed.FileStore):
         confinement.refuse_method(kind, "__init__", f"open a {kind.__name__}")
-    original = _c10d.broadcast_object_list
-    for module in list(sys.modules.values()):
-        if inspect.ismodule(module) and vars(module).get("broadcast_object_list") is original:
-            confinement.redirect(module, "broadcast_object_list", replay_broadcast)
+    confinement.redirect_copies(_c10d, "broadcast_object_list", replay_broadcast)
 
 
 def _create_group(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

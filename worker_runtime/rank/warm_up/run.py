@@ -46,8 +46,9 @@ from ..round import Round, end_round, scope_of
 from ..round_run import RankRuntime
 from ..setup_changes.watch import OPTIMIZERS
 from .confinement import Confinement, refuse
-from .files import ShadowFiles, silence_output
-from .process_state import find_running_thread, preserve_process
+from .files import ShadowFiles, find_shared_file, silence_output
+from .outputs import refuse_outputs
+from .process_state import Workers, preserve_process, watch_imports
 from .variables import CannotRollBack, Variables
 
 OPTIONAL_INTERNALS = ("_accelerator_setDeviceIndex", "_cuda_setDevice", "_lazy_call", "_lazy_init")
@@ -75,6 +76,7 @@ class WarmUp:
         """None until the function is called."""
         self._is_complete = False
         self._pings = 0
+        self._rank_readers: list[str] = []
 
     def run(self, function: Callable[[Round], Any]) -> WarmUpEvent:
         """Warm up, and return the line for the log. Does not return if the process is no longer fit for a rank."""
@@ -122,7 +124,7 @@ class WarmUp:
             link.send(WarmUpEnded(failure=f"a warm-up must not {OTHER_GPU}"))
 
     def _warm_up(self, function: Callable[[Round], Any]) -> None:
-        threads = set(threading.enumerate())
+        workers = Workers()
         memory = GpuMemory()
         try:
             self._call.run(self._call_function, function)
@@ -137,13 +139,15 @@ class WarmUp:
             os._exit(0)  # a child that the function has forked
         self._runtime.link.send(WarmUpEnded())
         if self._variables is not None:
-            self._clean_up(self._variables, threads, memory)
+            self._clean_up(self._variables, workers, memory)
 
     # ---- the function -------------------------------------------------------------------------------------------
 
     def _call_function(self, function: Callable[[Round], Any]) -> None:
         if self._foreign_gpus():
             refuse(OTHER_GPU)
+        if path := find_shared_file(os.environ["PERDURE_RUN_DIR"]):
+            raise CannotRollBack(f"{path} is open for writing; open it read-only, or inside the function")
         variables = Variables(self._inputs)
         self._call.enter_atomic()
         self._prepare(variables)
@@ -167,8 +171,10 @@ class WarmUp:
         add_missing(os.environ, enter.environ)
         silence_output(confinement, variables.streams)
         preserve_process(confinement)
+        self._rank_readers = watch_imports(confinement)
         confinement.begin()
         ShadowFiles(confinement).install()
+        refuse_outputs(confinement)
         confinement.when_imported(C10D.rpartition(".")[0], self._fake_groups)
         confinement.when_imported(OPTIMIZERS, self._watch_optimizers)
         confinement.when_imported("torch", self._guard_gpus)
@@ -262,7 +268,7 @@ class WarmUp:
 
     # ---- afterwards ---------------------------------------------------------------------------------------------
 
-    def _clean_up(self, variables: Variables, threads: set[threading.Thread], memory: GpuMemory) -> None:
+    def _clean_up(self, variables: Variables, workers: Workers, memory: GpuMemory) -> None:
         """Clean up as after a round, and roll back. Raises an exception unless the process is as it was before."""
         runtime = self._runtime
         if self._foreign_gpus():
@@ -277,11 +283,14 @@ class WarmUp:
         runtime.graphs.forget_compiled()
         runtime.caches.forget()
         run_finalize((*runtime.hooks.abort, *registered_resets(), *runtime.hooks.finalize))
-        if place := find_running_thread(threads):
+        if place := workers.find_users_thread():
             raise CannotRollBack(f"a thread of its warm-up still runs at {place}; end it once round.over is true")
+        if self._rank_readers:
+            raise CannotRollBack(f"{self._rank_readers[0]} has read the pretended RANK while it was imported")
         variables.roll_back()
         collect_garbage()  # destructors may write files
-        reason = find_damage(devices, "") or runtime.leaks.find(self._enter.local_world_size, collect_garbage)
+        reason = workers.find_any() or find_damage(devices, "")
+        reason = reason or runtime.leaks.find(self._enter.local_world_size, collect_garbage)
         if not reason and runtime.caches.stale:
             reason = f"it could not reset {min(runtime.caches.stale)}"
         if not reason and devices and uses_cuda() and has_memory_statistics():

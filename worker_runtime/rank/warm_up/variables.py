@@ -4,36 +4,42 @@
 all objects are recorded, without sampling, and containers, attributes, closures and random number generators are
 rolled back together. A tensor, an array or an iterator cannot be rolled back, so a change of one fails the warm-up.
 
-The search ends at what belongs to a library: its modules, its classes and the values of its globals. State inside a
-native object is not seen. A tensor is compared by its version counter and by samples.
+The search ends at what belongs to a library: its modules, its classes and the values of its globals. There, only the
+user's functions are looked for, because a patch or a hook would go on running with the warm-up's values. State inside a
+native object is seen if the object can be pickled through a `__getstate__` of its own.
 """
 
 import array
+import ctypes
 import functools
 import gc
 import io
 import itertools
 import operator
+import pickle
 import queue
+import random
 import sys
 import zlib
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
-from types import CodeType, FrameType, FunctionType, GeneratorType, ModuleType
+from types import CodeType, FrameType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any
 
 from ....protocol.patching.patches import fields_of
 from ..setup_changes.history import functions_in
 from ..setup_changes.own_code import OwnCode
 from ..setup_changes.parts import ATTRIBUTES, CLOSURE, GENERATOR_STATE, Part, is_generator
-from ..setup_changes.values import Digest, Missing, class_of, is_a
+from ..setup_changes.values import Missing, class_of, is_a
 
-OPTIONAL_INTERNALS = ("_frozen_importlib", "_import_module", "_library", "_ops")
+OPTIONAL_INTERNALS = ("_backward_hooks", "_frozen_importlib", "_import_module", "_library", "_ops")
 
 MAX_OBJECTS = 500_000
 """Recording and comparing this many objects takes some seconds, for which a fault may have to wait."""
+CHUNK_BYTES = 1 << 26
+"""How much of a GPU's memory is copied to the host at a time."""
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, range, CodeType, FrameType})
 UNOPENED = (
     *("_frozen_importlib", "concurrent", "logging", "multiprocessing", "threading", "typing", "weakref"),
@@ -41,6 +47,8 @@ UNOPENED = (
     *("perdure.checkpoint_io", "perdure.protocol", "perdure.worker_runtime"),
 )
 """The objects of these modules mirror state of the process, such as threads or compiled code, which stays."""
+UNSEARCHED = (*UNOPENED, "__mp_main__", "builtins", "linecache", "perdure", "torch.fx")
+"""These modules hold generated functions, or only such functions of the user as `process_state.py` removes."""
 CONTAINERS = (OrderedDict, dict, list, set, deque)
 CACHED_FUNCTION = type(functools.cache(id))
 
@@ -65,6 +73,7 @@ class Variables:
         self._marks: list[tuple[Any, object]] = []
         """The objects that cannot be rolled back, each with a value that changes when the object does."""
         self._seen: dict[int, object] = {}
+        self._hooks = {function for _, function in self._hooks_in_libraries()}
         foreign = self._foreign_objects()
         pending: list[Any] = [call, *self._modules.values()]
         while pending:
@@ -87,6 +96,37 @@ class Variables:
                 if id(module) not in own:
                     found.update(map(id, list(names.values())))
         return found
+
+    def _hooks_in_libraries(self) -> Iterator[tuple[str, FunctionType]]:
+        """Yield the user's functions in the globals of libraries, or in a class or a dict there, with their places."""
+        seen: set[int] = set()
+        for module_name, module in list(sys.modules.items()):
+            if not is_a(module, ModuleType) or self._own.has(module_name) or module_name.startswith(UNSEARCHED):
+                continue
+            for name, value in list(object.__getattribute__(module, "__dict__").items()):
+                members = [("", value)]
+                if is_a(value, (type, dict)) and id(value) not in seen:
+                    seen.add(id(value))
+                    members = self._members_of(value)
+                for key, member in members:
+                    if (function := self._own_function(member)) is not None:
+                        yield f"{module_name}.{name} {key}".rstrip(), function
+
+    def _members_of(self, holder: Any) -> list[tuple[Any, Any]]:
+        if not is_a(holder, dict):
+            return [] if self._own.has(holder.__module__) else list(fields_of(holder).items())
+        kind = _base_of(holder)
+        is_namespace = "__builtins__" in kind.keys(holder)
+        return [] if is_namespace else list(kind.items(holder))
+
+    def _own_function(self, value: Any) -> FunctionType | None:
+        if type(value) is functools.partial:
+            value = value.func
+        if type(value) is MethodType:
+            value = value.__func__
+        if type(value) is FunctionType and self._own.has(value.__globals__.get("__name__")):
+            return value
+        return None
 
     def _is_opened(self, value: Any, foreign: set[int]) -> bool:
         if is_a(value, ModuleType):
@@ -119,11 +159,11 @@ class Variables:
         if is_a(value, CACHED_FUNCTION):
             self._rollbacks.append(functools.partial(_clear_cache, value, value.cache_info()))
             return [value.__wrapped__]
-        if is_a(value, ModuleType):
-            return found
+        if is_a(value, _torch_class("Tensor")):
+            found += _parts_of_tensor(value)
         if is_a(value, CONTAINERS):
             self._rollbacks.append(functools.partial(_refill, value, _items_of(value)))
-        return found + gc.get_referents(value)
+        return found if is_a(value, ModuleType) else found + gc.get_referents(value)
 
     def _record_part(self, owner: Any, part: Part) -> list[Any]:
         values = part.read(owner)
@@ -147,6 +187,9 @@ class Variables:
                 raise CannotRollBack(
                     f"the function changes a {type(value).__name__} that exists outside of it; create that inside"
                 )
+        for place, function in self._hooks_in_libraries():
+            if function not in self._hooks:
+                raise CannotRollBack(f"the function leaves {function.__name__} in {place}; set that outside of it")
 
     def _unload_new_modules(self) -> list[str]:
         """Unload the user's new modules, because their top-level code has run with the pretended rank."""
@@ -222,7 +265,10 @@ def _mark_of(value: Any) -> object:
     """Return a value that changes when the native state of `value` does, or None if it has none that can be read."""
     if is_a(value, _torch_class("Tensor")):
         version = None if value.is_inference() else value._version
-        return version, value.device, value.dtype, value.requires_grad, value.grad is None, Digest(value).key
+        hooks = len(value._backward_hooks or ())
+        return version, value.device, value.dtype, value.shape, value.requires_grad, hooks, _memory_of(value)
+    if is_a(value, _torch_class("UntypedStorage")):
+        return _checksum(value)
     if is_a(value, getattr(sys.modules.get("numpy"), "ndarray", ())):
         if not value.flags.writeable:
             return None
@@ -233,6 +279,11 @@ def _mark_of(value: Any) -> object:
         return list(map(id, value.queue))
     if is_a(value, io.IOBase):
         return _position_of(value)
+    return _progress_of(value) or _pickled_state(value)
+
+
+def _progress_of(value: Any) -> object:
+    """Return a value that changes when a built-in iterator advances, or None for another object."""
     if is_a(value, GeneratorType):
         return value.gi_frame and value.gi_frame.f_lasti, _referents_of(value)
     if is_a(value, itertools.count):
@@ -242,15 +293,70 @@ def _mark_of(value: Any) -> object:
     return None
 
 
-def _referents_of(value: object) -> list[int]:
-    return list(map(id, gc.get_referents(value)))
+def _pickled_state(value: Any) -> int | None:
+    if _has_native_state(value):
+        with suppress(Exception):  # it may refuse to be pickled
+            return zlib.crc32(pickle.dumps(value))
+    return None
+
+
+def _has_native_state(value: Any) -> bool:
+    if is_a(value, (random.Random, _torch_class("Generator"))):
+        return type(value) is not random.Random  # `initial_random.py` resets Python's global generator
+    bases: tuple[type, ...] = class_of(value).__mro__[:-1]
+    getters: Iterator[Any] = (base.__dict__.get("__getstate__") for base in bases)
+    getter = next(filter(None, getters), None)
+    return getter is not None and not is_a(getter, FunctionType)
+
+
+def _parts_of_tensor(tensor: Any) -> list[Any]:
+    parts = [tensor.grad] if tensor.is_leaf else []
+    with suppress(RuntimeError):  # a sparse tensor has no storage
+        parts.append(tensor.untyped_storage())
+    return parts
+
+
+def _memory_of(tensor: Any) -> object:
+    """Return which storage and which gradient a tensor has. Assigning to `data` leaves its version as it is."""
+    with suppress(RuntimeError):
+        return tensor.data_ptr(), tensor.is_leaf and id(tensor.grad)
+    return None
+
+
+def _checksum(storage: Any) -> int | None:
+    """Return a checksum of all bytes of a storage, because a write through `data` leaves no other trace."""
+    try:
+        if not storage.data_ptr():
+            return None
+    except RuntimeError:  # a tensor subclass, which has its data in attributes
+        return None
+    checksum = 0
+    for start in range(0, storage.nbytes(), CHUNK_BYTES):
+        chunk = storage[start : start + CHUNK_BYTES].cpu()
+        checksum = zlib.crc32((ctypes.c_char * chunk.nbytes()).from_address(chunk.data_ptr()), checksum)
+    return checksum
+
+
+def _referents_of(value: object) -> list[object]:
+    """Return what an object refers to. A number is given by its value, because a later one may get its address."""
+    return [repr(each) if type(each) in (int, float) else id(each) for each in gc.get_referents(value)]
 
 
 def _position_of(stream: Any) -> object:
-    with suppress(OSError, ValueError):
+    """Return how far a stream has been read, or written if it has state that depends on the data, like a compressor."""
+    try:
         if stream.readable():
             return stream.tell()
-    return stream.closed
+    except OSError as error:  # a pipe, or a text file in iteration
+        raise CannotRollBack("a pipe or a text file is being read that exists outside of the function") from error
+    except ValueError:
+        return "closed"
+    buffer = getattr(stream, "buffer", stream)
+    if not is_a(getattr(buffer, "raw", buffer), io.FileIO):
+        with suppress(OSError):
+            stream.flush()
+            return buffer.tell()
+    return "open"
 
 
 def _torch_class(*path: str) -> Any:

@@ -3,6 +3,8 @@
 import argparse
 import collections
 import functools
+import gzip
+import io
 import itertools
 import random
 import sys
@@ -10,6 +12,7 @@ import types
 
 import numpy as np
 import pytest
+import tokenizers
 import torch
 
 from perdure.worker_runtime.rank.warm_up.variables import CannotRollBack, Variables
@@ -62,8 +65,13 @@ def test_containers_attributes_closures_caches_and_generators_are_rolled_back():
         (lambda: iter([1, 2]), next),
         (lambda: (number for number in range(3)), next),
         (itertools.count, next),
+        (lambda: torch.nn.Linear(1, 1), lambda model: model.weight.data.add_(1)),
+        (lambda: torch.zeros(100_000), lambda tensor: tensor.data[12_345].add_(1)),
+        (lambda: io.TextIOWrapper(io.BytesIO(b"1\n2\n")), next),
+        (lambda: gzip.GzipFile(mode="w", fileobj=io.BytesIO()), lambda log: log.write(b"loss")),
+        (lambda: tokenizers.Tokenizer(tokenizers.models.BPE()), lambda tokenizer: tokenizer.add_tokens(["<pad>"])),
     ],
-    ids=["model", "array", "iterator", "generator", "count"],
+    ids=["model", "array", "iterator", "generator", "count", "weight", "element", "lines", "gzip", "tokenizer"],
 )
 def test_a_change_that_cannot_be_undone_is_refused(create, change):
     value = create()
@@ -71,6 +79,14 @@ def test_a_change_that_cannot_be_undone_is_refused(create, change):
     variables = record(types.SimpleNamespace(value=value))
     change(value)
     with pytest.raises(CannotRollBack, match="exists outside"):
+        variables.roll_back()
+
+
+def test_a_hook_that_stays_in_a_library_is_refused():
+    variables = Variables(functools.partial(record))
+    variables.roll_back()
+    hook = torch.nn.modules.module.register_module_forward_hook(lambda *_: None)
+    with hook, pytest.raises(CannotRollBack, match="_global_forward_hooks"):
         variables.roll_back()
 
 
