@@ -27,6 +27,7 @@ from .common import files
 from .common.training import FrameworkRound, SavedProgress, SavedValue, resilient_main
 from .common.updates import LongWork, StateParts
 from .lightning_changes import FitChanges
+from .lightning_devices import allow_spare_devices
 from .lightning_fallback import LightningSaves, attach_callback, fallback_reason, has_known_loops, has_known_state
 from .lightning_long_work import FitForecast
 from .lightning_schedule import FitSchedule
@@ -83,6 +84,7 @@ def attach_package(training: FrameworkRound, package: Any) -> None:
     patches = training.patches
     phases = training.phases
     searches = Searches(training, package)
+    allow_spare_devices(patches, package)
     if not has_known_loops(package):
         attach_callback(training, package, searches)
         return

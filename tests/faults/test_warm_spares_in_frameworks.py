@@ -47,7 +47,7 @@ def test_on_cpus(launch, tmp_path, framework, words, packages):
     run.command = [sys.executable, str(SCRIPTS / words[0]), *words[1:]]
     expected = run.run_alone()
     run.command = attached(framework, run.command, os.environ)
-    take_over(run, nproc=1, nodes=["n0", "n1", "n2"])
+    take_over(run, nproc=3, granularity="rank")  # so the spare's LOCAL_RANK is beyond Lightning's devices
     assert [each.split()[0] for each in run.digests()] == [each.split()[0] for each in expected]
     assert len([*run.work.glob("lightning_logs/*"), *run.work.glob("outputs/*/*")]) == 1
 

@@ -23,7 +23,8 @@ def _directory(tmp_path, monkeypatch):
 def round_with(resume=None, **settings):
     resume = resume and MagicMock(step=resume)
     settings = Settings(**{"save": "s"} | settings)
-    return MagicMock(rank=0, local_rank=0, world_size=1, attempt_id=1, resume=resume, settings=settings)
+    place = {"rank": 0, "local_rank": 0, "world_size": 1}
+    return MagicMock(**place, attempt_id=1, resume=resume, settings=settings, warming_up=False)
 
 
 def opened(directory="out", call=0, **settings):
