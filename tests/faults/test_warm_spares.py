@@ -142,7 +142,7 @@ def test_a_warm_up_that_fails_or_is_in_the_way_costs_only_time(launch):
     await_shadow("blocked")
     job.set_flag("raise")
     kill_rank(1)
-    assert "has not ended in time after an interrupt" in await_lines(2)
+    assert "its interrupted warm-up has not ended in time" in await_lines(2)
 
     assert "ValueError: no warm-up today" in await_lines(3)
     assert job.finish() == 0, job.output()

@@ -60,7 +60,7 @@ class SlotWatchdog:
     def _check_start(self, local: LocalSlot, now: float) -> list[Action]:
         """Kill a process whose start or warm-up is overdue."""
         if (due := warming.deadline(local, self._job.directive)) is not None and now >= due:
-            return warming.give_up(local, "its warm-up has not ended in time after an interrupt")
+            return warming.give_up(local, "its interrupted warm-up has not ended in time; a new process tries again")
         if (due := self._startup_deadline(local)) is None or now < due:
             return []
         limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"

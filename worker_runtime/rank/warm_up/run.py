@@ -106,6 +106,10 @@ class WarmUp:
         if not isinstance(error, CannotRollBack):
             fault = self._runtime.faults.exception(error, NO_ROUND, -1)
             reason = f"its warm-up has failed at {fault.place}: {fault.message}"
+            innermost = traceback.extract_tb(error.__traceback__)[-1]
+            origin = f"{innermost.filename}:{innermost.lineno}"
+            if origin != fault.place and not isinstance(error, PermissionError):  # a refusal explains itself
+                reason += f" (raised at {origin})"
         if self._foreign_gpus():
             reason = f"a warm-up must not {OTHER_GPU}"
         reason = shortened(" ".join(reason.split()), USER_TEXT_LIMIT)
