@@ -151,7 +151,7 @@ def parse() -> argparse.Namespace:
     add("--systems", nargs="*", choices=systems, default=systems, help="with none, only compare the weights")
     add("--workloads", nargs="+", choices=workloads, default=workloads)
     add("--faults", nargs="+", choices=faults, default=faults)
-    add("--all", action="store_true", help="run every combination of these, and not only the most telling ones")
+    add("--all", action="store_true", help="run every combination of these, and not only the most informative ones")
     add("--baseline", metavar="REVISION", help="also run perdure as it was at this git revision")
     add("--seeds", type=int, nargs="+", default=[0, 1, 2], help="schedules of faults")
     add("--periods", type=int, help="periods with one fault each, per seed (default: 2 for the closest peers, else 1)")

@@ -1,4 +1,4 @@
-"""Process groups for a warm-up, which behave as if every rank held this rank's data, and communicate with nobody.
+"""Process groups for a warm-up, which behave as if every rank held this rank's data, and do not communicate.
 
 The script names its usual backend, address and store. None of them is used, but `get_backend` returns that name.
 This module imports torch, so it is loaded only once the script has imported `torch.distributed`.
