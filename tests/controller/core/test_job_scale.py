@@ -26,7 +26,7 @@ from perdure.controller.core.state.events import (
 )
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
-from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
@@ -158,7 +158,7 @@ def checkpoint_that_one_rank_skips(agents: int) -> Any:
     for rank in [77, *range(77), *range(78, size)]:
         agent = crowd.job.state.round.assignments[rank].agent
         what, why = (
-            (SaveEvent.WRITTEN, "") if rank % 2 == 0 else (SaveEvent.FAILED, "skipped" if rank == 77 else GIVEN_UP)
+            (SaveEvent.WRITTEN, "") if rank % 2 == 0 else (SaveEvent.FAILED, SKIPPED if rank == 77 else GIVEN_UP)
         )
         for tier, node in ((Tier.LOCAL, agent.node), (Tier.DURABLE, "")):
             events.append(
