@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
+    REPLACED,
     CommitOrder,
     DaemonOrders,
     Prune,
@@ -126,7 +127,10 @@ class Storage:
         for save in self.world.controller.job.state.round.checkpoints.cancelled:
             assert save not in commits, f"{save} is given up, and to be published"
             record = saves.records.get(save)
-            assert record is None or not (record.local.complete or record.durable.complete), f"{record} is given up"
+            if record is not None:
+                is_only_durable_part = REPLACED in record.durable.failures
+                assert not record.durable.complete, f"{record} is given up"
+                assert is_only_durable_part or not record.local.complete, f"{record} is given up"
 
     def _check_publish(self, order: CommitOrder) -> None:
         save = order.save

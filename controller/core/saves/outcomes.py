@@ -140,9 +140,22 @@ def may_be_writing(job: JobState) -> bool:
 
     A checkpoint is unknown until a shard is written, so any step after the last known outcome may have one.
     """
+    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, _last_settled(job))
+
+
+def _may_have_died_writing(job: JobState) -> bool:
+    """Like `may_be_writing`, for ranks whose processes have failed after the function."""
+    failed = (record.state for record in job.late_codes if record.rank is not None)
+    return uses_checkpointer(job) and any((state.round, state.step) > _last_settled(job) for state in failed)
+
+
+def _last_settled(job: JobState) -> RoundAndStep:
+    """Return the last checkpoint with a known outcome, or NO_SAVE if a later one has begun."""
     outcomes = current(job)
     settled = max(outcomes.stored, outcomes.failed, outcomes.skipped)
-    return uses_checkpointer(job) and job.roster.has_any(_is_beyond, NO_SAVE if outcomes.begun > settled else settled)
+    if outcomes.begun > settled:
+        return NO_SAVE
+    return settled
 
 
 def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
@@ -170,7 +183,8 @@ def _conclude(job: JobState) -> None:
     if round.index < job.training.first_round:
         return  # a rollback has abandoned the round's steps
     is_cut_short = round.to_return or any(r.state.left for r in round.assignments.values())
-    if job.stop.request is not None and (is_cut_short or (job.phase is JobPhase.RELEASED and may_be_writing(job))):
+    may_lack_last = job.phase is JobPhase.RELEASED and (may_be_writing(job) or _may_have_died_writing(job))
+    if job.stop.request is not None and (is_cut_short or may_lack_last):
         resumed = round.resumes_from.resume.step if round.resumes_from is not None else 0
         pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
         pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced

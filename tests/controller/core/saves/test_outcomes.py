@@ -157,3 +157,18 @@ def test_a_step_that_is_being_committed_is_not_written_again():
         core.report(slot, awaits_repeat=20)
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert core.order("n1").save_verdict == (20, False)
+
+
+@pytest.mark.parametrize(("saved", "code"), [(20, 99), (25, 0)])
+def test_a_stop_requires_the_last_step_of_a_rank_that_is_killed_after_the_function(saved, code):
+    core = running()
+    core.published(saved)
+    for slot in core.seats:
+        core.report(slot, step=25)
+    core.returns(*core.seats)
+    for slot, state in core.states.items():
+        core.report(slot, stage=Stage.OUTSIDE, functions=state.functions + 1)
+    core.stop(0)
+    for slot in core.states:
+        core.gone(slot, -9)
+    assert core.finished.code == code
