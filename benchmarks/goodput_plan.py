@@ -137,7 +137,7 @@ GROUPS = (
     Group(CLOSEST, [SLOW], Fault.DEATH),
     Group(("perdure-warm", *OTHER_PERDURES), [COMPILED], Fault.DEATH),
     *(Group(OTHER_PERDURES, workloads, Fault.DEATH) for workloads in ([DDP, SLOW], [FSDP], [LARGE])),
-    Group(("perdure-warm", "nvrx"), [DDP], Fault.EXCEPTION),  # no spare takes part
+    Group(("perdure-warm",), [DDP], Fault.EXCEPTION),  # no spare takes part; NVRx may stay in a collective of gloo
     Group(("perdure-warm", "perdure"), [DDP], Fault.NODE),
     *(Group(RESTARTERS, workloads, Fault.DEATH) for workloads in ([DDP, SLOW], [FSDP], [LARGE])),
     Group(("ft_launcher",), [DDP], Fault.DEATH),
