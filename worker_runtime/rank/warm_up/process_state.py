@@ -24,6 +24,8 @@ from ..failure import is_user_code, user_place
 from ..setup_changes.own_code import LIBRARIES
 from .confinement import Confinement, is_called_by_user, is_exempt_code
 
+OPTIONAL_INTERNALS = ("_worker",)
+
 ATTRIBUTES = ((builtins, "print"), (sys, "argv"), (sys, "stdout"), (sys, "stderr"))
 SIGNALS = (signal.SIGALRM, signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 THREADS_LIMIT_S = 0.5
