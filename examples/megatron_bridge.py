@@ -36,7 +36,7 @@ def tiny_gpt() -> bridge.ConfigContainer:
         scheduler=bridge.SchedulerConfig(lr_decay_style="cosine", start_weight_decay=0.01, end_weight_decay=0.01),
         logger=bridge.LoggerConfig(log_interval=1000),
         tokenizer=bridge.TokenizerConfig(tokenizer_type="NullTokenizer", vocab_size=255),
-        checkpoint=bridge.CheckpointConfig(save="checkpoints", load="checkpoints", save_interval=4),
+        checkpoint=bridge.CheckpointConfig(save="checkpoints", load="checkpoints", save_interval=4, most_recent_k=3),
         dist=bridge.DistributedInitConfig(distributed_backend="nccl" if torch.cuda.is_available() else "gloo"),
     )
 

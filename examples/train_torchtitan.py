@@ -1,6 +1,6 @@
 """Replaces `-m torchtitan.train`, and takes the same arguments.
 
-perdure run --nproc 8 --save $PWD/checkpoints --save-interval 100 -- \\
+perdure run --nproc 8 --save $PWD/checkpoints --save-interval 100 --most-recent-k 3 -- \\
     python examples/train_torchtitan.py --job.config_file llama3_8b.toml
 """
 

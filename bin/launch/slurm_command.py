@@ -128,7 +128,9 @@ def request_of(args: argparse.Namespace) -> JobRequest:
     for line in chosen.warnings:
         print_error(line)
     if settings.save is None and settings.non_persistent_local_ckpt_dir is None:
-        print_error("perdure saves no checkpoints in this job; to save them, add --save DIR and --save-interval N")
+        print_error(
+            "perdure saves no checkpoints in this job; to save them, add --save DIR --save-interval N --most-recent-k 3"
+        )
     srun = [f"{name}={value}" if value else name for name, value in args.srun]
     step = srun, host_directories(dict(args.srun), settings, os.path.abspath(run_dir or "perdure-runs"))
     notice_s = math.ceil(settings.preempt_time)

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Trains under perdure on Slurm. srun starts one agent on each node, and this script runs the controller.
 #
-#     PERDURE_SAVE=$PWD/ckpt PERDURE_SAVE_INTERVAL=20 sbatch examples/slurm/job.sbatch  # examples/train_gpt.py
+#     PERDURE_SAVE=$PWD/ckpt PERDURE_SAVE_INTERVAL=20 PERDURE_MOST_RECENT_K=3 sbatch examples/slurm/job.sbatch  # examples/train_gpt.py
 #     sbatch --nodes=16 examples/slurm/job.sbatch python train.py  # your own trainer, with settings in perdure.toml
 #
 # Run sbatch from a directory that all nodes share, with `perdure` and `python` in PATH.
