@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from ..protocol.frameworks import inexact_version
 from ..protocol.patching.declared import HUGGINGFACE
 from ..protocol.patching.patches import Patches
 from .huggingface_generations import has_known_buffer, is_buffering
@@ -36,14 +37,13 @@ STATEFUL_OPTIONS = ("auto_find_batch_size", "sync_ref_model", "use_adaptive_entr
 
 def obstacle_to_restore(trainer: Any) -> str:
     """Return why perdure can neither save nor restore this trainer, or an empty string."""
-    if missing := HUGGINGFACE.missing():
-        version = import_module("transformers").__version__
-        return f"transformers {version} lacks {missing[0].removeprefix('transformers.trainer.')}"
     if trainer.is_deepspeed_enabled:
         return "perdure cannot save the state of DeepSpeed"
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     if isinstance(trainer.model, FullyShardedDataParallel) or getattr(plugin, "fsdp_version", 2) == 1:
         return "perdure cannot save the state of FSDP1"
+    if HUGGINGFACE.missing():  # last, because another version would not remove the other obstacles
+        return inexact_version("transformers", import_module("transformers").__version__)
     return ""
 
 

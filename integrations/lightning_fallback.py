@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ..protocol.frameworks import EXACT_VERSIONS, inexact_version
 from ..protocol.patching.declared import LIGHTNING
 from ..protocol.patching.internals import UnsupportedVersion
 from ..protocol.patching.patches import Patches, argument, ignored
@@ -19,7 +20,6 @@ from .lightning_search import Searches, is_tuning
 
 OPTIONAL_INTERNALS = ("_checkpoint_io", "_ensure_setup")
 
-TESTED = "2.6"
 OLDEST = (2, 5)
 """Earlier versions have other loops."""
 
@@ -49,8 +49,8 @@ def fallback_reason(trainer: Any, package: Any) -> str:
             methods = sorted(vars(kind).keys() & {"save_checkpoint", "load_checkpoint"})
             if methods and not kind.__module__.startswith(("lightning.", "lightning_fabric.", "pytorch_lightning.")):
                 return f"{kind.__name__} defines {methods[0]}, which may keep state that perdure would not save"
-    if ".".join(map(str, _version(package))) != TESTED:
-        return f"perdure is tested with Lightning {TESTED}, and this is {package.__version__}"
+    if ".".join(map(str, _version(package))) not in EXACT_VERSIONS["Lightning"]:
+        return inexact_version("Lightning", package.__version__)
     return ""
 
 
@@ -142,7 +142,7 @@ def _fit(
 ) -> Any:
     if is_tuning(trainer):
         return original(trainer, *args, **kwargs)
-    reason = f"perdure does not know the loops of Lightning {package.__version__}"
+    reason = inexact_version("Lightning", package.__version__)
     training.begin_training(trainer.default_root_dir, fallback=reason)
     saves = LightningSaves(training, trainer, package, searches)
     with suppress(AttributeError, UnsupportedVersion):

@@ -15,6 +15,9 @@ FRAMEWORKS = {
 }
 """The modules that a script imports to train with each framework."""
 
+EXACT_VERSIONS = {"transformers": ("5.23", "5.27"), "Lightning": ("2.6",), "torchtitan": ("0.2", "0.4")}
+"""The versions of each framework with which the exact level is tested, oldest first."""
+
 REHEARSAL_ADAPTERS = {
     "transformers.trainer": "perdure.integrations.huggingface_rehearsal:TrainerRehearsal",
     "lightning.pytorch": "perdure.integrations.lightning_rehearsal:LightningRehearsal",
@@ -58,6 +61,12 @@ def with_runner(framework: str, interpreter: Sequence[str], program: Sequence[st
 def framework_of(command: Sequence[str]) -> str:
     """Return the framework that a rank's command attaches, or an empty string."""
     return next((name for word, name in pairwise(command) if word == RUNNER), "")
+
+
+def inexact_version(framework: str, version: str) -> str:
+    """Return the reason for the fallback level with this version of a framework, and the versions that avoid it."""
+    exact = " or ".join(EXACT_VERSIONS[framework])
+    return f"perdure cannot save the state of {framework} {version} (use version {exact} for the exact level)"
 
 
 def advice_on_lost_adapter(framework: str) -> str:

@@ -26,6 +26,7 @@ from perdure.bin.main import COMMANDS, build_parsers
 from perdure.checkpoint_io.saving.handle import Saving
 from perdure.protocol.config.bridge import IGNORED, REFUSED
 from perdure.protocol.exit_codes import ExitCode
+from perdure.protocol.frameworks import EXACT_VERSIONS
 from perdure.protocol.log_events.catalog import SUBJECTS
 from perdure.protocol.settings import KNOBS
 
@@ -264,6 +265,11 @@ def test_generated_pages_are_current(name: str, request: pytest.FixtureRequest) 
 def test_the_exit_code_table_matches_the_enum() -> None:
     listed = re.findall(r"^\| (\d+) \| `(\w+)` \|", (DOCS / "exit-codes.md").read_text(), re.MULTILINE)
     assert [(int(number), name) for number, name in listed] == [(code.value, code.name) for code in ExitCode]
+
+
+def test_the_table_of_exact_versions_matches_the_code() -> None:
+    listed = re.findall(r"^\| (\w+) \| (\d[\d., ]*) \|$", (DOCS / "frameworks.md").read_text(), re.MULTILINE)
+    assert {name: tuple(versions.split(", ")) for name, versions in listed} == EXACT_VERSIONS
 
 
 def test_the_round_table_lists_every_public_member() -> None:
