@@ -31,6 +31,7 @@ from .huggingface_native import TrainerCheckpoints
 from .pytorch.framework_changes import ENTRY, FrameworkChanges
 from .pytorch.random_state import RandomSnapshot, for_this_rank, get_random, set_random
 from .pytorch.resizing import read_entry
+from .pytorch.runtime_notes import is_placeholder
 from .pytorch.state import bucket_layouts
 
 __all__ = ["resilient"]
@@ -164,6 +165,8 @@ class _TrainCalls:
         """Return the checkpoint that the trainer should load itself, given the one that the script requested."""
         self._require_arguments()
         training = self._training
+        if is_placeholder(requested):
+            requested = None
         obstacle = obstacle_to_restore(trainer)
         reason = obstacle or further_state(trainer, _module.Trainer)
         if reason and getattr(trainer, "is_distributed_loading_by_transformers", False) and training.has_directory:

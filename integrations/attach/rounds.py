@@ -21,6 +21,7 @@ from ... import declare_own_checkpoints
 from ...protocol.frameworks import FRAMEWORKS
 from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
+from ..pytorch.runtime_notes import is_placeholder
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import Call, FirstTraining, call_with
 from .program import Program
@@ -240,7 +241,9 @@ def _refuse_extra(training: FrameworkRound, directory: str, requested: object) -
     if not isinstance(requested, str | Path):
         return
     path = os.path.abspath(requested)
-    if os.path.dirname(path) == os.path.abspath(directory) and training.native.is_extra(directory, path):
+    if os.path.dirname(path) != os.path.abspath(directory):
+        return
+    if is_placeholder(path) or training.native.is_extra(directory, path):
         training.refuse(
             f"the script would resume from {path}, which perdure has added for the script's first training, in what "
             "may be another training: give each training an output directory of its own, or run it as its own job"

@@ -253,3 +253,13 @@ def test_arguments_from_outside_the_function_are_refused_at_once(launch, monkeyp
     job = launch(OUTSIDE, nproc=2, env=OFFLINE)
     assert job.wait_end(DEADLINE_S) == ExitCode.FAILED, job.output()
     assert "TrainingArguments were created outside the decorated function" in job.reason()
+
+
+def test_a_script_that_refuses_a_used_output_directory_resumes_or_gets_the_fix(script):
+    run = script(ranks=1, checks=True, args={"save_strategy": "no"})
+    job, _ = run.survives({"step 1": "raise 0", "step 6": "kill 0", "step 11": "preempt 0"})
+    assert all(text.startswith("exact level") for text in levels(job))
+    assert run.checkpoints() == []
+    run.configure(checks="strictly")
+    job = run.run_job({}, 1)
+    assert "create the directory with exist_ok=True" in job.output()

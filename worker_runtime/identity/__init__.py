@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from ...protocol.messages.agent_rank import Enter
-from . import hydra_runs, lightning_loggers, trackers
+from . import hydra_runs, lightning_loggers, output_directory, trackers
 from .record import RunRecord, set_current
 
 
@@ -29,5 +29,5 @@ def same_run(enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
 
 @functools.cache
 def _install() -> None:
-    for module in (hydra_runs, lightning_loggers, trackers):
+    for module in (hydra_runs, lightning_loggers, output_directory, trackers):
         module.install()

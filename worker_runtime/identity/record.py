@@ -9,6 +9,7 @@ trainer keeps its checkpoints by itself, the same job ID suffices. Any other job
 import hashlib
 import json
 import os
+import sys
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
@@ -35,6 +36,8 @@ class RunRecord:
 
     def __init__(self, enter: Enter, warn: Callable[[str], None]) -> None:
         self.rank = enter.rank
+        self.has_trained = False
+        """Whether a framework's training has begun in this round."""
         self._enter = enter
         self._warn = warn
         self._counts = Counter[str]()
@@ -145,10 +148,12 @@ def current() -> RunRecord | None:
     return _Process.record if _Process.pid == os.getpid() else None
 
 
-def intercept(module: str, name: str, around: Callable[..., Any]) -> None:
+def intercept(module: str, name: str, around: Callable[..., Any], *, in_all_modules: bool = False) -> None:
     """In rounds, route a function or `Class.method` through `around(record, original, ...)`, once it is imported.
 
     A version of the library that lacks the name stays unchanged.
+
+    in_all_modules: also reach the modules other than the script that have already imported the function by name.
     """
 
     def call(original: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -158,7 +163,10 @@ def intercept(module: str, name: str, around: Callable[..., Any]) -> None:
     def patch(loaded: Any) -> None:
         kind, _, function = name.rpartition(".")
         owner = getattr(loaded, kind, None) if kind else loaded
+        importers: set[str] = set() if kind else {"__main__"}
+        if in_all_modules:
+            importers |= {each.partition(".")[0] for each in list(sys.modules)}
         if hasattr(owner, function):
-            PERMANENT.wrap(owner, function, call, also_in=() if kind else ("__main__",))
+            PERMANENT.wrap(owner, function, call, also_in=importers)
 
     PERMANENT.when_imported(module, patch)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 import transformers
-from framework_kit import reach
+from framework_kit import enter_directory, reach
 from transformers.trainer_utils import get_last_checkpoint
 
 OPTIONS = json.loads(os.environ["SCRIPT_OPTIONS"])
@@ -107,7 +107,19 @@ def train_unfinished_folds():
             done.touch()
 
 
+def check_directory():
+    """The check of the examples of transformers 4, or a stricter one."""
+    enter_directory()
+    last = get_last_checkpoint("out") if os.path.isdir("out") else None
+    if last is None and os.path.isdir("out") and os.listdir("out"):
+        raise ValueError("use another directory")
+    os.makedirs("out", exist_ok=OPTIONS["checks"] != "strictly")
+    Path("out/log.txt").touch()
+    return last
+
+
 transformers.set_seed(0)
+found = check_directory() if "checks" in OPTIONS else None
 if OPTIONS.get("folds"):
     raise SystemExit(train_unfinished_folds())
 trainer = grpo_trainer() if "model" in OPTIONS else plain_trainer()
@@ -121,4 +133,4 @@ if OPTIONS.get("tries"):
             raise
         trainer.train()
 else:
-    trainer.train(get_last_checkpoint("out") if OPTIONS.get("resumes") else None)
+    trainer.train(get_last_checkpoint("out") if OPTIONS.get("resumes") else found)
