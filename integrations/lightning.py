@@ -30,6 +30,7 @@ from .lightning_changes import FitChanges
 from .lightning_devices import allow_spare_devices
 from .lightning_fallback import LightningSaves, attach_callback, fallback_reason, has_known_loops, has_known_state
 from .lightning_long_work import FitForecast
+from .lightning_metrics import EpochSums
 from .lightning_schedule import FitSchedule
 from .lightning_search import Searches, is_tuning
 from .pytorch.dealing import length_of
@@ -130,8 +131,7 @@ class _FitAdapter:
         """Whether the latest step boundary is in the middle of an epoch."""
         self._restored: dict[str, Any] | None = None
         """What remains to be restored when the loops begin."""
-        self._partial_metrics: dict[str, Any] = {}
-        """The restored sums of the epoch's logged values, until each is logged again."""
+        self._sums = EpochSums(trainer, training.log)
         self._has_ended = False
         self._loaders_created: tuple[int, RandomSnapshot] | None = None
         """The epoch and the generators with which `train_dataloader` was last called."""
@@ -175,7 +175,7 @@ class _FitAdapter:
             patches.wrap(trainer.strategy, "load_optimizer_state_dict", self._keep_dtypes)
             patches.replace(trainer, "_run_sanity_check", ignored)  # as after Lightning's own resume
             patches.before(trainer, "_run_stage", self._forget_restart)
-            patches.wrap(loop.epoch_loop._results, "update_metrics", self._update_metric)
+            patches.wrap(loop.epoch_loop._results, "update_metrics", self._sums.update)
 
     # ---- saving -----------------------------------------------------------------------------------------------
 
@@ -238,7 +238,6 @@ class _FitAdapter:
     def _progress(self) -> dict[str, Any]:
         trainer = self._trainer
         loop = self._trainer.fit_loop
-        results = loop.epoch_loop._results.items() if self._in_epoch else ()
         return {
             "in_epoch": self._in_epoch,
             "buckets": {name: each.state_dict() for name, each in self._buckets.items()},
@@ -252,7 +251,7 @@ class _FitAdapter:
             "created_with": self._created_with,
             "reloaded": loop._last_train_dl_reload_epoch,
             "metrics": {name: each.detach() for name, each in trainer._logger_connector._callback_metrics.items()},
-            "sums": self._partial_metrics | {name: _sums(each) for name, each in results if each.is_tensor},
+            **self._sums.state(in_epoch=self._in_epoch),
         }
 
     def _check_updates(self) -> None:
@@ -480,13 +479,6 @@ class _FitAdapter:
             patches.replace(loop.epoch_loop, "_restarting", value=True)  # keeps the iterator
             original(fetcher)
 
-    def _update_metric(self, original: Any, name: str, *args: Any, **kwargs: Any) -> None:
-        if name in self._partial_metrics:
-            metric = self._trainer.fit_loop.epoch_loop._results[name]
-            for attribute, value in self._partial_metrics.pop(name).items():
-                setattr(metric, attribute, value.to(getattr(metric, attribute).device))
-        original(name, *args, **kwargs)
-
     # ---- the loops --------------------------------------------------------------------------------------------
 
     def _run(self, original: Any) -> None:
@@ -498,6 +490,7 @@ class _FitAdapter:
         self._check_updates()
         self._buckets = bucket_layouts("model", trainer.strategy.model)
         training.begin_steps(self._searches.finished_steps, trainer.lightning_module)
+        training.plan_steps(_last_step(trainer))
         self._find_abandoned()
         self._saves.restore_stop()
         if saved is not None:
@@ -507,7 +500,7 @@ class _FitAdapter:
             trainer._logger_connector._callback_metrics.update(
                 {n: each.to(device) for n, each in saved["metrics"].items()}
             )
-            self._partial_metrics = saved["sums"]
+            self._sums.restore(saved)
             # A stop that has taken effect ends only its own attempt. One that waits for `min_epochs` still applies.
             is_pending = not trainer.fit_loop._can_stop_early
             if saved["should_stop"] and (is_pending or training.native.is_over(saved.get("paused_in", 0))):
@@ -587,10 +580,10 @@ class _FitAdapter:
             self._training.end_step(trainer.global_step, self)
 
     def _end_epoch(self, original: Any) -> None:
-        with self._training.phases.evaluating():  # the hooks at an epoch's end often evaluate or write samples
+        # The hooks at an epoch's end often evaluate or write samples.
+        with self._training.phases.evaluating(), self._sums.ending_epoch():
             original()
         self._in_epoch = False
-        self._partial_metrics = {}
         for loader in self._loaders:
             loader.end_epoch()
 
@@ -610,6 +603,16 @@ class _FitAdapter:
 
     def _stop_flag(self) -> str:
         return f"stopped {self._training.round.attempt_id} {self._trainer.global_step}"
+
+
+def _last_step(trainer: Any) -> float | None:
+    """Estimate the training's length. `estimated_stepping_batches` could create the loaders, and log."""
+    limits: list[float] = []
+    if trainer.max_steps > 0:
+        limits.append(trainer.max_steps)
+    if (trainer.max_epochs or 0) > 0 and trainer.num_training_batches:
+        limits.append(trainer.max_epochs * trainer.num_training_batches / trainer.accumulate_grad_batches)
+    return min(limits, default=None)
 
 
 @contextmanager
@@ -635,10 +638,6 @@ def _state(objects: dict[str, Any], checkpoint: dict[str, Any], progress: dict[s
 
 def _on_cpu(tensors: dict[str, Any]) -> dict[str, Any]:
     return {name: each.cpu() for name, each in tensors.items()}
-
-
-def _sums(metric: Any) -> dict[str, Any]:
-    return {name: getattr(metric, name).detach() for name in metric._defaults}
 
 
 def _save_checkpoint(

@@ -59,6 +59,8 @@ class Network(pl.LightningModule):
         output = self.head(self.backbone(batch))
         self.error(output, batch)
         self.log("error", self.error, on_step=False, on_epoch=True)
+        if index == 0:  # a resumed epoch does not log this again
+            self.log("first", output.mean(), on_step=False, on_epoch=True, sync_dist=True)
         return self.weight * (output - batch).square().mean()
 
     def on_before_optimizer_step(self, optimizer):
@@ -67,6 +69,7 @@ class Network(pl.LightningModule):
 
     def on_train_epoch_end(self):
         self.errors.append(round(self.error.compute().item(), 6))
+        self.errors.append(round(float(self.trainer.callback_metrics.get("first", 0)), 6))
 
     def validation_step(self, batch, index):
         self.log("validation", (self.head(self.backbone(batch)) - batch).square().mean(), sync_dist=True)
