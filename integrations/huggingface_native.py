@@ -107,6 +107,7 @@ class TrainerCheckpoints:
             self._begin_again()
             return
         self._has_begun = True
+        self._training.plan_steps(trainer.state.max_steps)
         native = self._training.native
         chosen = native.chosen
         if chosen is not None:

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from ..protocol.frameworks import inexact_version
 from ..protocol.patching.patches import attribute
 from .common.training import FrameworkRound, resilient_main
 from .common.updates import LongWork, RecordedState, StateParts
@@ -109,7 +110,7 @@ def _fallback_reason(trainer: Any, engine: Any) -> str:
     """Return why perdure's own checkpoints are not known to be safe for this trainer, or an empty string."""
     version = str(getattr(import_module("torchtitan"), "__version__", "unknown"))
     if not version.startswith(KNOWN_VERSIONS[engine is not trainer]):
-        return f"perdure knows the state of torchtitan 0.2 and 0.4, and this is version {version}"
+        return inexact_version("torchtitan", version)
     if _config_of(trainer).parallelism.pipeline_parallel_degree > 1:
         return "pipeline parallelism is not tested with perdure's checkpoints"
     needed = ("optimizers", "batch_generator") if engine is trainer else ("engine", "microbatch_generator")
@@ -273,6 +274,7 @@ class _TitanAdapter:
             self._restore()
         loaded = training.resumes or self._own.load(original, step)
         training.begin_steps(self._step)
+        training.plan_steps(_config_of(self._trainer).training.steps)
         return loaded
 
     def _load_without_manager(self, original: Any) -> bool:

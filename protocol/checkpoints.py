@@ -198,6 +198,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A scan found the committed checkpoint marked to be kept, which exempts it from retention."""
     is_precaution: bool = False
     """The checkpoint was saved only because of an evaluation or a framework's save in the next step."""
+    free_bytes: int | None = None
+    """For a commit, the free space of its file system, if that is known."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):

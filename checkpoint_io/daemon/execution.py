@@ -24,7 +24,7 @@ from ..format.shards import read_sidecar
 from ..storage.commits.rename.delete import delete_unwanted
 from ..storage.commits.stores import checkpoint_store
 from ..storage.interface import Guard, unguarded
-from ..storage.location import Location, location_of
+from ..storage.location import Location, location_of, storage
 
 Warn = Callable[[str], None]
 
@@ -96,6 +96,7 @@ def _commit(
         nbytes=manifest.nbytes,
         digest=bytes.fromhex(manifest.digest),
         seconds=time.monotonic() - started,
+        free_bytes=storage(root).free_space(),
     )
     if manifest.save == order.save:
         return (committed,)

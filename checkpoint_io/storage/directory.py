@@ -13,6 +13,7 @@ from ...protocol.host.directory_trial import check_writable
 from ...protocol.host.files import (
     TRASH,
     delete_tree,
+    free_space,
     new_file,
     read_at,
     remove_file,
@@ -200,6 +201,9 @@ class DirectoryStorage:
 
     def check(self, *, commits: bool = True) -> str:
         return check_writable(self._path, commits=commits)
+
+    def free_space(self) -> int | None:
+        return free_space(self._path)
 
     def check_space(self, needed_bytes: int) -> str:
         try:

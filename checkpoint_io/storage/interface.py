@@ -254,6 +254,10 @@ class Storage(Protocol):
         """
         ...
 
+    def free_space(self) -> int | None:
+        """Return the bytes that the directory can still take, or None if that is unknown."""
+        ...
+
     def check_space(self, needed_bytes: int) -> str:
         """Return why the directory cannot take a checkpoint of `needed_bytes` now, or an empty string."""
         ...

@@ -370,6 +370,9 @@ class ObjectPath:
         rule = "perdure commits checkpoints with them, so upgrade the store or use a directory"
         return f"the store of {self} ignores conditional writes ({problem}); {rule}"
 
+    def free_space(self) -> int | None:
+        return None
+
     def check_space(self, needed_bytes: int) -> str:
         return self.check()  # a bucket does not show its quota
 

@@ -116,6 +116,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.FrameworkCheckpoint: framework.on_checkpoint,
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
+    framework.PlannedSteps: framework.on_planned_steps,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,

@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from ... import Round, report_checkpoint
 from ...protocol.frameworks import RECORD
+from ..pytorch.runtime_notes import report_added_checkpoint
 from . import files
 from .checkpoint_record import Committed, Load, Record, newest
 
@@ -160,6 +161,10 @@ class NativeCheckpoints:
         if isinstance(requested, str | Path) and os.path.abspath(requested) != chosen.path:
             text += f" instead of {requested}; to use that, set another save directory"
         self._round.log(text)
+        self._round.log(
+            "logged averages that span this resume, such as an epoch's metrics or train_loss, may differ from those of "
+            "an undisturbed run, because the framework's checkpoints lack their running sums"
+        )
         if not chosen.is_whole:
             text = f"the resume is not exact: the checkpoint of step {chosen.step} lacks the trainer's buffered batches"
             self._round.log(text, "warning")
@@ -284,14 +289,19 @@ class NativeCheckpoints:
         return nbytes
 
     def _commit_to(self, record: Record, checkpoint: Committed, began: float, nbytes: int) -> None:
+        kept = self._round.settings.most_recent_k or self.kept
         try:
-            record.commit(checkpoint, kept=self._round.settings.most_recent_k or self.kept)
+            record.commit(checkpoint, kept=kept)
         except OSError as error:
             self._warn_of_failed_write(record, error)
             return
         self.listed = list(record.checkpoints)
         if newest(self.listed) == checkpoint:
-            report_checkpoint(checkpoint.step, seconds=time.monotonic() - began, nbytes=nbytes)
+            seconds = time.monotonic() - began
+            if checkpoint.is_extra and not kept and self._round.settings.save is not None:
+                report_added_checkpoint(checkpoint.step, checkpoint.path, seconds=seconds, nbytes=nbytes)
+            else:
+                report_checkpoint(checkpoint.step, seconds=seconds, nbytes=nbytes)
         record.delete_replaced(checkpoint)
 
     def note_ended(self, step: int) -> None:

@@ -22,6 +22,7 @@ import torch.distributed as dist
 from ... import Round, UnsavableState, declare_own_checkpoints, forbid_restart, resilient
 from ...protocol.patching.patches import Patches
 from ..pytorch.random_state import preserved_random
+from ..pytorch.runtime_notes import note_training, refusal_in, report_last_step
 from .backends import CheckpointBackend, ExactBackend, FallbackBackend, StepSource, has_save_interval
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
@@ -146,6 +147,7 @@ class FrameworkRound:
         if directory is not None:
             self._output_directory = directory
             self.native.open(directory)
+            note_training(directory)
         if self.round.resume is not None:
             is_superseded = self.native.supersedes(self.round.resume.step)
             self.resumes = self.has_directory and not is_superseded
@@ -245,6 +247,11 @@ class FrameworkRound:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)
         self.patches.enter_context(self.phases.announcing_long_work(report_early))
+
+    def plan_steps(self, last_step: float | None) -> None:
+        """Note the step at which the training will end, if that is known, for the warning of a full disk."""
+        if self.round.rank == 0 and last_step is not None and 0 < last_step < 1 << 63:
+            report_last_step(int(last_step))
 
     def _report_early(self, finished_steps: Callable[[], int]) -> None:
         """Report a step before its boundary, so that a fault in its evaluation or save does not hide the progress."""
@@ -365,7 +372,12 @@ def resilient_main(
             with training.patches:
                 training.patches.callback(training.phases.end_step)
                 attach(training)
-                return call(round)
+                try:
+                    return call(round)
+                except Exception as error:
+                    if reason := refusal_in(error):
+                        forbid_restart(reason)
+                    raise
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
         return resilient(**hooks)(attempt)(_bound(function, None, args, kwargs))

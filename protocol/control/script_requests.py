@@ -73,3 +73,12 @@ class FrameworkCheckpoint(msgspec.Struct, frozen=True, tag="framework_checkpoint
     round: int
     nbytes: int = 0
     seconds: float | None = None
+    free_bytes: int | None = None
+    """The free space beside a checkpoint that perdure has requested and that nothing will delete."""
+
+
+class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):
+    """The training of `round` is planned to end at `last_step`."""
+
+    round: int = -1
+    last_step: int = 0

@@ -237,6 +237,15 @@ def start_writing(fd: int, offset: int = 0, length: int = 0) -> None:
     _sync_file_range(fd, offset, length, _START_WRITING)
 
 
+def free_space(path: str | Path) -> int | None:
+    """Return the free bytes of the file system of `path`, or None if it does not report them."""
+    try:
+        space = os.statvfs(path)
+    except OSError:
+        return None
+    return space.f_bavail * space.f_frsize or None  # some file systems always report 0
+
+
 def describe_space(path: Path) -> str:
     """Describe the file system of `path` and its free space, for an error message."""
     mount = mount_of(path.resolve())

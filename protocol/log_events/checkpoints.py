@@ -304,6 +304,13 @@ class UnwritableEvent(LogEvent, tag="unwritable", frozen=True):
     """
 
 
+class DiskSpaceEvent(LogEvent, tag="disk_space", frozen=True):
+    """The checkpoints that the job will keep do not fit into the free space of their file system.
+
+    Action: Set `most_recent_k` with the command in the message, or free some space.
+    """
+
+
 class PreemptTimeEvent(LogEvent, tag="preempt_time", frozen=True):
     """Saving a checkpoint takes longer than `preempt_time` allows.
 

@@ -13,6 +13,7 @@ from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
+    PlannedSteps,
     RestartRequest,
     ScriptSettings,
 )
@@ -400,6 +401,7 @@ FromRank = (
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
     | CommandLimits
+    | PlannedSteps
     | CanRescue
     | Rescuable
     | RescueOffer

@@ -35,6 +35,7 @@ from ..control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
+    PlannedSteps,
     RestartRequest,
     ScriptSettings,
 )
@@ -557,6 +558,7 @@ Delivered = (
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
     | CommandLimits
+    | PlannedSteps
     | NcclTimeout
     | Observation
 )

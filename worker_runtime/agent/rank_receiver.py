@@ -12,6 +12,7 @@ from ...protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
+    PlannedSteps,
     RestartRequest,
     ScriptSettings,
 )
@@ -110,6 +111,7 @@ class RankReceiver:
                 | FrameworkCheckpoint()
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
+                | PlannedSteps()
                 | ResumeEvidence()
                 | NcclTimeout()
             ):

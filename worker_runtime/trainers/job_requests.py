@@ -16,15 +16,19 @@ from ...protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
+    PlannedSteps,
     RestartRequest,
     ScriptSettings,
 )
+from ...protocol.host.files import free_space
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.codec import encode_rank
 from ...protocol.warm_up import warming_up
 from ..rank.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
+
+_Request = ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | PlannedSteps
 
 
 def configure(settings: Mapping[str, object]) -> None:
@@ -121,6 +125,18 @@ def report_checkpoint(step: int, *, seconds: float | None = None, nbytes: int = 
         _send(FrameworkCheckpoint(index(step), round, index(nbytes), duration))
 
 
+def report_added_checkpoint(step: int, path: str, *, seconds: float, nbytes: int) -> None:
+    """Like `report_checkpoint`, for one that the framework has written at perdure's request and that stays on disk."""
+    with suppress(NotSupervised):
+        _send(FrameworkCheckpoint(step, int(os.environ.get("PERDURE_ROUND", 0)), nbytes, seconds, free_space(path)))
+
+
+def report_last_step(step: int) -> None:
+    """Report the step at which the training is planned to end."""
+    with suppress(NotSupervised):
+        _send(PlannedSteps(int(os.environ.get("PERDURE_ROUND", 0)), step))
+
+
 def declare_own_checkpoints(*, new_processes: bool = False) -> None:
     """Declare that the trainer saves by itself at a stop, and calls `report_checkpoint`. Call this on one rank.
 
@@ -173,9 +189,7 @@ def limit_commands(
         _send(CommandLimits(round, texts, bool(saves_itself), bool(needs_numbers), ranges))
 
 
-def _send(
-    message: ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits,
-) -> None:
+def _send(message: _Request) -> None:
     """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
     descriptor = supervision().socket_fd
     if warming_up():

@@ -4,11 +4,16 @@ The controller neither chooses nor deletes them. It needs their steps to report 
 """
 
 from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
-from ....protocol.control.script_requests import CommandLimits, FrameworkCheckpoint, OwnCheckpointsDeclared
+from ....protocol.control.script_requests import (
+    CommandLimits,
+    FrameworkCheckpoint,
+    OwnCheckpointsDeclared,
+    PlannedSteps,
+)
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
 from ..state.job_state import JobState
-from . import lead_time, outcomes, progress
+from . import disk_space, lead_time, outcomes, progress
 
 
 def is_progress(report: SaveReport) -> bool:
@@ -34,6 +39,11 @@ def on_declared(job: JobState, event: OwnCheckpointsDeclared) -> None:
 def on_limits(job: JobState, event: CommandLimits) -> None:
     if event.round >= job.script.limits.round:
         job.script.limits = event
+
+
+def on_planned_steps(job: JobState, event: PlannedSteps) -> None:
+    if event.round >= job.script.plan.round:
+        job.script.plan = event
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
@@ -66,3 +76,4 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
             digest="",
         )
     )
+    disk_space.note_commit(job, event.step, event.nbytes, event.free_bytes)

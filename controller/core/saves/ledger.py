@@ -45,6 +45,7 @@ from . import (
     cancellation,
     carried_writes,
     certification,
+    disk_space,
     lead_time,
     local_log,
     lower_steps,
@@ -607,6 +608,8 @@ def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport
     if record.ours:
         job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
         lead_time.note_stored(job, record.durable.seconds + report.seconds)
+    if record.ours and not record.is_extra and not record.is_last:
+        disk_space.note_commit(job, record.step, record.durable.nbytes, report.free_bytes)
 
 
 def _certified(job: JobState, report: SaveReport) -> None:

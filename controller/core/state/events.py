@@ -12,6 +12,7 @@ from ....protocol.control.script_requests import (
     CommandLimits,
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
+    PlannedSteps,
     RestartRequest,
     ScriptSettings,
 )
@@ -275,6 +276,7 @@ Event = (
     | FrameworkCheckpoint
     | OwnCheckpointsDeclared
     | CommandLimits
+    | PlannedSteps
     | NcclTimeout
     | Observation
     | Tick
@@ -327,7 +329,9 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 
 
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
-    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | NcclTimeout | Observation):
+    if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | PlannedSteps):
+        return message
+    if isinstance(message, NcclTimeout | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

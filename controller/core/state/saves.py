@@ -399,6 +399,16 @@ class StepTally:
 
 
 @dataclass(slots=True)
+class DiskGrowth:
+    """The commits from which `saves/disk_space.py` forecasts, and the step and time of the first of them."""
+
+    first_step: int = 0
+    first_at: float = 0.0
+    commits: int = 0
+    is_logged: bool = False
+
+
+@dataclass(slots=True)
 class Saves:
     """The checkpoints, and all pending orders about them. An order stays pending until a report ends it."""
 
@@ -413,6 +423,7 @@ class Saves:
     forgotten_commit: tuple[int, int] = (-1, -1)
     """The (round, step) of this job's newest committed checkpoint that is no longer in `records`."""
     tallies: dict[Tier, StepTally] = field(default_factory=lambda: {tier: StepTally() for tier in Tier})
+    growth: DiskGrowth = field(default_factory=DiskGrowth)
     lead_time_logged: bool = False
     """Whether the warning that `preempt_time` is too short has been logged."""
     replacement_logged: bool = False
