@@ -1,7 +1,8 @@
 """Compares the fingerprints of a run with those of the undisturbed run. Pure.
 
 - An entry *varies* if it differs without a fault: in a second undisturbed run, or before a run's first fault. Such an
-  entry is not compared.
+  entry is not compared. The training is nondeterministic only if weights or an optimizer's tensors vary. While those
+  are equal, another entry that varies, such as a clock, evidently has no effect on the training.
 - An entry of the state must be equal after every step.
 - An object outside the state counts if the training changes it, and it still differs after the last step. One that
   becomes equal again, such as a copy for evaluations, has lost nothing.
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
-from ...worker_runtime.rehearsal.records import Fingerprint, StepRecord
+from ...worker_runtime.rehearsal.records import Fingerprint, StepRecord, is_array
 from .runs import FaultOutcome, ScriptRun
 
 ABSENT = "absent"
@@ -63,6 +64,7 @@ class UndisturbedState:
 
     def __init__(self, run: ScriptRun) -> None:
         self._expected = {(each.rank, each.step): _flat(each.fingerprint) for each in run.of(StepRecord)}
+        self._trained = {name for record in run.of(StepRecord) for name in record.fingerprint.trained}
         self.entries: dict[StateEntry, str] = {}
         self.changing: set[StateEntry] = set()
         self.varying: set[StateEntry] = set()
@@ -83,9 +85,12 @@ class UndisturbedState:
         return [each for each in self.changing - self.varying if each.group == "state"]
 
     def is_nondeterministic(self) -> bool:
-        """Whether tensors of the state vary, as opposed to a timer or a generator that has no effect on them."""
-        state = (each for each in self.varying if each.group == "state" and not each.name.startswith("random."))
-        return any(self.entries.get(each, "").endswith(")") for each in state)  # a tensor's digest ends with its dtype
+        """Whether the weights or the optimizer's tensors vary."""
+        trained = {entry for entry in self.changing if entry.name in self._trained}
+        if not trained:  # as in k-means, where any array of the state may hold the result
+            state = (entry for entry in self.changing if entry.group == "state" and is_array(self.entries[entry]))
+            trained = {entry for entry in state if not entry.name.startswith("random.")}
+        return not trained.isdisjoint(self.varying)
 
     def unrestored(self, run: ScriptRun) -> set[StateEntry]:
         """Return the entries outside the state that the training changes, and that differ after a fault."""

@@ -3,6 +3,7 @@
 import json
 import tempfile
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
@@ -38,6 +39,17 @@ def test_framework(rehearse, work, monkeypatch, framework):
     report = rehearse("exact", SCRIPTS / f"with_{framework}.py", steps=11)
     assert is_untouched()
     assert {"batch", "model", "optim"} <= {name[:5] for name in report["compared"]}
+
+
+@pytest.mark.xdist_group("integrations")
+@pytest.mark.parametrize("library", ["accelerate", in_release("fabric")])
+def test_wrapped_loaders_and_clocks_in_the_state_are_accepted(rehearse, monkeypatch, library):
+    if missing := [name for name in MODULES if not find_spec(name)]:
+        pytest.skip(f"not installed: {missing}")
+    monkeypatch.setattr(WarmPopen, "imports", (*WITH_TORCH, *PRELOADED))
+    report = rehearse("exact", Path(__file__).with_name("flawed") / "wrapped_with_clocks.py", library, steps=7)
+    assert report["varying"] == ["episodes", "times"]
+    assert {"batch", "model", "optimizer"} <= set(report["compared"])
 
 
 STOCK_PARTS = {

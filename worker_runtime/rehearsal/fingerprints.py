@@ -21,7 +21,7 @@ from xxhash import xxh3_64_hexdigest
 
 from ...protocol.patching.patches import fields_of
 from ..results.signature import local_part, signature
-from .records import Digests, Fingerprint
+from .records import Digests, Fingerprint, is_array
 
 MAX_DEPTH = 8
 MAX_ITEMS = 256
@@ -114,9 +114,13 @@ class Fingerprinter:
 
     def _add_contents(self, name: str, value: Any, into: Digests, *, is_state: bool, depth: int) -> None:
         if (items := _state_items(value, is_given=into is self.result.state)) is not None:
+            known = len(into)
             for key, each in items:
                 self._walk(f"{name}.{key}", each, into, is_state=True, depth=depth + 1)
-            if not self._is_user_class(_kind(value)) or _is(value, Optimizer):
+            if _is(value, Optimizer):
+                self.result.trained.update(added for added in islice(into, known, None) if is_array(into[added]))
+                return
+            if not self._is_user_class(_kind(value)):
                 return
             # the attributes that its state dict omits
             into = self.result.outside
@@ -141,6 +145,8 @@ class Fingerprinter:
         is_tensor = _is(value, Tensor)
         if is_tensor and torch.nn.parameter.is_lazy(value):
             return
+        if _is(value, nn.Parameter) or (is_tensor and value.requires_grad and value.is_leaf):
+            self.result.trained.add(name)
         value = cast("Any", local_part(value)) if is_tensor else value
         elements: int = value.numel() if is_tensor else value.size
         if _kind(value) is Tensor and value.layout is torch.strided:
@@ -202,10 +208,16 @@ def _state_items(value: Any, *, is_given: bool) -> Items | None:
         return ()  # their records depend on prefetching and on earlier resumes; the batches show their effect
     if not _has_state_dict(kind):
         return None
+    if isinstance(value, DataLoader):  # a proxy, such as Accelerate's
+        return ()
     is_torch = any(each.__module__.startswith(("torch.optim", "torch.amp")) for each in kind.__mro__)
     if not is_given and not is_torch:
         return None  # a run without the rehearsal may never call this `state_dict`
-    state = value.state_dict()
+    try:
+        state = value.state_dict()
+    except Exception:
+        # A wrapper may have the method whether or not the wrapped object does. If a save needs it, that save fails.
+        return ()
     return state.items() if _is(state, Mapping) else [("state", state)]
 
 

@@ -13,6 +13,11 @@ Digests = dict[str, str]
 """A short text for each entry of a state: the value of a number, or else a hash."""
 
 
+def is_array(digest: str) -> bool:
+    """Whether `digest` is that of a tensor or an array, which ends with the dtype in parentheses."""
+    return digest.endswith(")")
+
+
 class SourceLine(msgspec.Struct, frozen=True, order=True, array_like=True):
     file: str
     number: int
@@ -53,11 +58,13 @@ class Fingerprint(msgspec.Struct):
     state: What was given to perdure, the global generators and the batch.
     outside: Models, optimizers, generators and tensors that the script holds, but has not given to perdure.
     values: The script's other variables, such as timers and sums for the log.
+    trained: The names of the entries above that are weights, or tensors in an optimizer's state.
     """
 
     state: Digests = {}
     outside: Digests = {}
     values: Digests = {}
+    trained: set[str] = set()
 
 
 class RankRecord(msgspec.Struct, tag=True):

@@ -36,6 +36,7 @@ class Script:
             numbers = [*range(1, self.lines + 1), *[EVALUATION] * (self.step % 10 == 0)]
             visits = [(SourceLine("train.py", each), 1, True) for each in numbers]
             entries = self.entries(self)
+            entries.setdefault("trained", {"model.weight", "model.bias"})
             entries["state"] = {"model.weight": f"#{self.step} (float32)"} | entries.get("state", {})
             run.records.append(StepRecord(next(clock), 0, self.step, Fingerprint(**entries), began, seconds, visits))
             seconds = 1
@@ -104,6 +105,22 @@ def test_a_difference_names_its_fault_even_if_the_weights_vary():
 def test_variation_that_begins_after_the_first_fault_is_not_blamed_on_it():
     script = Script(lambda it: {"state": {"model.bias": f"#{it.step > 28 and len(it.titles)} (float32)"}})
     assert rehearse(script, 3).result == "nondeterministic"
+
+
+def with_clock(script, **state):
+    return {"state": {"envs.start_times": f"#{script.step / len(script.titles)} (float64)", **state}}
+
+
+def test_a_clock_in_an_array_is_no_nondeterminism_and_hides_no_wrong_resume():
+    report = rehearse(Script(with_clock), 1)
+    assert (report.result, report.varying) == ("exact", ["envs"])
+    report = rehearse(Script(lambda it: with_clock(it, **{"envs.episodes": str(len(it.faults))})), 1)
+    assert (report.result, report.difference.entry) == ("differs", "envs.episodes")
+    assert rehearse(Script(with_clock, ends_early=True), 1).result == "differs"
+
+
+def test_without_weights_any_array_that_varies_may_be_the_result():
+    assert rehearse(Script(lambda it: with_clock(it) | {"trained": set()}), 1).result == "nondeterministic"
 
 
 def test_timers_sums_and_temporary_copies_are_only_listed():

@@ -58,3 +58,23 @@ def test_a_list_of_numbers_has_the_same_entries_whether_or_not_it_is_shared():
     rates = [0.1]
     assert fingerprint({"a": rates, "b": rates}).state == fingerprint({"a": [0.1], "b": [0.1]}).state
     assert not fingerprint({"a": rates}, alias=rates).values
+
+
+def test_only_weights_and_the_tensors_of_optimizers_count_as_trained():
+    model, free = torch.nn.Linear(2, 1, bias=False), torch.ones(1, requires_grad=True)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    model.weight.grad = torch.ones(1, 2)
+    optimizer.step()
+    state = {"model": model, "free": free, "optimizer": optimizer, "clocks": [torch.ones(9), np.ones(9), 1.0]}
+    expected = {"given.model.weight", "given.free", "given.optimizer.state.0.momentum_buffer"}
+    assert fingerprint(state).trained == expected
+
+
+def test_a_wrapper_whose_state_dict_fails_is_accepted():
+    class Wrapper:
+        load_state_dict = None
+
+        def state_dict(self):
+            return self.wrapped.state_dict()
+
+    assert fingerprint({"wrapper": Wrapper(), "count": 1}).state == {"given.count": "1"}
