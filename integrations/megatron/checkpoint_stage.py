@@ -58,6 +58,8 @@ class RoundCheckpoints:
     def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
         self._round.resumed_after(self._framework.step)
+        if self._round.rank == 0 and self.load.chosen is not None:
+            self._round.log("the next logged loss averages only the steps since this resume, so it may differ")
         if self.writer is None:
             return
         self.saves.lines.on_resume()
