@@ -48,6 +48,8 @@ class RoundCheckpoints:
         chosen = self.load.chosen
         if chosen is None:
             return
+        if self._round.rank == 0:
+            self._round.log("Megatron's next logged loss may differ, because it averages only the steps from here on")
         if chosen.root:
             is_in_save = chosen.root == str(self.saves.root)
         else:
@@ -58,8 +60,6 @@ class RoundCheckpoints:
     def begin_training(self, context: Any) -> None:
         """Call this just before the training loop. `context` is that of the callback `on_train_start`."""
         self._round.resumed_after(self._framework.step)
-        if self._round.rank == 0 and self.load.chosen is not None:
-            self._round.log("the next logged loss averages only the steps since this resume, so it may differ")
         if self.writer is None:
             return
         self.saves.lines.on_resume()
