@@ -95,7 +95,9 @@ def test_trls_sft_with_lora_loses_no_step(script):
         json.loads((each / "out/checkpoint-14/trainer_state.json").read_text())
         for each in (run.work, run.folder / "alone")
     )
-    assert len({state["log_history"][0]["num_tokens"] for state in states}) == 1
+    resumed, undisturbed = (state["log_history"][0] for state in states)
+    assert resumed == undisturbed
+    assert {"num_tokens", "mean_token_accuracy", "loss"} <= resumed.keys()
 
 
 @pytest.mark.release
