@@ -52,6 +52,7 @@ __all__ = [
     "__version__",
     "current_round",
     "determinism_probe",
+    "epochs",
     "exact_state",
     "register_reset",
     "configure",
@@ -62,6 +63,7 @@ __all__ = [
     "report_checkpoint",
     "require",
     "resilient",
+    "steps",
     "update_rms",
     "warming_up",
 ]
@@ -99,6 +101,7 @@ _MODULES = {
     "ValuesDiffer": "worker_runtime.results.agreement",
     "current_round": "worker_runtime.rank.process_hooks",
     "determinism_probe": "worker_runtime",
+    "epochs": "worker_runtime.trainers.script_loops",
     "exact_state": "integrations.pytorch.state",
     "register_reset": "worker_runtime.rank.process_hooks",
     "configure": "worker_runtime.trainers.job_requests",
@@ -109,6 +112,7 @@ _MODULES = {
     "report_checkpoint": "worker_runtime.trainers.job_requests",
     "require": "worker_runtime",
     "resilient": "worker_runtime",
+    "steps": "worker_runtime.trainers.script_loops",
     "update_rms": "worker_runtime",
     "warming_up": "protocol.warm_up",
 }
@@ -157,6 +161,7 @@ if TYPE_CHECKING:
         limit_commands,
         report_checkpoint,
     )
+    from perdure.worker_runtime.trainers.script_loops import epochs, steps
     from perdure.worker_runtime.trainers.step_checker import StepChecker
 
     from . import huggingface as huggingface  # pyright: ignore[reportMissingModuleSource]

@@ -7,11 +7,15 @@ from itertools import pairwise
 RUNNER = "perdure.integrations.attach"
 """`python -m RUNNER FRAMEWORK SCRIPT ...` is a rank's command."""
 
+LOOP = "loop"
+"""Stands for a framework in a script that calls `perdure.steps` or `perdure.epochs` without a decorator."""
+
 FRAMEWORKS = {
     "huggingface": ("transformers.trainer",),
     "lightning": ("lightning.pytorch", "pytorch_lightning"),
     "torchtitan": ("torchtitan.train",),
     "megatron": ("megatron.bridge.training.pretrain", "megatron.training"),
+    LOOP: ("perdure.integrations.loop.epochs",),
 }
 """The modules that a script imports to train with each framework."""
 

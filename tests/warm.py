@@ -55,7 +55,7 @@ WITH_TORCH = (
     "perdure.worker_runtime.own_loop.trailing_code",
     "perdure.worker_runtime.rehearsal.probe",
     "perdure.bin.rehearse.rehearse_command",
-    "perdure.integrations.loop.steps",
+    "perdure.integrations.loop.epochs",
 )
 READ_AT_IMPORT = ("TORCH_", "PYTORCH_")
 """Prefixes of variables that torch reads at import. If they differ from the template's, exec is used."""

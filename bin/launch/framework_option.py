@@ -9,13 +9,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ...protocol.frameworks import FRAMEWORKS, PYTHON, RUNNER, split_python_command, with_runner
-from ...worker_runtime.agent.recognition import calls_resilient, framework_in
+from ...protocol.frameworks import FRAMEWORKS, LOOP, PYTHON, RUNNER, split_python_command, with_runner
+from ...worker_runtime.agent.recognition import calls_loop, calls_resilient, framework_in
 from .peer_options import ignoring, refusal
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
-    text = f"Protect an unedited script: {', '.join(FRAMEWORKS)}."
+    names = ", ".join(name for name in FRAMEWORKS if name != LOOP)
+    text = f"Protect an unedited script: {names}. Use {LOOP} if perdure does not find a call of perdure.steps."
     parser.add_argument("--framework", choices=list(FRAMEWORKS), metavar="NAME", help=text)
 
 
@@ -35,6 +36,8 @@ def apply(
         return command, is_unmodified, []
     if calls_resilient(command, Path.cwd(), environ):
         return command, False, [ignoring("--framework", "the script already uses perdure")] if framework else []
+    if not framework and calls_loop(_with_interpreter(command, environ), Path.cwd(), environ):
+        framework = LOOP
     if not framework:
         return command, True, suggestion(command, environ)
     return attached(framework, command, environ) if command else [], False, []

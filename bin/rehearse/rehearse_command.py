@@ -49,7 +49,7 @@ def main(args: argparse.Namespace) -> int:
     words = ["--", *args.program[args.program[:1] == ["--"] :]]
     program = argparse.Namespace(program=words, module=args.module, no_python=False, run_path=False)
     command = torchrun_options.command_of(program, os.environ)
-    if args.framework and not nested_launchers.find(command):
+    if not nested_launchers.find(command):
         command = framework_option.apply(args.framework, command, os.environ, is_unmodified=None)[0]
     if wrong := list(_violations(args, command)):
         raise ConfigurationError(wrong)

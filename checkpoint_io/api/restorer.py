@@ -39,6 +39,7 @@ class Restorer:
         self._round_context: RoundContext | None = None
         self._fetching: Fetching | None = None
         self._known = KnownObjects()
+        self._noted_options: dict[str, Attribute] | None = None
         self.wrappers: Wrappers = {}
         self.entries: tuple[str, ...] = ()
         self.differing_values: tuple[str, ...] = ()
@@ -63,6 +64,7 @@ class Restorer:
         self._end_fetching()
         self.wrappers.clear()
         self._checks = []
+        self._noted_options = None
 
     @property
     def _context(self) -> RoundContext:
@@ -72,13 +74,20 @@ class Restorer:
 
     # ---- restoring --------------------------------------------------------------------------------------------
 
+    def note_options(self, state: Mapping[str, Any]) -> None:
+        """Take the present values for this job's options, because they will change before `restore` is called."""
+        self._noted_options = self._known.options_of(state)
+
     def restore(self, state: MutableMapping[str, Any], *, trust: bool) -> Flat | None:
         """Fill `state`, and return it flattened. Return None if the round has no checkpoint to resume from."""
         context = self._context
         self.entries = ()
         if isinstance(cast("object", state), Mapping):
             self.entries = tuple(state)
-        options = self._known.options_of(state)
+        options = self._noted_options
+        self._noted_options = None
+        if options is None:
+            options = self._known.options_of(state)
         if context.resume is None:
             self._initial.keep_options(options, same_job=True)
             return None

@@ -13,7 +13,7 @@ KeyPath = tuple[str | int, ...]
 MODEL = "model"
 _USUAL_KEYS = (MODEL, "state_dict", "model_state_dict", "model_state")
 """The keys under which trainers keep their model, the most likely first."""
-_OWN_ENTRIES = ("perdure", "perdure_loop", RECIPE)
+_OWN_ENTRIES = ("perdure", "perdure_loop", "perdure_variables", "perdure_epoch", RECIPE)
 OPTIONAL_INTERNALS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _WRAPPERS = frozenset(OPTIONAL_INTERNALS)
 _DDP_RECORDS = ("perdure", "buckets")

@@ -198,7 +198,7 @@ class InitialValues(OptionalState):
                 return True
             if "seed" in key and (same_job or has_progress):
                 return False
-        if self._rules > 1 and _describes_process(value, restored):
+        if self._rules > 1 and describes_process(value, restored):
             return True
         if not is_new or (self._rules > 1 and is_clock_reading(value)):
             return False
@@ -209,10 +209,10 @@ class InitialValues(OptionalState):
         return isinstance(owner, dict) or not (type(value) is list and has_progress)
 
 
-def _describes_process(value: Any, restored: Any) -> bool:
+def describes_process(value: Any, restored: Any) -> bool:
     """Return whether `value` is a fact about this process, or a path that exists here while the saved one does not."""
     if value.__class__ in (list, tuple):
-        return bool(value) and all(_describes_process(item, None) for item in value)
+        return bool(value) and all(describes_process(item, None) for item in value)
     port = os.environ.get("MASTER_PORT", "")
     if type(value) is int:
         numbers = (os.environ.get(name) for name in ("RANK", "LOCAL_RANK", "GROUP_RANK"))

@@ -40,7 +40,7 @@ from .kinds import UnsavableState
 __all__ = ["NoValue", "NotData", "as_data", "as_object", "dump", "dump_each", "foreign_in", "packed_in", "unpacked"]
 
 _RECORD = "data.pkl"
-_PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record")
+_PACKED_NAMES = ("perdure.changes.record", "perdure_changes.record", "perdure_variables.record", "perdure_epoch.record")
 """The records of `walk/` name the trainer's classes. They are stored as bytes, so that other readers need none."""
 _PACKED = "perdure's packed value"
 _Archive: Any = getattr(import_module("torch._C"), "PyTorchFileReader")  # noqa: B009

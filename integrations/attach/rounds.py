@@ -15,10 +15,10 @@ import os
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 from ... import declare_own_checkpoints
-from ...protocol.frameworks import FRAMEWORKS
+from ...protocol.frameworks import FRAMEWORKS, LOOP
 from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
 from ..pytorch.runtime_notes import is_placeholder
@@ -26,7 +26,7 @@ from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import Call, FirstTraining, call_with
 from .program import Program
 
-NAMES = {"huggingface": "transformers", "lightning": "Lightning", "torchtitan": "torchtitan"}
+NAMES = {"huggingface": "transformers", "lightning": "Lightning", "torchtitan": "torchtitan", LOOP: "the loop"}
 """The name of each framework in the log."""
 
 
@@ -145,8 +145,13 @@ class _Attachment:
         training = self.training
         if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
             import_module(FRAMEWORKS["torchtitan"][0])
-        for name in FRAMEWORKS[self._framework]:
-            training.patches.when_imported(name, self._attach_module)
+        if self._framework == LOOP:
+            lend = cast("Any", training.round)._lend_to_loop
+            lend(training)
+            training.patches.callback(lend, None)
+        else:
+            for name in FRAMEWORKS[self._framework]:
+                training.patches.when_imported(name, self._attach_module)
         if _has_own_setup_timeout(training.round.settings):
             return
         training.phases.watch_only_training()
@@ -155,7 +160,11 @@ class _Attachment:
 
     def end_script(self) -> None:
         self._first.end_script()
-        if not self.training.has_trained and self._stage is not _Stage.DETACHED:
+        if self.training.has_trained or self._stage is _Stage.DETACHED:
+            return
+        if self._framework == LOOP:
+            self.training.log("the script has ended without a loop over perdure.steps or perdure.epochs")
+        else:
             name = NAMES[self._framework]
             text = f"--framework has had no effect, because the script has not trained with {name}'s Trainer"
             self.training.log(text)

@@ -156,6 +156,12 @@ class FrameworkRound:
         else:
             self._log_level()
 
+    def begin_loop(self) -> None:
+        """Like `begin_training`, for perdure's own loop, which has no fallback level."""
+        self.phases.resume_timeouts()
+        self._stage = _Stage.FIRST_STEP
+        self._can_fall_back = False
+
     def cancel_training(self) -> None:
         """Undo `begin_training`, because the framework will fail before its first step. The script may try again."""
         self._stage = _Stage.SETUP
@@ -262,6 +268,10 @@ class FrameworkRound:
     def begin_update(self, step: int, source: ForecastingSource) -> None:
         """Note that the optimizer is about to run for `step`, with complete and clipped gradients."""
         self._backend.begin_update(step, source)
+
+    def abandon_update(self) -> None:
+        """Note that an update which has begun will not reach its boundary."""
+        self._backend.abandon_update()
 
     def wants_checkpoint(self, step: int) -> bool:
         """At the fallback level, return whether `step` has to be saved. This may be asked before its boundary."""

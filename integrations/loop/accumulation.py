@@ -8,7 +8,7 @@ train differently, so its resume is refused until it passes the argument.
 from ..pytorch.resizing import GlobalBatch, WorldSizeMismatch, log_once
 
 _CHOICE = (
-    "pass keep_global_batch=True to round.steps if the body divides its loss by len(batches), and otherwise "
+    "pass keep_global_batch=True to the loop if the body divides its loss by len(batches), and otherwise "
     "keep_global_batch=False"
 )
 
@@ -18,7 +18,7 @@ class Accumulation:
 
     def __init__(self, count: int | None, *, keep_global_batch: object) -> None:
         if keep_global_batch is not None and not isinstance(keep_global_batch, bool):
-            raise TypeError(f"round.steps takes True or False as keep_global_batch, not {keep_global_batch!r:.80}")
+            raise TypeError(f"keep_global_batch must be True or False, not {keep_global_batch!r:.80}")
         if keep_global_batch and count is None:
             raise TypeError("keep_global_batch=True changes the number of batches in a step: pass accumulate too")
         self._count = count

@@ -1,6 +1,6 @@
 """Divides a loader's epochs into the batches of steps. A step never has batches of two epochs."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -22,15 +22,12 @@ class StepBatches:
         epoch, index, starts_epoch: Describe the latest result of `take`.
     """
 
-    def __init__(self, loader: Iterable[Any], epochs: int | None) -> None:
-        if isinstance(loader, ResumableLoader):
-            self.loader: ResumableLoader[Any] = loader
-        else:
-            self.loader = ResumableLoader(loader)
+    def __init__(self, loader: ResumableLoader[Any], epochs: int | None) -> None:
+        self.loader = loader
         self.epoch = 0
         self.index = 0
         self.starts_epoch = False
-        self._epochs = 1 if is_one_shot(loader) else epochs
+        self._epochs = epochs
         self._running: Iterator[Any] | None = None
         """The iterator over the present epoch. None between epochs."""
         self._count = 1
@@ -73,6 +70,20 @@ class StepBatches:
             set_epoch = getattr(owner, "set_epoch", None)
             if callable(set_epoch):
                 set_epoch(self.loader.epoch)
+
+    def note_batch(self) -> None:
+        """Describe a batch that was taken from `loader` without `take`."""
+        position = self.loader.position
+        self._expected_length = recorded_length(self.loader)
+        self.index = position - 1
+        self.starts_epoch = position == 1
+
+    def expected_steps(self, later_epochs: int) -> int | None:
+        """Guess the number of steps after the running one, if the length of an epoch is known."""
+        length = self._expected_length
+        if length is None:
+            return None
+        return (length * (later_epochs + 1) - self.index - 1) // self._count
 
     def is_at_expected_end(self) -> bool:
         """Like `ends_epoch`, but a guess that loads no batch."""

@@ -1,6 +1,6 @@
 """Finds the modules, optimizers and other objects that the entries of a loop's state contain."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from numbers import Number
 from types import FunctionType, MethodType, ModuleType
@@ -21,17 +21,23 @@ _IMMUTABLE = (Number, str, bytes, frozenset)
 _NOT_SEARCHED = (Tensor, ResumableLoader, DataLoader, Dataset, type, ModuleType, FunctionType, MethodType)
 
 
-def checked_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entries to save. Raises TypeError for one that a restore could not change in place."""
+def checked_entries(entries: Mapping[str, Any], variables: Collection[str], loop: str) -> dict[str, Any]:
+    """Return the entries that a restore changes in place. Raises TypeError for one that it cannot restore at all.
+
+    variables: the entries whose variables a restore can assign to.
+    loop: the name of the loop in messages.
+    """
     checked: dict[str, Any] = {}
     for name, entry in entries.items():
         items = list(cast("tuple[Any, ...]", entry)) if isinstance(entry, tuple) else [entry]
-        if any(isinstance(each, _IMMUTABLE) for each in items):
+        is_immutable = any(isinstance(each, _IMMUTABLE) for each in items)
+        if is_immutable and name not in variables:
             raise TypeError(
-                f"round.steps cannot restore {name}={entry!r:.80}, because it cannot assign to your variable: keep the "
-                f"value in a dict, as in stats = {{{name!r}: ...}}, and pass stats=stats"
+                f"{loop} cannot restore {name}={entry!r:.80}, because the calling function has no variable of that "
+                f"name to assign to: name the keyword like the variable, as in {name}={name}, or keep the value in a "
+                "dict and pass that"
             )
-        if entry is not None:  # such as an optional scheduler
+        if entry is not None and not is_immutable:  # None may be an optional scheduler
             checked[name] = items if isinstance(entry, tuple) else entry
     return checked
 

@@ -11,11 +11,12 @@ and the loop reports an error, but an exception is never taken for a `break`.
 import dis
 import functools
 from collections.abc import Iterator
-from inspect import CO_GENERATOR
+from inspect import CO_GENERATOR, currentframe
 from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+_RESULTS = frozenset({"BUILD_LIST", "BUILD_SET", "BUILD_MAP"})
 _POPS = frozenset({"POP_TOP", "POP_ITER"})
 _WITHOUT_EFFECT = (
     *("JUMP", "POP_", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "PRECALL"),
@@ -30,6 +31,31 @@ class ForStatement(NamedTuple):
     frame: int
     code: CodeType
     offset: int
+
+
+def consumer() -> FrameType | None:
+    """Return the frame that has resumed or closed the calling generator, or has asked the calling iterator."""
+    frame = currentframe()
+    try:
+        if frame is None or frame.f_back is None:
+            return None
+        return frame.f_back.f_back
+    finally:
+        del frame  # a cycle would keep the trainer's frame alive
+
+
+def is_for_statement(statement: ForStatement) -> bool:
+    """Return whether a result of `running_statements` is a loop, and not a call of `next` or a comprehension."""
+    _, code, offset = statement
+    if code.co_name == "__next__":
+        return False
+    if dis.opname[code.co_code[offset]] == "SEND":  # `yield from`
+        return True
+    if dis.opname[code.co_code[offset]] != "FOR_ITER":
+        return False
+    # A comprehension begins with its empty result, which no variable holds.
+    before = (_flow(code).get(earlier) for earlier in range(offset - 6, offset, 2))
+    return not any(node and node.instruction.opname in _RESULTS and not node.instruction.arg for node in before)
 
 
 def running_statements(frame: FrameType | None) -> list[ForStatement]:
@@ -69,11 +95,11 @@ def skips_no_code(frame: FrameType | None, statements: list[ForStatement]) -> bo
 
 def _exit_of(frame: FrameType | None, statements: list[ForStatement]) -> tuple[ForStatement, int] | None:
     """Return the statement that is being left deliberately, and the offset of the instruction that does so."""
-    for consumer in _consumers(frame):
+    for reader in _consumers(frame):
         for statement in statements:
-            is_own = statement.frame == id(consumer) and statement.code is consumer.f_code
-            if is_own and _drops_iterator(statement.code, statement.offset, consumer.f_lasti):
-                return statement, consumer.f_lasti
+            is_own = statement.frame == id(reader) and statement.code is reader.f_code
+            if is_own and _drops_iterator(statement.code, statement.offset, reader.f_lasti):
+                return statement, reader.f_lasti
     return None
 
 

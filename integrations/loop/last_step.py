@@ -22,7 +22,7 @@ LIMIT_S = 86_400.0
 """Bounds the wait in a job whose hang timeouts are off."""
 RANKS_NAMED = 8
 RULE = (
-    "all ranks must leave round.steps at the same step, so decide on a break with a value that is broadcast or "
+    "all ranks must leave the loop at the same step, so decide on a break with a value that is broadcast or "
     "all-reduced, and give all ranks equally many batches"
 )
 

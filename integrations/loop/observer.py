@@ -29,10 +29,14 @@ class StepObserver:
     Attributes:
         applied: The optimizers that have stepped in this step, after its last backward pass.
         has_updated: Whether an optimizer of the state has begun an update in this step.
+        computations: The number of backward passes and updates so far.
         kept: The gradients that the trainer keeps after an update.
     """
 
-    def __init__(self, contents: StateContents) -> None:
+    def __init__(self, contents: StateContents, loop: str) -> None:
+        """loop: the name of the loop in messages."""
+        self._loop = loop
+        self.computations = 0
         self.applied: list[Optimizer] = []
         self.kept = KeptGradients()
         self._contents = contents
@@ -76,6 +80,7 @@ class StepObserver:
         return self._has_gradients and not self.has_updated and bool(self._contents.optimizers)
 
     def _before_backward(self) -> None:
+        self.computations += 1
         self._has_gradients = True
         self.applied = []
         self.kept.before_backward()
@@ -83,6 +88,7 @@ class StepObserver:
     def _before_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
         if not self._is_saved(optimizer, "optimizer"):
             return
+        self.computations += 1
         if optimizer not in self._checked:
             self._checked[optimizer] = True
             self._check_parameters(optimizer)
@@ -130,8 +136,8 @@ class StepObserver:
 
     def _refuse_missing(self, subject: str, name: str) -> None:
         self._refuse(
-            f"{subject} was not passed to round.steps, so a restart would lose its state: create it before the loop, "
-            f"and pass it under any name, as in round.steps(..., {name}={name})"
+            f"{subject} was not passed to {self._loop}, so a restart would lose its state: create it before the loop, "
+            f"and pass it under any name, as in {self._loop}(..., {name}={name})"
         )
 
 

@@ -13,7 +13,8 @@ from ..pytorch.changes import Changes, InitialValues, dict_options
 from ..pytorch.random_state import RandomSnapshot
 from ..pytorch.resizing import GlobalBatch
 from ..pytorch.state import state_with
-from ..pytorch.variables import PassedVariables
+from ..pytorch.variable_records import VARIABLES, VariablesEntry
+from ..pytorch.variables import LoopVariables, PassedVariables
 from .carryover import Carryover
 from .values import stateful_dicts
 
@@ -69,11 +70,16 @@ class _Record:
 
 
 class LoopState:
-    """A loop's `StepSource` and `ForecastingSource`."""
+    """A loop's `StepSource` and `ForecastingSource`.
+
+    Attributes:
+        changes, variables: The entries that hold the changes to the state's objects, and the passed variables.
+    """
 
     def __init__(
         self,
         entries: Mapping[str, Any],
+        variables: LoopVariables,
         progress: LoopProgress,
         batch: GlobalBatch,
         carryover: Carryover,
@@ -82,10 +88,18 @@ class LoopState:
         self._forecast = forecast
         self._record = _Record(progress, batch, carryover, InitialValues())
         self._options = dict(dict_options(entries))
-        changes = Changes(entries, at_boundary=True)
-        changes.variables = PassedVariables(entries)
-        state = state_with(entries, changes)
+        self.changes = Changes(entries, at_boundary=True)
+        self.changes.variables = PassedVariables({key: entries[key] for key in entries.keys() - variables.values})
+        counters = {name: value for name, value in variables.values.items() if type(value) is int}
+        state = state_with(entries, self.changes, counters)
         self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}
+        self.variables: VariablesEntry | None = None
+        if variables.values:
+            self.variables = VariablesEntry(variables, entries, self.changes.graph)
+            self.add(VARIABLES, self.variables)
+
+    def add(self, name: str, entry: object) -> None:
+        self._state[name] = entry
 
     def restore(self, round: Round) -> int:
         """Return the step to resume after. Raises TypeError for an entry that the restore could only replace."""
@@ -95,7 +109,7 @@ class LoopState:
         for name, entry in self._state.items():
             if restored[name] is not entry:
                 raise TypeError(
-                    f"round.steps cannot restore {name} ({type(entry).__name__}) in place: give it the methods "
+                    f"the loop cannot restore {name} ({type(entry).__name__}) in place: give it the methods "
                     "state_dict and load_state_dict, or keep it in a dict and pass that"
                 )
         if record.loaded:

@@ -12,11 +12,9 @@ import enum
 import weakref
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager
-from inspect import currentframe
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
-from types import FrameType
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -27,11 +25,13 @@ from ...protocol.patching.patches import Patches
 from ..common.backends import has_save_interval
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
+from ..pytorch.loader import ResumableLoader
+from ..pytorch.variables import LoopVariables
 from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
-from .control_flow import is_breaking, running_statements, skips_no_code, uses_length
+from .control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
@@ -42,9 +42,9 @@ LONG_ACCUMULATION = 1024
 PROGRESS_EVERY_S = 0.25
 """Progress within a step is reported at most this often."""
 ONE_LOOP = (
-    "a resilient function has only one loop, because a restart would run the code between two loops again. For epochs, "
-    "write `loop = round.steps(epochs=N, ...)`, and `if loop.ends_epoch:` in its body. For stages, switch with "
-    "`if step > N:` in one loop, or give each stage a resilient function of its own"
+    "there can be only one, because a restart would run the code between two loops again. For a loop over epochs, use "
+    "perdure.epochs. For stages, switch with `if step > N:` in one loop, or give each stage a resilient function or a "
+    "job of its own"
 )
 
 
@@ -52,6 +52,7 @@ class Scope(Protocol):
     """The runtime's `FunctionScope`."""
 
     kept: dict[str, Any]
+    training: Any
     has_loop: bool
     is_leaving: Callable[[], bool]
     is_in_step: Callable[[], bool]
@@ -78,26 +79,30 @@ class TrainingLoop:
         scope: Scope,
         entries: Mapping[str, Any],
         *,
-        total: int | None,
-        epochs: int | None,
-        accumulate: int | None,
-        keep_global_batch: bool | None,
+        name: str,
+        total: int | None = None,
+        epochs: int | None = None,
+        accumulate: int | None = None,
+        keep_global_batch: bool | None = None,
         loader: Iterable[Any] | None,
     ) -> None:
+        """name: that of the function which the script has called, for messages."""
+        self._name = name
         self._round = round
         self._scope = scope
-        self._entries = checked_entries(entries)
-        self._total = _count("total", total, least=0)
-        self._epochs = _count("epochs", epochs, least=0)
-        self._accumulate = _count("accumulate", accumulate, least=1)
+        self._variables = LoopVariables(entries)
+        self._entries = checked_entries(entries, self._variables.values, name)
+        self._total = _count(name, "total", total, least=0)
+        self._epochs = _count(name, "epochs", epochs, least=0)
+        self._accumulate = _count(name, "accumulate", accumulate, least=1)
         self._accumulation = Accumulation(self._accumulate, keep_global_batch=keep_global_batch)
         self._loader = loader
         self._check_arguments()
         self._batches: StepBatches | None = None
         if loader is not None:
-            self._batches = StepBatches(loader, self._epochs)
+            self._batches = StepBatches(self._wrapped(loader), 1 if is_one_shot(loader) else self._epochs)
         self._initial: InitialWeights = scope.kept.setdefault("weights", InitialWeights())
-        self._training = FrameworkRound(round, "round.steps", 0, self._initial, rescue=True)
+        self._training: FrameworkRound = scope.training or FrameworkRound(round, name, 0, self._initial, rescue=True)
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
         self._progress = LoopProgress()
@@ -105,8 +110,11 @@ class TrainingLoop:
         self._error: BaseException | None = None
         """An error that Python would have discarded, or that the trainer must not suppress."""
         self._continues_after_break = False
+        self._is_updating_without_boundary = False
+        self._uses_length = False
+        """Whether the body uses the number of its batches."""
         self._reported_at = monotonic()
-        self._resumed_step = 0 if round.resume is None else round.resume.step
+        self._resumed_step: int = 0 if round.resume is None else round.resume.step
         self.step = self._resumed_step
         first_step = None
         if round.resume is None:
@@ -114,17 +122,25 @@ class TrainingLoop:
         evaluations = scope.kept.setdefault("evaluations", Evaluations(first_step=first_step))
         self._forecast = LoopForecast(evaluations, self._batches, self._resumed_step)
 
+    def _wrapped(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
+        if isinstance(loader, ResumableLoader):
+            return loader
+        return self._resumable_form(loader)
+
+    def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
+        return ResumableLoader(loader)
+
     def _check_arguments(self) -> None:
         loader = self._loader
         if ENTRY in self._entries:
-            raise TypeError(f"round.steps adds the entry {ENTRY!r} itself: give yours another name")
+            raise TypeError(f"{self._name} adds the entry {ENTRY!r} itself: give yours another name")
         if loader is None and (self._epochs is not None or self._accumulate is not None):
-            raise TypeError("round.steps needs a loader for epochs and accumulate: pass loader=, such as range(100)")
+            raise TypeError(f"{self._name} needs a loader for epochs and accumulate: pass loader=, such as range(100)")
         if loader is not None and not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):
-            raise TypeError(f"round.steps takes a DataLoader or another iterable as loader, not {loader!r:.80}")
+            raise TypeError(f"{self._name} takes a DataLoader or another iterable as loader, not {loader!r:.80}")
         if is_one_shot(loader) and (self._epochs or 0) > 1:
             raise TypeError(
-                f"round.steps cannot run {self._epochs} epochs over a {type(loader).__name__}, which yields its "
+                f"{self._name} cannot run {self._epochs} epochs over a {type(loader).__name__}, which yields its "
                 "batches only once: pass the DataLoader itself, or an object whose __iter__ starts an epoch"
             )
 
@@ -165,44 +181,54 @@ class TrainingLoop:
         self._leave(is_step_finished=False)
 
     def __iter__(self) -> Generator[tuple[int, Any]]:
-        # `_consumer` must be called from this frame, and its result must not be kept in a variable.
-        statements = running_statements(_consumer())
-        self._begin(has_length=uses_length(statements))
+        # `consumer` must be called from this frame, and its result must not be kept in a variable.
+        statements = running_statements(consumer())
+        self._begin(statements)
         while True:
-            next_batch = self._begin_step()
-            if not next_batch:
+            next_item = self._begin_item()
+            if not next_item:
                 if self._stage is not _Stage.ENDED:
                     self._end()
                 return
             try:
-                yield self.step, next_batch.pop()  # so that this frame does not keep the batch alive
+                yield next_item.pop()  # so that this frame does not keep the batch alive
             except GeneratorExit:
                 break
-            self._end_step()
+            self._end_item()
         # The `for` statement has dropped this generator, by `break`, `return` or an exception.
-        if self._round.over or not is_breaking(_consumer(), statements):
+        if self._round.over or not is_breaking(consumer(), statements):
             return
         try:
-            self._leave(is_step_finished=skips_no_code(_consumer(), statements))
+            self._leave(is_step_finished=skips_no_code(consumer(), statements))
         except BaseException as error:
             self._error = error
 
     # ---- the start ------------------------------------------------------------------------------------------------
 
-    def _begin(self, *, has_length: bool) -> None:
-        """Restore the state, and begin to observe the body.
-
-        has_length: the body uses the number of its batches.
-        """
+    def _begin(self, statements: list[ForStatement]) -> None:
         self._enter_scope()
         self._refuse_used_iterator()
+        self._refuse_unreachable_variables()
+        self._uses_length = uses_length(statements)
+        self._training.begin_loop()
         self._build_state()
+        self._restore_and_start()
+
+    def _restore_and_start(self) -> None:
         if self._training.saves:
-            self._resumed_step = self._state.restore(self._round)
-            self.step = self._resumed_step
+            self._restore()
+        self._start()
+
+    def _restore(self) -> None:
+        self._resumed_step = self._state.restore(self._round)
+        self._variables.write()
+        self.step = self._resumed_step
+
+    def _start(self) -> None:
+        """Begin to train from the restored state."""
         self._warn_of_few_saves()
         if self._training.saves:
-            self._accumulation.check(self._global_batch, has_length=has_length)
+            self._accumulation.check(self._global_batch, has_length=self._uses_length)
         self._resume_after_break()
         if self.step == 0:
             for module in self._contents.modules.values():
@@ -214,7 +240,7 @@ class TrainingLoop:
         """Register this loop as the only one of the training function."""
         scope = self._scope
         if scope.has_loop:
-            self._refuse(f"the function begins a second loop over round.steps, but {ONE_LOOP}")
+            self._refuse(f"a second loop begins with {self._name}, but {ONE_LOOP}")
         scope.on_loop()
         scope.has_loop = True
         self._stage = _Stage.BETWEEN_STEPS
@@ -240,27 +266,36 @@ class TrainingLoop:
         else:
             kept["iterator"] = lambda: loader
 
+    def _refuse_unreachable_variables(self) -> None:
+        unreachable = self._variables.unreachable
+        if unreachable and self._training.saves:
+            self._refuse(
+                f"{self._name} cannot assign to the variable {unreachable[0]}, because its function has returned: call "
+                f"{self._name} in the function that has the for statement"
+            )
+
     def _build_state(self) -> None:
+        self._variables.read()
         entries = self._entries
         loader = None
         if self._batches is not None:
             loader = self._batches.loader
             entries = {**entries, "loader": loader}
         self._contents = StateContents(self._entries)
-        self._observer = StepObserver(self._contents)
+        self._observer = StepObserver(self._contents, self._name)
         self._global_batch = self._accumulation.global_batch(loader)
         carryover = Carryover(self._contents, self._observer)
-        self._state = LoopState(entries, self._progress, self._global_batch, carryover, self._forecast.work_after)
+        self._state = LoopState(
+            entries, self._variables, self._progress, self._global_batch, carryover, self._forecast.work_after
+        )
 
     def _warn_of_few_saves(self) -> None:
         if not self._round.supervised:
             return
         if not self._training.saves:
-            self._warn(
-                "round.steps saves nothing, so each restart begins with step 1: set save, or --save of perdure run"
-            )
+            self._warn(f"{self._name} saves nothing, so each restart begins with step 1: add --save DIRECTORY")
         elif not has_save_interval(self._round):
-            self._warn("round.steps saves only at a fault, at a stop and at the end: set save_interval")
+            self._warn(f"{self._name} saves only at a fault, at a stop and at the end: add --save-interval STEPS")
 
     def _resume_after_break(self) -> None:
         """Run no step after a restored `break`, unless `continue_after_break` overrules that of an earlier launch."""
@@ -270,7 +305,7 @@ class TrainingLoop:
         if self._progress.was_left:
             self._training.log(
                 f"the training has ended with a break at step {self.step}, so the loop runs no step; to train on, "
-                "call continue_after_break() on the result of round.steps"
+                f"call continue_after_break() on the result of {self._name}"
             )
 
     def _observe_body(self) -> None:
@@ -293,14 +328,31 @@ class TrainingLoop:
             return True
         return self._epochs is not None and progress.ended_last_epoch and progress.epoch + 1 >= self._epochs
 
+    def _later_epochs(self) -> int | None:
+        if self._epochs is None:
+            return None
+        return self._epochs - self.epoch - 1
+
+    def _expected_last_step(self) -> int | None:
+        later_epochs = self._later_epochs()
+        if self._total is not None or later_epochs is None or self._batches is None:
+            return self._total
+        steps = self._batches.expected_steps(later_epochs)
+        if steps is None:
+            return None
+        return self.step + steps
+
+    def _has_ended(self) -> bool:
+        return self._stage is _Stage.ENDED
+
     def _finished_steps(self) -> int:
         """Return the number of the latest step whose optimizer has run."""
         if self._stage is _Stage.IN_STEP and not self._observer.has_updated:
             return self.step - 1
         return self.step
 
-    def _begin_step(self) -> list[Any]:
-        """Return a list with the next step's batch, or an empty list if there is no next step."""
+    def _begin_item(self) -> list[tuple[int, Any]]:
+        """Return a list with the next item of the `for` statement, or an empty list if there is none."""
         if self._stage is _Stage.ENDED or self._is_complete():
             return []
         batches: list[Any] = [None]
@@ -312,15 +364,20 @@ class TrainingLoop:
                 return []
             self._progress.epoch = self._batches.epoch
             self._progress.ended_last_epoch = False
+        self._begin_step()
+        if self._accumulate is None:
+            return [(self.step, batches[0])]
+        return [(self.step, batches)]
+
+    def _begin_step(self) -> None:
         self.step += 1
         self._stage = _Stage.IN_STEP
         self._observer.begin_step(self.step)
-        if self._accumulate is None:
-            return batches
-        return [batches]  # with `accumulate`, the step's batch is itself a list
 
     def _before_update(self) -> None:
         is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+        if self._is_updating_without_boundary:
+            return
         if current_thread() is main_thread() and not is_captured and self._stage is _Stage.IN_STEP:
             self._training.begin_update(self.step, self._state)
 
@@ -329,29 +386,44 @@ class TrainingLoop:
             self._reported_at = monotonic()
             self._training.phases.progress()
 
-    def _end_step(self) -> None:
-        """Pass the step boundary, at which the `for` statement asks for the next step."""
+    def _end_item(self) -> None:
+        """Note that the `for` statement asks for the next item."""
         if self._error is not None:
             raise self._error
         if self._stage is _Stage.ENDED:  # the body has called `finish`
             return
         is_last_epoch = self.epoch + 1 == self._epochs
         self._progress.ended_last_epoch = is_last_epoch and self.ends_epoch
+        self._end_step()
+
+    def _end_step(self) -> None:
+        """Pass the step boundary."""
         self._stage = _Stage.BETWEEN_STEPS
+        self._is_updating_without_boundary = False
+        if self.step == self._resumed_step + 1:
+            self._training.plan_steps(self._expected_last_step())
         if self._is_complete():
             self._end()
         elif self._observer.is_accumulating:
             self._postpone_boundary()
         else:
+            self._variables.read()
             self._training.end_step(self.step, self._state)
+
+    def _end_step_without_boundary(self) -> None:
+        """End a step after which the state cannot be saved. No step is rescued until the next boundary."""
+        self._stage = _Stage.BETWEEN_STEPS
+        self._is_updating_without_boundary |= self._observer.has_updated
+        self._training.abandon_update()
+        self._training.postpone_boundary(self.step)
 
     def _postpone_boundary(self) -> None:
         self._training.postpone_boundary(self.step)
         last_boundary = self._training.step
         if self.step - last_boundary == LONG_ACCUMULATION:
             self._warn(
-                f"no optimizer has applied the gradients since step {last_boundary}, so round.steps can neither save "
-                "nor stop: pass only optimizers that step"
+                f"no optimizer has applied the gradients since step {last_boundary}, so {self._name} can neither "
+                "save nor stop: pass only optimizers that step"
             )
 
     # ---- the end --------------------------------------------------------------------------------------------------
@@ -370,7 +442,7 @@ class TrainingLoop:
             if self._training.saves:
                 self._warn(
                     f"step {self.step} is not saved, because the trainer leaves its loop for a stop in mid-step: "
-                    "let round.steps stop by itself"
+                    f"let {self._name} stop by itself"
                 )
 
     def _end(self) -> None:
@@ -382,6 +454,7 @@ class TrainingLoop:
             self._training.phases.end_step()
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
+        self._variables.read()
         self._training.end_last_step(self.step, self._state)
         self._stage = _Stage.ENDED
         if self._batches is not None:
@@ -391,6 +464,8 @@ class TrainingLoop:
         """Remove the hooks when the training function exits, and fail if it hides that the loop has not ended."""
         with self._training.patches, self._hooks:
             self._training.phases.end_step()
+        if error is not None and not isinstance(error, SystemExit):
+            self._variables.put_back()
         has_returned = error is None
         exits_with_0 = isinstance(error, SystemExit) and not error.code
         try:
@@ -402,16 +477,15 @@ class TrainingLoop:
             if isinstance(error, NameError) and self.step == self._resumed_step > 0:
                 error.add_note(
                     f"The training had ended at step {self.step}, so the loop has set no variable in this round. After "
-                    "the loop, use only its attribute `step` and the state that you pass to round.steps, such as a "
-                    "dict."
+                    f"the loop, use only the state and the variables that you pass to {self._name}."
                 )
             return
         if not self._training.saves or self._scope.is_leaving():
             return
         if has_returned or (exits_with_0 and self._stage is _Stage.IN_STEP):
             raise RuntimeError(
-                f"the function has ended, but step {self.step} of round.steps is neither finished nor saved. If the "
-                "function catches errors, raise them again. To end the training, use break in `for step, batch in "
+                f"the training has ended, but step {self.step} of {self._name} is neither finished nor saved. If your "
+                "code catches errors, raise them again. To end the training, use break in `for step, batch in "
                 "loop`, or call loop.finish() where an exception, sys.exit, zip or a stored iterator ends the loop"
             )
 
@@ -427,21 +501,10 @@ class TrainingLoop:
         raise self._error
 
 
-def _consumer() -> FrameType | None:
-    """Return the frame that has resumed or closed the calling generator."""
-    frame = currentframe()
-    try:
-        if frame is None or frame.f_back is None:
-            return None
-        return frame.f_back.f_back
-    finally:
-        del frame  # a cycle would keep the trainer's frame alive
-
-
-def _count(name: str, value: Any, *, least: int) -> int | None:
-    """Return the argument `name` of `round.steps` as an integer or None. Raises TypeError."""
+def _count(loop: str, name: str, value: Any, *, least: int) -> int | None:
+    """Return the argument `name` of the function `loop` as an integer or None. Raises TypeError."""
     if value is None:
         return None
     if not hasattr(value, "__index__") or index(value) < least:
-        raise TypeError(f"round.steps takes an integer of at least {least} as {name}, not {value!r:.80}")
+        raise TypeError(f"{loop} takes an integer of at least {least} as {name}, not {value!r:.80}")
     return index(value)

@@ -108,6 +108,10 @@ class Changes(LateState):
     def graph(self) -> Graph:
         return self._tracker.graph
 
+    @property
+    def recorder(self) -> Recorder:
+        return self._recorder
+
     def undos(self) -> list[Undo]:
         return undos_of(self._tracker, self._recorder.lazily_filled())
 

@@ -327,6 +327,20 @@ class FrameworkLoader(ResumableLoader[T]):
             self._reader.readers = 1
 
 
+class _UnwatchedHabits(PrefetchWatch):
+    def note_iterator(self, *, is_running: bool) -> bool:
+        super().note_iterator(is_running=is_running)
+        return False
+
+
+class EpochsLoader(ResumableLoader[T]):
+    """The loader of `perdure.epochs`, which finds out by itself whether a trainer inspects batches or reads ahead."""
+
+    def __init__(self, loader: Iterable[T]) -> None:
+        super().__init__(loader)
+        self._watch = _UnwatchedHabits(is_declared=True)
+
+
 class LoaderWorkers(HasWorkers):
     """Stands for a loader's workers among the objects of an adapter, which lists the loader's parts one by one."""
 

@@ -45,8 +45,13 @@ def exact_state(**entries: Any) -> dict[str, Any]:
     return state_with(entries, changes_of(entries))
 
 
-def state_with(entries: Mapping[str, Any], changes: Changes | None) -> dict[str, Any]:
-    """Like `exact_state`, for a loop or an adapter that keeps its own `Changes`."""
+def state_with(
+    entries: Mapping[str, Any], changes: Changes | None, counters: Mapping[str, int] | None = None
+) -> dict[str, Any]:
+    """Like `exact_state`, for a loop or an adapter that keeps its own `Changes`.
+
+    counters: the first values of further integers that are saved, any of which may be a position in the data.
+    """
     if ADDED in entries:
         raise TypeError(f"exact_state adds the entry {ADDED!r} itself: give yours another name")
     for name, entry in entries.items():
@@ -63,6 +68,6 @@ def state_with(entries: Mapping[str, Any], changes: Changes | None) -> dict[str,
         "groups": ReleasedGroups(entries),
     }
     if changes is not None:
-        added[READERS] = Readers(entries, ADDED, changes.graph)
+        added[READERS] = Readers({**entries, **(counters or {})}, ADDED, changes.graph)
         added["changes"] = changes
     return {**entries, ADDED: added}

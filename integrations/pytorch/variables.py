@@ -1,12 +1,12 @@
-"""Notices that the script has assigned another object to a variable that it has passed as an entry.
+"""Finds the script's variables that hold the entries of a state, by the identity of their values.
 
-Checkpoints go on saving the first object, and a restore cannot assign to the variable. The variables are found by the
-identity of their values, in the frame that has passed them and in the attributes of that frame's objects.
+They are looked for in the frame that has passed the entries, and in the attributes of that frame's objects. A loop
+saves and assigns such a variable (`LoopVariables`). A trainer that saves by itself may do so at any line, so for it,
+perdure only notices that a variable has got another object (`PassedVariables`).
 """
 
-import sys
 from collections.abc import Iterator, Mapping
-from inspect import CO_OPTIMIZED, currentframe
+from inspect import CO_OPTIMIZED
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -14,8 +14,8 @@ import numpy as np
 from torch import Tensor
 
 from ...checkpoint_io.state.kinds import nested_entries
-
-_OURS = ("perdure.integrations.", "perdure.worker_runtime.")
+from ...checkpoint_io.state.walk.nodes import is_leaf
+from .frames import FrameId, assign, locals_of, script_frames
 
 
 class _Variable(NamedTuple):
@@ -27,6 +27,86 @@ class _Variable(NamedTuple):
 
     def __str__(self) -> str:
         return ".".join(filter(None, (self.name, self.attribute)))
+
+
+class LoopVariables:
+    """The variables that a script has passed to a loop, as in `best=best`, `X=X` or `step=self.step`.
+
+    Many variables may hold the same number, so the keyword of an immutable value must be the variable's name.
+
+    Attributes:
+        values: The value of each variable at the latest `read`, by its keyword.
+    """
+
+    def __init__(self, entries: Mapping[str, Any]) -> None:
+        frame = next(script_frames())
+        self._frame = FrameId.of(frame)
+        self._locals: dict[str, str] = {}
+        self._shared: dict[str, tuple[dict[str, Any], str]] = {}
+        """The namespace and the name of each global and attribute. These may outlive the round."""
+        self._globals = set[str]()
+        self.values: dict[str, Any] = {}
+        candidates = {key: entry for key, entry in entries.items() if _is_data(entry) or _is_immutable(entry)}
+        if candidates:
+            self._find(frame, candidates)
+        self._first_values = dict(self.values)
+
+    def _find(self, frame: FrameType, entries: Mapping[str, Any]) -> None:
+        code = frame.f_code
+        own = locals_of(frame)
+        visible = _visible(frame)
+        found = dict(_variables(code, visible))
+        for keyword, entry in entries.items():
+            holders = _holders(found, keyword, entry)
+            if _Variable(code, keyword) in holders:
+                holders = [_Variable(code, keyword)]
+            if len(holders) != 1:
+                continue
+            _, name, attribute = holders[0]
+            if attribute:
+                self._shared[keyword] = vars(visible[name]), attribute
+            elif name not in own or not code.co_flags & CO_OPTIMIZED:
+                self._shared[keyword] = frame.f_globals, name
+                self._globals.add(name)
+            elif name not in code.co_freevars:  # `put_back` could not reach a variable of an enclosing function
+                self._locals[keyword] = name
+            else:
+                continue
+            self.values[keyword] = entry
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the variables, without attributes."""
+        return {*self._locals.values(), *self._globals}
+
+    @property
+    def unreachable(self) -> list[str]:
+        """The local variables of a function that has returned, or has left the loop to another thread."""
+        if self._frame.find() is None:
+            return list(self._locals.values())
+        return []
+
+    def read(self) -> None:
+        """Update `values`. A variable that the script has deleted counts as unchanged."""
+        values = self.values
+        for keyword, (namespace, name) in self._shared.items():
+            values[keyword] = namespace.get(name, values[keyword])
+        if self._locals and (frame := self._frame.find()) is not None:
+            own = locals_of(frame)
+            for keyword, name in self._locals.items():
+                values[keyword] = own.get(name, values[keyword])
+
+    def write(self) -> None:
+        """Assign `values` to the variables."""
+        for keyword, (namespace, name) in self._shared.items():
+            namespace[name] = self.values[keyword]
+        if self._locals and (frame := self._frame.find()) is not None:
+            assign(frame, {name: self.values[keyword] for keyword, name in self._locals.items()})
+
+    def put_back(self) -> None:
+        """Give the globals and attributes their first values, because the next round may resume before a change."""
+        for keyword, (namespace, name) in self._shared.items():
+            namespace[name] = self._first_values[keyword]
 
 
 class PassedVariables:
@@ -41,16 +121,13 @@ class PassedVariables:
         self._variables: dict[str, list[_Variable]] = {}
         self._rebound: dict[str, str] = {}
         self.with_tensors = set[str]()
-        frame = next(_script_frames(), None)
+        frame = next(script_frames(), None)
         if frame is None or not self._entries:
             return
-        names = {name: value for name, value in frame.f_globals.items() if name in frame.f_code.co_names}
-        found = dict(_variables(frame.f_code, names | _locals_of(frame)))
+        found = dict(_variables(frame.f_code, _visible(frame)))
         for name, entry in self._entries.items():
-            holders = [variable for variable, value in found.items() if value is entry]
-            namesakes = [variable for variable in holders if (variable.attribute or variable.name) == name]
-            if holders:
-                self._variables[name] = namesakes or holders
+            if holders := _holders(found, name, entry):
+                self._variables[name] = holders
 
     def rebound(self, saved: Mapping[str, Any]) -> dict[str, str]:
         """Return a variable for each entry that none of its variables holds any more, if the state still has it.
@@ -65,10 +142,10 @@ class PassedVariables:
     def _look(self) -> None:
         """Keep the previous result if the frame is not running, as in a rescue."""
         code = next(iter(self._variables.values()))[0].code
-        frame = next((frame for frame in _script_frames() if frame.f_code is code), None)
+        frame = next((frame for frame in script_frames() if frame.f_code is code), None)
         if frame is None:
             return
-        own = _locals_of(frame)
+        own = locals_of(frame)
         self._rebound = {}
         for name, variables in self._variables.items():
             entry = self._entries[name]
@@ -78,6 +155,15 @@ class PassedVariables:
             self._rebound[name] = str(variables[0])
             if any(map(_has_tensors, (entry, *values))):
                 self.with_tensors.add(name)
+
+
+def _holders(found: Mapping[_Variable, Any], keyword: str, entry: object) -> list[_Variable]:
+    """Return the variables that hold `entry` and are named like its keyword, or else all that hold a mutable one."""
+    holders = [variable for variable, value in found.items() if value is entry]
+    namesakes = [variable for variable in holders if (variable.attribute or variable.name) == keyword]
+    if namesakes or is_leaf(entry):
+        return namesakes
+    return holders
 
 
 def _has_tensors(value: object) -> bool:
@@ -90,32 +176,26 @@ def _is_data(entry: object) -> bool:
     return isinstance(entry, Tensor | np.ndarray | list | dict)
 
 
-def _script_frames() -> Iterator[FrameType]:
-    frame = currentframe()
-    while frame is not None:
-        if not str(frame.f_globals.get("__name__")).startswith((*_OURS, "tqdm.")):
-            yield frame
-        frame = frame.f_back
+def _is_immutable(entry: object) -> bool:
+    return is_leaf(entry) or isinstance(entry, tuple)
 
 
-def _locals_of(frame: FrameType) -> dict[str, Any]:
-    """Before Python 3.13, `f_locals` is a copy that the frame keeps, which would keep a step's tensors alive."""
-    live = frame.f_locals
-    found = dict(live)
-    if sys.version_info < (3, 13) and frame.f_code.co_flags & CO_OPTIMIZED and frame.f_trace is None:
-        live.clear()
-    return found
+def _visible(frame: FrameType) -> dict[str, Any]:
+    """Return the frame's variables, and the globals that its code uses."""
+    names = frame.f_code.co_names
+    return {name: value for name, value in frame.f_globals.items() if name in names} | locals_of(frame)
 
 
 def _variables(code: CodeType, values: Mapping[str, Any]) -> Iterator[tuple[_Variable, Any]]:
     for name, value in values.items():
         yield _Variable(code, name), value
-        for attribute, inner in _attributes(value).items():
+        for attribute, inner in attributes_in(value).items():
             if attribute in code.co_names:
                 yield _Variable(code, name, attribute), inner
 
 
-def _attributes(value: object) -> dict[str, Any]:
+def attributes_in(value: object) -> dict[str, Any]:
+    """Return the attributes of an instance or a module."""
     if isinstance(value, type) or not type(value).__dictoffset__:
         return {}
     return dict(vars(value))
@@ -125,5 +205,5 @@ def _value(variable: _Variable, own: Mapping[str, Any], shared: Mapping[str, Any
     """A variable that the script has deleted counts as unchanged."""
     value = own.get(variable.name, shared.get(variable.name, default))
     if variable.attribute and value is not default:
-        return _attributes(value).get(variable.attribute, default)
+        return attributes_in(value).get(variable.attribute, default)
     return value

@@ -66,6 +66,11 @@ def framework_in(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) 
     return found[0] if _names_resilient(_Search(uses_framework), list(command), [cwd], environ) else ""
 
 
+def calls_loop(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> bool:
+    """Whether the Python program in `command`, or a module that it imports, uses `perdure.steps` or `epochs`."""
+    return _names_resilient(_Search(_has_loop), list(command), [cwd], environ)
+
+
 def calls_resilient(command: Sequence[str], cwd: Path, environ: Mapping[str, str]) -> bool:
     """Whether a script, module or source string named in `command` uses a resilient function.
 
@@ -172,6 +177,25 @@ def _is_decorated(source: str) -> bool:
     if imports or any(isinstance(node, ast.Import) and any(_is_ours(a.name) for a in node.names) for node in nodes):
         uses += [node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "resilient"]
     return not set[ast.AST](uses or aliases).isdisjoint(_unconditional(tree))
+
+
+def _has_loop(source: str) -> bool:
+    """Return whether `source` names one of perdure's loops, even under a condition."""
+    if "perdure" not in source:
+        return False
+    try:
+        nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+    imported = [alias for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    packages = {alias.asname or "perdure" for alias in imported if _is_ours(alias.name)}
+    names: set[str] = set()
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and node.module == "perdure":
+            names.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in packages:
+            names.add(node.attr)
+    return not names.isdisjoint(("steps", "epochs"))
 
 
 def _unconditional(tree: ast.AST) -> Iterator[ast.AST]:

@@ -160,7 +160,7 @@ def _refuse_nesting(name: str) -> Generator[None]:
 
 def _run_once(function: Callable[[Round], Any]) -> Any:
     """Run the function in a process that `perdure run` has not started."""
-    round = _unsupervised_round()
+    round = unsupervised_round()
     set_current_round(round)
     try:
         with scope_of(round):
@@ -177,7 +177,7 @@ def _supervised() -> Supervision | None:
         return None
 
 
-def _unsupervised_round() -> Round:
+def unsupervised_round() -> Round:
     """Return round 0 for a process without an agent. Its heartbeat page is private memory."""
     words = memoryview(bytearray(beats.PAGE_BYTES)).cast("q")
     rank = int(os.environ.get("RANK", 0))

@@ -48,7 +48,7 @@ from .save_orders import round_over_error
 from .sections import Section, unknown_section
 from .sections import UnknownSection as UnknownSection
 from .step_orders import StepOrders
-from .steps import IMPLEMENTATION, FunctionScope, Steps
+from .steps import EPOCHS, STEPS, FunctionScope, Steps
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -281,13 +281,14 @@ class Round:
             loader: A DataLoader or any other iterable. The loop saves its position and calls its sampler's
                 `set_epoch`. Without a loader, each batch is None.
             **state: Everything that training changes, under any names: models, optimizers, schedulers, scalers,
-                tensors, and dicts with values such as the best loss. The random number generators are added.
+                tensors and other objects. The random number generators are added. `best=best` passes the variable
+                itself, so a restore also brings back a number or a tensor that training has assigned to it.
 
         Returns:
             An iterable of `(step, batch)`.
 
         Raises:
-            TypeError: If an argument is invalid, or cannot be restored in place, like a number.
+            TypeError: If an argument is invalid, or is a number whose keyword is not the name of a variable.
             RuntimeError: From the loop, if it uses a model, optimizer, scheduler or scaler that is not in `state`, or
                 is the second loop of the function.
 
@@ -299,21 +300,36 @@ class Round:
                 optimizer.step()
             ```
         """
-        if self.over:
-            raise round_over_error(self.index, "steps")
-        if self._observer is not None:
-            self._observer.on_steps(state if loader is None else {**state, "loader": loader})
-        loop = resolve_name(IMPLEMENTATION)
-        return loop(
-            self,
-            self._scope,
-            state,
-            total=total,
-            epochs=epochs,
-            accumulate=accumulate,
-            keep_global_batch=keep_global_batch,
-            loader=loader,
-        )
+        options = {"total": total, "epochs": epochs, "accumulate": accumulate, "keep_global_batch": keep_global_batch}
+        return open_loop(self, STEPS, "round.steps", state, loader=loader, **options)
+
+    def epochs(self, epochs: int | range | None = None, *, loader: Iterable[Any], **state: Any) -> Steps[Any]:
+        """Return the loop of `steps` for a script that has an epoch loop around a batch loop.
+
+        Each batch is a step. The code before the batch loop belongs to the epoch's first step, and the code after it to
+        the last one. A resume within an epoch runs the code before the batch loop again, then restores the checkpoint,
+        and continues the batch loop with its variables and the count of its `enumerate`. The loop calls no `set_epoch`.
+
+        Args:
+            epochs: The number of epochs, or the range of their numbers. None means no limit.
+            loader: What the batch loop iterates over.
+            **state: As for `steps`.
+
+        Returns:
+            An iterable of `(epoch, loader)`. The batch loop must iterate over that loader, and may be in a function.
+
+        Raises:
+            TypeError: If an argument is invalid.
+            RuntimeError: From the loop, as for `steps`, or if an epoch does not iterate over the loader.
+
+        Example:
+            ```python
+            for epoch, loader in round.epochs(90, loader=loader, model=model, optimizer=optimizer, best=best):
+                train_one_epoch(loader, model, optimizer)
+                best = max(best, validate(model))
+            ```
+        """
+        return open_loop(self, EPOCHS, "round.epochs", state, loader=loader, epochs=epochs)
 
     def keep_initial_random(self) -> None:
         """Make new processes and later launches enter the function with this rank's first random number generators.
@@ -756,6 +772,10 @@ class Round:
         if self._rescuing is not None:
             self._rescuing.boundary.declare()
 
+    def _lend_to_loop(self, training: object) -> None:
+        """For the runner of whole scripts; see `FunctionScope.training`."""
+        self._scope.training = training
+
     def _leave_page(self) -> None:
         """Make all further writes go to private memory instead of the heartbeat page."""
         private_words = memoryview(bytearray(PAGE_BYTES)).cast("q")
@@ -785,6 +805,18 @@ class Round:
             if self._call.wanted is not None:
                 break
         return stop.ends_with(step)
+
+
+def open_loop(
+    round: Round, kind: str, name: str, state: Mapping[str, Any], *, loader: Iterable[Any] | None, **options: Any
+) -> Steps[Any]:
+    """Create a loop. kind: the path of its class. name: that of the function which the script has called."""
+    if round.over:
+        raise round_over_error(round.index, name.partition(".")[2])
+    observer = round._observer  # pyright: ignore[reportPrivateUsage]
+    if observer is not None:
+        observer.on_steps(state if loader is None else {**state, "loader": loader})
+    return resolve_name(kind)(round, scope_of(round), state, name=name, loader=loader, **options)
 
 
 def scope_of(round: Round) -> FunctionScope:

@@ -10,15 +10,16 @@ from typing import Any, Protocol, TypeVar
 
 Batch = TypeVar("Batch", covariant=True)
 
-IMPLEMENTATION = "perdure.integrations.loop.steps:TrainingLoop"
+STEPS = "perdure.integrations.loop.steps:TrainingLoop"
+EPOCHS = "perdure.integrations.loop.epochs:EpochLoop"
 
 
 class Steps(Protocol[Batch]):
-    """The training loop that `Round.steps` returns. Iterate over it once, with a `for` statement.
+    """The training loop that `steps` and `epochs` return. Iterate over it once, with a `for` statement.
 
     Example:
         ```python
-        loop = round.steps(epochs=90, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+        loop = perdure.steps(epochs=90, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
         for step, batch in loop:
             train_step(batch)
             if loop.ends_epoch:
@@ -115,6 +116,7 @@ class FunctionScope(ExitStack):
 
     Attributes:
         kept: Values that last for all rounds of the function in this process.
+        training: The `FrameworkRound` that the loop uses, if perdure runs the whole script in each round.
         has_loop: Whether a loop has begun in this round.
         is_leaving: Returns whether the trainer has learned of a stop, from `must_save` or in a signal handler.
         is_in_step: Returns whether the body of the loop is running.
@@ -125,6 +127,7 @@ class FunctionScope(ExitStack):
     def __init__(self, is_leaving: Callable[[], bool]) -> None:
         super().__init__()
         self.kept: dict[str, Any] = {}
+        self.training: Any = None
         self.has_loop = False
         self.is_in_step: Callable[[], bool] = lambda: False
         self.keep_random: Callable[[], None] = lambda: None

@@ -14,6 +14,7 @@ are saved, so constant data costs no storage, and a later job keeps the options 
 | Decide what is saved | `recording` | `encoding`, `record`, `caches`, `lazy_setup`, `severities`, `worker_copies` |
 | Apply the record | `restoring` | `decoding` |
 | The same in a framework's order | `stages` | `repeats`, `earlier_values` |
+| The same before an epoch's code runs again | `earlier_states` | |
 | Check what a resume lacks | `losses` | |
 | Reset what outlives a round | `survivors` | |
 

@@ -136,6 +136,7 @@ class Encoder:
         objects: See `Record`.
         tensors: The tensors that are saved beside the record, by name.
         kept: The places of the large tensors that a step has left in a model.
+        omits_large: A tensor, an array or a container of over 64 KiB counts as too large.
     """
 
     def __init__(self, graph: Graph, coverage: Coverage, is_weight: Callable[[int], bool], *, is_quick: bool) -> None:
@@ -145,6 +146,7 @@ class Encoder:
         self.objects: list[Any] = []
         self.tensors: dict[str, Tensor] = {}
         self.kept: list[str] = []
+        self.omits_large = False
         self._graph = graph
         self._coverage = coverage
         self._is_weight = is_weight
@@ -296,6 +298,7 @@ class Encoder:
                 raise Unencodable(Obstacle.SAVED, value)
             data = pickled_data(value, is_quick=self._is_quick)
             if data is not None:
+                self._check_size(len(data), value)
                 return [Shape.PICKLE, None, data]
             if self._purpose.part is Part.DATA or len(value) > ITEMS:
                 raise Unencodable(Obstacle.TOO_LARGE, value)
@@ -389,7 +392,12 @@ class Encoder:
         flat = np.require(array, requirements=["C", "W"]).reshape(-1).view(np.uint8)
         return [Shape.ARRAY, None, self._staged(torch.as_tensor(flat)), array.dtype, array.shape]
 
+    def _check_size(self, size: int, value: object) -> None:
+        if self.omits_large and size > SMALL_BYTES:
+            raise Unencodable(Obstacle.TOO_LARGE, value)
+
     def _count(self, size: int, value: object) -> None:
+        self._check_size(size, value)
         self._bytes += size
         if self._purpose.part is Part.DATA and self._purpose.is_filling and self._bytes > _CACHE_BYTES:
             raise Unencodable(Obstacle.TOO_LARGE, value)

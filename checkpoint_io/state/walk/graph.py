@@ -5,7 +5,7 @@ of the trainer. A long container is one node whose items are not entered, so the
 """
 
 from collections import Counter, deque
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -62,14 +62,23 @@ class Graph:
         local_classes: The classes of the objects that are defined inside a function, by their qualified name.
     """
 
-    def __init__(self, locality: Locality | None = None, *, is_shallow: bool = False) -> None:
-        """is_shallow: list only the containers and attribute objects that a checkpoint holds whole."""
+    def __init__(
+        self,
+        locality: Locality | None = None,
+        *,
+        is_shallow: bool = False,
+        is_foreign: Callable[[object], bool] | None = None,
+    ) -> None:
+        """is_shallow: list only the containers and attribute objects that a checkpoint holds whole.
+        is_foreign: selects the objects that get a path but are not entered, because they belong to something else.
+        """
         self.locality = locality or Locality()
         self.roots: dict[str, Node] = {}
         self.nodes: dict[str, Node] = {}
         self.local_classes: dict[str, type] = {}
         self._by_id: dict[int, Node] = {}
         self._is_shallow = is_shallow
+        self._is_foreign = is_foreign
         self._counts = Counter[object]()
         self._data_items = 0
         self._whole = deque[Node]()
@@ -165,6 +174,14 @@ class Graph:
             node.keys = (*parent.keys, key)
         self.nodes[path] = node
         self._by_id[id(value)] = node
+        if self._is_foreign is None or not self._is_foreign(value):
+            self._schedule(node, parent, key)
+        return node
+
+    def _schedule(self, node: Node, parent: Node | None, key: Any) -> None:
+        """Classify a new node, and decide when it is entered."""
+        value = node.value
+        place = node.place
         with _opaque_if_unreadable(node):
             classify(node, parent, key, self.locality)
         if self._is_shallow:
@@ -175,7 +192,6 @@ class Graph:
             self._whole.append(node)
         else:
             self._others.append(node)
-        return node
 
     def _wraps_one_module(self, value: Any) -> bool:
         if not is_a(value, nn.Module) or is_a(value, torch.jit.ScriptModule):

@@ -124,6 +124,11 @@ def _decides(base: type, kind: type) -> bool:
     return issubclass(base, nn.Module) and is_importable(base)
 
 
+def is_local_module(name: str) -> bool:
+    """Return whether the module is in a package whose objects belong to the process, such as tqdm."""
+    return _is_inside(name, _PACKAGES)
+
+
 def _is_inside(module: str, packages: Collection[str]) -> bool:
     return any(module == package or module.startswith(f"{package}.") for package in packages)
 

@@ -65,11 +65,14 @@ class Recorder:
     Attributes:
         at_boundary: The state is saved only between two steps. Otherwise a whole model in evaluation mode is probably
             followed by a `train()` that a resume skips, so that mode is not recorded.
+        stands_alone: No checkpoint belongs to the records. They then include the entries that a checkpoint holds
+            whole, and omit all that is large.
     """
 
     def __init__(self, tracker: Tracker) -> None:
         self.tracker = tracker
         self.at_boundary = False
+        self.stands_alone = False
         self.known_slots = set[Slot]()
         """The slots that had changed in the previous record."""
         self.lazy: dict[Slot, Any] = {}
@@ -193,6 +196,7 @@ class _Recording:
         self._is_thorough = is_thorough
         self._coverage = Coverage(saved, recorder.is_original)
         self._encoder = Encoder(self._graph, self._coverage, recorder.is_weight, is_quick=is_quick)
+        self._encoder.omits_large = recorder.stands_alone
         self._changes: list[Change] = []
         self._losses: list[Loss] = []
         self._flags: dict[Slot, Any] = {}
@@ -222,23 +226,28 @@ class _Recording:
         for node in tracker.optimizer_states:
             self._record_optimizer_state(node)
         self._leave_out_followers()
-        for node in tracker.loaders:
-            self._record_workers(node)
+        if self._recorder.stands_alone:
+            self._record_contents_of_entries()
+        else:
+            for node in tracker.loaders:
+                self._record_workers(node)
         changes = self._recorder.lazy_setup.marked(self._changes, differences)
         record = Record(changes, self._encoder.objects, self._losses, sorted(tracker.dropped))
         return Recorded(record, self._encoder.tensors, self._encoder.kept)
 
+    def _is_in_checkpoint(self, node: Node) -> bool:
+        return node.place.keeper is Keeper.CHECKPOINT and not self._recorder.stands_alone
+
     # ---- attributes and entries -----------------------------------------------------------------------------------
 
     def _record_difference(self, node: Node, difference: Difference) -> None:
-        keeper = node.place.keeper
         entries = difference.entries
         if node.form is Form.HOOKS:
             self._record_hooks(node)
         elif _is_left_alone(node):
             return
         elif entries is None or node.form in (Form.SEQUENCE, Form.SET):
-            if keeper is not Keeper.CHECKPOINT or (entries is not None and self._has_new_holders(node, entries)):
+            if not self._is_in_checkpoint(node) or (entries is not None and self._has_new_holders(node, entries)):
                 self._record_filling(node)
         else:
             recorded = len(self._changes)
@@ -246,7 +255,7 @@ class _Recording:
                 value = entries.get(key, MISSING)
                 if self._is_ours(node, key, value):
                     self._record_slot(node, key, value)
-            is_ours = keeper is not Keeper.CHECKPOINT and (len(self._changes) > recorded or not difference.keys)
+            is_ours = not self._is_in_checkpoint(node) and (len(self._changes) > recorded or not difference.keys)
             if difference.is_reordered and is_ours:
                 self._changes.append(Change(node.path, Action.ORDER, None, list(entries), node.is_structure))
 
@@ -261,7 +270,7 @@ class _Recording:
             return self._recorder.at_boundary or not self._is_evaluating(node)
         if node.only is not None:
             return key == "collate_fn"
-        if place.keeper is Keeper.CHECKPOINT:
+        if self._is_in_checkpoint(node):
             is_reference = not is_leaf(value) and self._graph.node_of(value) is not None
             return is_reference or _is_new_holder(built, value) or _is_closure(value)
         if place.keeper is Keeper.ITERATION:
@@ -335,7 +344,7 @@ class _Recording:
 
     def _set(self, node: Node, key: Any, value: Any) -> None:
         built = node.built.get(key, MISSING)
-        is_weight = node.place.keeper is Keeper.CHECKPOINT and _is_new_holder(built, value)
+        is_weight = self._is_in_checkpoint(node) and _is_new_holder(built, value)
         is_structure = is_weight or node.is_structure or is_structure_slot(node, key)
         has_saved_weights = is_weight or (node.is_registry and node.place.has_saved_weights)
         if node.is_registry and key in vars(self._graph.nodes[node.parent].value)[NOT_PERSISTENT]:
@@ -394,6 +403,13 @@ class _Recording:
             elif not self._is_covered(node):
                 self._record_filling(node)
 
+    def _record_contents_of_entries(self) -> None:
+        """Record the contents that the tracker does not watch, whether or not they have changed."""
+        for node in self._graph.nodes.values():
+            has_contents = node.form in (Form.TENSOR, Form.ARRAY, Form.GENERATOR)
+            if has_contents and node.place.keeper is Keeper.CHECKPOINT:
+                self._record_filling(node)
+
     def _record_position(self, node: Node) -> None:
         holder = self._graph.nodes.get(node.parent)
         if holder is not None and self._is_lost_position(holder, node.value):
@@ -429,7 +445,7 @@ class _Recording:
             self._record_filling(node)
 
     def _record_filling(self, node: Node) -> None:
-        is_weight = node.place.keeper is Keeper.CHECKPOINT
+        is_weight = self._is_in_checkpoint(node)
         is_structure = node.is_structure or is_weight
         is_filling = not node.built and node.form in (Form.DICT, Form.SEQUENCE, Form.SET)
         purpose = Purpose(node.path, node.place.part, is_filling, is_structure, has_saved_weights=is_weight)

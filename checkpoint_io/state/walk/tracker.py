@@ -153,10 +153,18 @@ class Tracker:
         dropped: The paths of the objects to which the trainer has no reference any more.
     """
 
-    def __init__(self, locality: Locality, *, is_watched: Callable[[Node], bool] | None = None) -> None:
-        """is_watched: selects the nodes for `contents`. By default, these are the ones that no state dict holds."""
+    def __init__(
+        self,
+        locality: Locality,
+        *,
+        is_watched: Callable[[Node], bool] | None = None,
+        is_foreign: Callable[[object], bool] | None = None,
+    ) -> None:
+        """is_watched: selects the nodes for `contents`. By default, these are the ones that no state dict holds.
+        is_foreign: see `Graph`.
+        """
         self._is_watched = is_watched or _has_unsaved_contents
-        self.graph = Graph(locality)
+        self.graph = Graph(locality, is_foreign=is_foreign)
         self.contents: dict[Node, Contents] = {}
         self.pinned: dict[Node, set[Any]] = {}
         self.pinned_flags = set[Node]()

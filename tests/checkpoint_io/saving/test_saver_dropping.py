@@ -19,7 +19,7 @@ from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.agreed_stop import AgreedStop
 from perdure.worker_runtime.rank.checkpoints import Checkpoints
-from perdure.worker_runtime.rank.entry import _unsupervised_round  # pyright: ignore[reportPrivateUsage]
+from perdure.worker_runtime.rank.entry import unsupervised_round
 
 from ..contexts import orders_with
 from ..writer.test_process_trouble import FREEZE, THAW, freezable
@@ -252,7 +252,7 @@ def test_a_checkpoint_cancelled_during_the_copy(tmp_path: Path, ranks: Callable[
 def test_cancellations_before_the_checkpointer_exists_are_remembered(tmp_path: Path) -> None:
     reports: list[SaveReport] = []
     checkpoints = Checkpoints(reports.append, lambda level, text: None)
-    round = _unsupervised_round()
+    round = unsupervised_round()
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     enter = Enter(0, 0, 1, 0, 1, "127.0.0.1", store.port, "job", epoch=7, settings=Settings(save=str(tmp_path)))
     checkpoints.begin(enter, round, AgreedStop())

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from perdure import ResumableLoader
 from perdure.integrations.common.updates import LongWork
 from perdure.integrations.loop.batches import StepBatches
 from perdure.integrations.loop.long_work import Evaluations, LoopForecast
@@ -45,7 +46,7 @@ class Stream:
 
 @pytest.mark.parametrize(("loader", "expected"), [(range(7), [3, 7]), (Stream(), [7])])
 def test_the_end_of_an_epoch_follows_from_the_length_or_the_previous_epoch(loader, expected):
-    batches = StepBatches(loader, None)
+    batches = StepBatches(ResumableLoader(loader), None)
     forecast = LoopForecast(Evaluations(), batches, 0)
     found = []
     for step in range(1, 9):
@@ -67,9 +68,9 @@ class Packed:
 
 
 def test_the_forecast_draws_no_random_number_after_a_resume():
-    first = StepBatches(Packed(), None)
+    first = StepBatches(ResumableLoader(Packed()), None)
     first.take(1)
-    resumed = StepBatches(Packed(), None)
+    resumed = StepBatches(ResumableLoader(Packed()), None)
     resumed.loader.load_state_dict(first.loader.state_dict())
     restored = random.getstate()
     assert resumed.take(1) == [1]

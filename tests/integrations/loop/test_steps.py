@@ -362,7 +362,7 @@ def test_state_that_was_not_passed_is_refused(missing):
         (lambda round: round.steps(epochs=2), "needs a loader"),
         (lambda round: round.steps(epochs=2, loader=iter("ab")), "only once"),
         (lambda round: list(round.steps(3, loader=[])), "has no batch"),
-        (lambda round: [list(round.steps(1)), list(round.steps(1))], "second loop.*ends_epoch"),
+        (lambda round: [list(round.steps(1)), list(round.steps(1))], "second loop.*perdure.epochs"),
     ],
 )
 def test_misuse_is_refused(train, message):

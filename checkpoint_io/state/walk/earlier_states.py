@@ -1,0 +1,46 @@
+"""Records the small parts of a state at one moment, so that a resume can run code again that began at that moment.
+
+That code makes its changes once more before the checkpoint is restored. A record has only what differs from the
+set-up, so it would not undo a change that a later step had undone itself. `pin_differences` prevents that.
+"""
+
+from typing import Any
+
+from .nodes import Form, Keeper, is_leaf
+from .record import Loss, read_record
+from .recording import Recorder
+from .restoring import Restoration
+from .tracker import Tracker
+
+
+def record_small_parts(recorder: Recorder) -> tuple[Any, ...]:
+    """Return a stored record of what differs from the set-up now, without anything that is large."""
+    own = Recorder(recorder.tracker)
+    own.at_boundary = True
+    own.stands_alone = True
+    own.positions = recorder.positions
+    own.lazy = dict(recorder.lazy)
+    own.known_slots = recorder.known_slots
+    return own.record(None, is_quick=False, is_thorough=False).record.stored()
+
+
+def restore_small_parts(tracker: Tracker, stored: tuple[Any, ...]) -> list[Loss]:
+    """Apply a result of `record_small_parts` to the objects as they were built, and return what it has omitted."""
+    restoration = Restoration(tracker, read_record(stored))
+    restoration.prepare()
+    restoration.finish({}, is_same_world=True)
+    return restoration.losses
+
+
+def pin_differences(tracker: Tracker) -> None:
+    """Make all later records include what differs from the set-up now."""
+    known = sum(map(len, tracker.pinned.values()))
+    for node, difference in tracker.scan().items():
+        if node.form is not Form.HOOKS and node.place.keeper in (Keeper.STATE_DICT, Keeper.NOBODY):
+            for key in filter(is_leaf, difference.keys):
+                tracker.pin(node, key)
+    for node in tracker.changed_tensors(is_thorough=False):
+        if node.value.requires_grad != tracker.tensors[node].requires_grad:
+            tracker.pin_requires_grad(node)
+    if sum(map(len, tracker.pinned.values())) > known:
+        tracker.arrange()

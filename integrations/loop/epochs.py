@@ -1,0 +1,417 @@
+"""Implements `Round.epochs`: the loop of `steps.py`, for a script with an epoch loop around a batch loop.
+
+The steps are the batches, as in that loop. An epoch's first step includes the code before the batch loop, and its last
+step the code after it. So a step boundary is where either `for` statement asks for its next item.
+
+A boundary within an epoch is useful only if a resume can continue the batch loop there. `pytorch/epoch_state.py`
+describes how that works. If there is no evidence for it, the epoch's saves and stops wait for its end.
+"""
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from operator import index
+from threading import current_thread, main_thread
+from types import FrameType
+from typing import Any, SupportsIndex
+
+from ... import Round
+from ..pytorch.epoch_state import EPOCH, EpochEntry, Place
+from ..pytorch.epoch_variables import EpochVariables
+from ..pytorch.frames import FrameId
+from ..pytorch.loader import EpochsLoader, ResumableLoader
+from .control_flow import ForStatement, consumer, running_statements
+from .steps import Scope, TrainingLoop
+from .wrappers import Wrappers, collections_so_far
+
+
+class LoaderView:
+    """The loader that an epoch loop yields. Its attributes are those of the script's loader."""
+
+    __slots__ = ("_iterate", "_loader")
+
+    def __init__(self, loader: Any, iterate: Callable[[], Iterator[Any]]) -> None:
+        object.__setattr__(self, "_loader", loader)
+        object.__setattr__(self, "_iterate", iterate)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate()
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._loader[key]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._loader, name, value)
+
+
+class _Pass(Iterator[Any]):
+    """One iteration over the loader that may be an epoch's batch loop."""
+
+    def __init__(self, take: Callable[["_Pass", FrameType | None], Any], batches: Iterator[Any] | None) -> None:
+        """batches: None if a restore has to come first."""
+        self._take = take
+        self.batches = batches
+        self.taken = 0
+        self.is_exhausted = False
+        self.statements: list[ForStatement] = []
+        self.wrappers: Wrappers | None = None
+        self.obstacle = ""
+        """Why the pass has no step boundaries. Empty if it has them."""
+        self.has_trained = False
+        self.computations = 0
+        """The observer's count when the latest batch was taken."""
+
+    def __next__(self) -> Any:
+        return self._take(self, consumer())
+
+
+@dataclass
+class _Epoch:
+    """The running epoch.
+
+    collections: see `Wrappers`.
+    resumed: where the checkpoint was saved, until the batch loop has been reached again.
+    passes: the number of iterations over the loader before `batch_loop`.
+    batch_loop: the first pass that has trained, or else the latest one.
+    computations: the observer's count when a pass after the batch loop began.
+    """
+
+    variables: EpochVariables | None
+    collections: int
+    resumed: Place | None = None
+    passes: int = 0
+    batch_loop: _Pass | None = None
+    computations: int | None = None
+
+
+class EpochLoop(TrainingLoop):
+    """Implements `perdure.Steps` with the items `(epoch, loader)`."""
+
+    def __init__(
+        self,
+        round: Round,
+        scope: Scope,
+        entries: Mapping[str, Any],
+        *,
+        name: str,
+        epochs: int | range | None,
+        loader: Iterable[Any] | None,
+    ) -> None:
+        numbers = _epoch_numbers(name, epochs)
+        if loader is None:
+            raise TypeError(f"{name} needs what the batch loop iterates over: pass loader=, such as a DataLoader")
+        if isinstance(loader, LoaderView):  # a variable that has outlived an earlier loop
+            loader = object.__getattribute__(loader, "_loader")
+        assert loader is not None
+        super().__init__(round, scope, entries, name=name, epochs=len(numbers), loader=loader)
+        self._numbers = numbers
+        self._progress.epoch = numbers.start
+        self._epoch: _Epoch | None = None
+        self._entry: EpochEntry | None = None
+        self._resumed: Place | None = None
+        self._outer: FrameId | None = None
+        self._outside_batches = ExitStack()
+        """Gives the code around the batch loop the timeout of an evaluation."""
+        self._warnings = set[str]()
+
+    def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
+        return EpochsLoader(loader)
+
+    @property
+    def _resumable(self) -> ResumableLoader[Any]:
+        assert self._batches is not None
+        return self._batches.loader
+
+    @property
+    def ends_epoch(self) -> bool:
+        return self._epoch is not None and not self._resumable.has_next()
+
+    # ---- the start ------------------------------------------------------------------------------------------------
+
+    def _begin(self, statements: list[ForStatement]) -> None:
+        self._outer = FrameId(statements[-1].frame, statements[-1].code)
+        self._hooks.enter_context(self._outside_batches)
+        self._hooks.callback(self._forget_epoch)
+        super()._begin(statements)
+
+    def _restore_and_start(self) -> None:
+        if not self._training.saves:
+            super()._restore_and_start()
+            return
+        self._entry = EpochEntry(self._state.changes, self._state.variables)
+        self._state.add(EPOCH, self._entry)
+        position = None
+        if self._round.resume is not None:
+            position = self._entry.read_position()
+        if position is not None and position[0].epoch < self._numbers.stop:
+            start, self._resumed = position
+            self._entry.return_to(start, self._round, self._state.state())
+            self._variables.write()
+            self._progress.epoch = start.epoch
+            return
+        super()._restore_and_start()
+        if position is None and self._resumable.running and not self._is_complete():
+            self._refuse(
+                f"another kind of loop has saved step {self.step} within an epoch, so {self._name} cannot know where "
+                "its batch loop continues: resume with the earlier loop, or use another save directory"
+            )
+
+    # ---- an epoch -------------------------------------------------------------------------------------------------
+
+    def _next_number(self) -> int:
+        """The checkpoint decides, even if the script's own resume code has changed the start of the range."""
+        return self._progress.epoch + self._progress.ended_last_epoch
+
+    def _later_epochs(self) -> int | None:
+        return self._numbers.stop - self.epoch - 1
+
+    def _is_complete(self) -> bool:
+        return self._progress.was_left or self._next_number() >= self._numbers.stop
+
+    def _begin_item(self) -> list[tuple[int, Any]]:
+        if self._has_ended() or self._is_complete():
+            return []
+        progress = self._progress
+        progress.epoch = self._next_number()
+        progress.ended_last_epoch = False
+        if self._resumed is None:
+            if self._entry is not None:
+                self._entry.begin_epoch(progress.epoch)
+            self._begin_step()
+        variables = None
+        if self._entry is not None and self._outer is not None and (outer := self._outer.find()) is not None:
+            variables = EpochVariables(outer, self._variables.names)
+        self._epoch = _Epoch(variables, collections_so_far(), self._resumed)
+        self._resumed = None
+        self._outside_batches.enter_context(self._training.phases.evaluating())
+        return [(progress.epoch, LoaderView(self._loader, self._iterate))]
+
+    def _end_item(self) -> None:
+        if self._error is not None:
+            raise self._error
+        epoch = self._epoch
+        if epoch is None:  # the body has called `finish`
+            return
+        if epoch.batch_loop is None:
+            self._refuse_without_batch_loop(epoch)
+        if self._is_cut_short_for_stop():
+            super()._leave(is_step_finished=False)
+            raise SystemExit(0)
+        if epoch.computations not in (None, self._observer.computations):
+            self._warn_once(
+                f"{self._name} saves only during an epoch's first pass over the loader, but a later pass trains too: "
+                "make each pass an epoch"
+            )
+        self._end_epoch()
+        self._end_step()
+
+    def _refuse_without_batch_loop(self, epoch: _Epoch) -> None:
+        if epoch.resumed is not None:
+            self._refuse(self._describe_skipped_batch_loop())
+        self._refuse(
+            f"epoch {self.epoch} has not iterated over the loader that {self._name} yields: write `for epoch, loader "
+            f"in {self._name}(..., loader=loader)`, and use that variable in the batch loop"
+        )
+
+    def _describe_skipped_batch_loop(self) -> str:
+        return (
+            f"the checkpoint is from within epoch {self.epoch}, but the resumed epoch has not reached its batch loop. "
+            "The code before that loop sees the weights of the checkpoint: decide on a break after the batch loop"
+        )
+
+    def _is_cut_short_for_stop(self) -> bool:
+        """Whether the trainer's own signal handler may have ended the batch loop, so that the epoch is unfinished."""
+        batch_loop = self._epoch and self._epoch.batch_loop
+        return self._scope.is_leaving() and not (batch_loop and batch_loop.is_exhausted)
+
+    def _forget_epoch(self) -> None:
+        """Break the reference cycle with its pass, which would keep the state alive."""
+        epoch = self._epoch
+        self._epoch = None
+        if epoch is not None and epoch.batch_loop is not None:
+            self._release(epoch.batch_loop)
+
+    def _end_epoch(self) -> None:
+        self._forget_epoch()
+        self._outside_batches.close()
+        self._resumable.end_epoch()
+        self._progress.ended_last_epoch = True
+        if self._entry is not None:
+            self._entry.end_epoch()
+
+    def _leave(self, *, is_step_finished: bool) -> None:
+        epoch = self._epoch
+        if epoch is None or self._error is not None:
+            return
+        if epoch.resumed is not None:
+            self._restore()  # the code after the loop must not get a mixture of two steps
+            self._refuse(self._describe_skipped_batch_loop())
+        is_step_finished = is_step_finished and not self._is_cut_short_for_stop()
+        self._end_epoch()
+        super()._leave(is_step_finished=is_step_finished)
+
+    # ---- the batch loop -------------------------------------------------------------------------------------------
+
+    def _iterate(self) -> Iterator[Any]:
+        """Begin a pass over the loader. The first one that trains is the batch loop, and the others have no steps."""
+        epoch = self._epoch
+        if epoch is None or self._round.over:
+            return self._iterate_without_steps()
+        latest = epoch.batch_loop
+        if latest is not None and (latest.has_trained or self._has_computed(latest)):
+            if epoch.computations is None and latest.is_exhausted:
+                epoch.computations = self._observer.computations
+            return self._iterate_without_steps()
+        if latest is not None:
+            self._release(latest)
+            epoch.passes += 1
+        if epoch.resumed is None:
+            epoch.batch_loop = _Pass(self._take, iter(self._resumable))
+        elif epoch.passes < epoch.resumed.earlier_passes:
+            epoch.passes += 1
+            return self._iterate_without_steps()
+        else:
+            epoch.batch_loop = _Pass(self._take, None)
+        return epoch.batch_loop
+
+    def _iterate_without_steps(self) -> Iterator[Any]:
+        """Only the wrapper keeps track of persistent workers, but it must keep the position of a running pass."""
+        assert self._loader is not None
+        if self._resumable.running or self._has_ended():
+            return iter(self._loader)
+        return iter(self._resumable)
+
+    def _release(self, batches: _Pass) -> None:
+        """Break the reference cycle between a pass and its wrappers, which keeps the loader's workers alive."""
+        batches.wrappers = None
+
+    def _has_computed(self, batches: _Pass) -> bool:
+        return batches.taken > 0 and batches.computations != self._observer.computations
+
+    def _take(self, batches: _Pass, frame: FrameType | None) -> Any:
+        """Return the next batch of a pass. frame: the one that asks for it."""
+        epoch = self._epoch
+        if epoch is not None and epoch.batch_loop is batches and not batches.is_exhausted and not self._round.over:
+            if batches.taken:
+                self._end_batch(epoch, batches, frame)
+            else:
+                self._begin_batches(epoch, batches, frame)
+        if batches.batches is None:
+            raise RuntimeError(f"the loader of {self._name} is read after the end of its epoch")
+        batches.taken += 1
+        batches.computations = self._observer.computations
+        try:
+            batch = next(batches.batches)
+        except StopIteration:
+            self._end_batches(batches)
+            raise
+        assert self._batches is not None
+        self._batches.note_batch()
+        return batch
+
+    def _begin_batches(self, epoch: _Epoch, batches: _Pass, frame: FrameType | None) -> None:
+        if current_thread() is not main_thread() or frame is None:
+            batches.obstacle = "takes its batches in another thread"
+            return
+        self._outside_batches.close()
+        batches.statements = running_statements(frame)
+        variables = epoch.variables
+        if self._entry is None or variables is None:
+            return
+        batches.wrappers = Wrappers(batches, batches.statements, epoch.collections)
+        if epoch.resumed is None:
+            variables.find(frame)
+            self._variables.read()
+            self._entry.begin_batches(variables)
+        else:
+            self._continue_batches(epoch, batches, frame)
+        batches.obstacle = batches.wrappers.obstacle
+        for path in self._entry.iterators(batches.wrappers.__contains__):
+            batches.obstacle = f"may also advance the iterator {path}"
+
+    def _continue_batches(self, epoch: _Epoch, batches: _Pass, frame: FrameType) -> None:
+        """Restore the checkpoint, now that the resumed epoch has reached its batch loop again."""
+        assert self._entry is not None
+        assert epoch.variables is not None
+        assert epoch.resumed is not None
+        assert self._round.resume is not None
+        assert batches.wrappers is not None
+        epoch.variables.find(frame)
+        self._variables.read()
+        self._entry.continue_batches(epoch.variables, self._restore, self._round)
+        epoch.variables.write()
+        batches.wrappers.set_counts([self._resumable.position + offset for offset in epoch.resumed.offsets])
+        epoch.resumed = None
+        batches.has_trained = True
+        self._start()
+        self._begin_step()
+        batches.batches = iter(self._resumable)
+
+    def _end_batch(self, epoch: _Epoch, batches: _Pass, frame: FrameType | None) -> None:
+        """End the step of the previous batch, unless that was the epoch's last one."""
+        if self._error is not None:
+            raise self._error
+        if current_thread() is not main_thread():
+            return
+        has_computed = self._has_computed(batches)
+        if not batches.has_trained and not has_computed and self._entry is not None:
+            batches.obstacle = batches.obstacle or "takes a second batch before its first backward pass"
+        batches.has_trained = batches.has_trained or has_computed
+        is_in_body = running_statements(frame) != batches.statements
+        if is_in_body or (batches.obstacle and not has_computed) or not self._resumable.has_next():
+            return
+        if epoch.variables is not None:
+            epoch.variables.forget_earlier_values()
+        if batches.obstacle:
+            self._warn_of_obstacle(batches.obstacle)
+            self._end_step_without_boundary()
+        else:
+            self._note_place(epoch, batches)
+            self._end_step()
+        self._begin_step()
+
+    def _warn_of_obstacle(self, obstacle: str) -> None:
+        self._warn_once(
+            f"the batch loop {obstacle}, so a resume could not continue within an epoch, and saves and stops wait for "
+            f"the epoch's end. To avoid that, pass one iterable that yields all data of a step as the loader of "
+            f"{self._name}, and write `for batch in loader`, with at most enumerate and tqdm"
+        )
+
+    def _note_place(self, epoch: _Epoch, batches: _Pass) -> None:
+        if self._entry is None or epoch.variables is None or batches.wrappers is None:
+            return
+        epoch.variables.read()
+        position = self._resumable.position
+        self._entry.place = Place(epoch.passes, tuple(count - position for count in batches.wrappers.counts()))
+
+    def _end_batches(self, batches: _Pass) -> None:
+        epoch = self._epoch
+        if epoch is None or epoch.batch_loop is not batches or batches.is_exhausted:
+            return
+        batches.is_exhausted = True
+        self._release(batches)
+        if current_thread() is main_thread():
+            self._outside_batches.enter_context(self._training.phases.evaluating())
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._warn(text)
+
+
+def _epoch_numbers(name: str, epochs: Any) -> range:
+    """Return the argument of the loop as a range. Raises TypeError."""
+    if epochs is None:
+        return range(sys.maxsize)
+    if isinstance(epochs, range) and epochs.step == 1:
+        return epochs
+    if isinstance(epochs, SupportsIndex) and index(epochs) >= 0:
+        return range(epochs)
+    raise TypeError(f"{name} takes the number of epochs, or a range such as range(1, 91), not {epochs!r:.80}")
