@@ -85,7 +85,7 @@ from .journal.leadership import BEAT_S, Superseded
 from .journal.limits_file import LimitsFile
 from .journal.replay import ReplayedJob
 from .journal.run_directory import RunDirectory
-from .log.logbook import Logbook
+from .log.logbook import READABLE_NAME, Logbook
 from .log.megatron_lines import megatron_lines
 from .monitor import JobMonitor
 from .options import ControllerOptions
@@ -257,7 +257,10 @@ class Controller:
             while not self._memory.journal.is_written(self._directory.endpoint.name) and not self._inbox.items:
                 await trio.sleep(BEAT_S)
                 await self._memory.maintain(options.renew_lease)
-        text = f"controller incarnation {self._incarnation} of job {options.job} listens on {endpoint.address}"
+        who = f"controller incarnation {self._incarnation} of job {options.job}"
+        if self._incarnation == 1:
+            who = f"job {options.job} keeps its full log in {self._directory.path / READABLE_NAME}; its controller"
+        text = f"{who} listens on {endpoint.address}"
         self._log.line(ListeningEvent(text, incarnation=self._incarnation, replayed_events=self._memory.recovered))
 
     # ---- tasks that fill the inbox ----------------------------------------------------------------------------

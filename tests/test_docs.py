@@ -224,7 +224,12 @@ def render_docstring(docstring: str) -> Iterator[str]:
 
 def events() -> Iterator[str]:
     for title, module in SUBJECTS.items():
-        yield from (f"## {title}", "", "| Event | Meaning | What to do | JSON keys |", "|---|---|---|---|")
+        yield from (
+            f"## {title}",
+            "",
+            "| Console | Event | Meaning | What to do | JSON keys |",
+            "|---|---|---|---|---|",
+        )
         for node in ast.parse(inspect.getsource(module)).body:
             if isinstance(node, ast.ClassDef):
                 meaning, _, action = " ".join(ast.get_docstring(node).split()).partition(" Action: ")
@@ -233,8 +238,9 @@ def events() -> Iterator[str]:
                     for field, doc in itertools.pairwise([*node.body, None])
                     if isinstance(field, ast.AnnAssign)
                 ]
-                name = getattr(module, node.name).event_name()
-                yield f"| `{name}` | {meaning} | {action or 'Nothing.'} | {'<br>'.join(keys)} |"
+                kind = getattr(module, node.name)
+                shown = f"`{kind.console_name({}).upper()}`" + (", only as a warning" if kind.is_routine else "")
+                yield f"| {shown} | `{kind.event_name()}` | {meaning} | {action or 'Nothing.'} | {'<br>'.join(keys)} |"
         yield ""
 
 
@@ -377,7 +383,7 @@ def test_the_tutorial_runs_as_written(tmp_path: Path, run) -> None:
     assert "FAULT" not in healthy
     # The kernel may report the signal before or after the hot spare has taken over.
     assert re.search(r"rank 1 .* FAULT ", faulty)
-    assert re.search(r"(FAULT|SLOT_GONE) +killed by SIGKILL", faulty)
+    assert re.search(r"(FAULT|EXITED) +killed by SIGKILL", faulty)
     assert re.search(r"RECOVERED .*/(2 |1 \(respawned\) )takes rank 1", faulty)  # whichever is ready first
     assert "1 fault injected, 1 detected, 1 of 1 diagnosed correctly" in faulty
     # On a loaded machine the signal may arrive some steps late, or before the first checkpoint is written. So the step

@@ -456,5 +456,5 @@ def _group(of: Group) -> _Group:
 
 
 def _note(level: str, text: str) -> None:
-    if level != "info":
+    if level not in ("debug", "info"):
         warnings.warn(f"perdure: {text}", RuntimeWarning, stacklevel=2)

@@ -373,7 +373,7 @@ class Work:
         names = [name for name in dict.fromkeys(differing) if name not in self._logged_differing]
         if names:
             self._logged_differing.update(names)
-            self._log("info", f"saved separately for each rank, because the contents differ: {named(names)}")
+            self._log("debug", f"saved separately for each rank, because the contents differ: {named(names)}")
 
 
 def _tier_of(order: AnOrder) -> Tier:

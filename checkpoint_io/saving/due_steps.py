@@ -157,9 +157,9 @@ class DueSteps:
                 answer.known.wait(limit_s)
         if answer.due is None:
             raise RuntimeError(
-                f"round.checkpointer.due({step}): rank 0 did not announce within {limit_s:g} s which step to save "
-                f"after step {answer.after}; with an automatic {self._cadence.setting}, all ranks must call due for "
-                "the same steps"
+                f"at step {step}, rank 0 did not announce within {limit_s:g} s which step to save after step "
+                f"{answer.after}; with an automatic {self._cadence.setting}, all ranks must ask at the same steps "
+                "whether a checkpoint is due"
             )
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step

@@ -101,7 +101,7 @@ def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]
     new = max(min(wanted, most), least)
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, ""
-    return new, f"a checkpoint is durable after {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
+    return new, f"a checkpoint is written in {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
 
 
 def next_local_intervals(

@@ -80,7 +80,7 @@ class WriteOrders:
         if not holds_keys(location_of(self._pipeline.settings.save or "")):
             key = "if all nodes have the same PERDURE_SIGNING_KEY or, for a bucket, share the home directory"
         self._pipeline.log(
-            "info",
+            "debug",
             f"other users need restore(state, trust=True) for {named(sorted(foreign))}, because unpickling runs code "
             f"({examples}); this user's later jobs do not, {key}",
         )

@@ -562,8 +562,8 @@ class ShardWriter:
         except (NoKey, OSError) as error:
             if str(error) not in self._logged_key_errors:
                 self._logged_key_errors.add(str(error))
-                why = f"values are not sealed: {error}"
-                self._warn(f"checkpoints: a later job needs restore(state, trust=True), because {why}")
+                risk = "a later job will not trust the pickled objects in these checkpoints"
+                self._warn(f"checkpoints: {risk}, because values are not sealed: {error}")
 
     def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
         """Report a shard as failed on the tiers that are not written yet, and release its resources."""

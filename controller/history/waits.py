@@ -28,7 +28,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
             text = "the ranks to report their first step"  # they may have restored, and even have finished that step
             if resume is None:
                 return text
-            return f"{text} after resuming from step {resume.resume.step} ({resume.tier.value} tier)"
+            return f"{text} after resuming from step {resume.resume.step}"
         case JobPhase.COMPLETING if not round.is_unmodified_script:
             return f"{_ranks(round.to_return)} to return from the training function"
         case JobPhase.ABORTING:

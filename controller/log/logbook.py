@@ -1,5 +1,8 @@
 """The job's logger, which writes to `perdure.log`, to stderr and, with all fields, to `perdure.jsonl`.
 
+The files have every line under its event's released name. Stderr is the console, which shows the lines and names that
+`protocol/log_events` declares for it.
+
 The controller's event loop only formats a line and queues it. Each output has its own thread, so that a stalled
 terminal delays neither the files nor the job. See `outputs.py` for lines that cannot be written.
 """
@@ -15,6 +18,7 @@ import msgspec
 from ...protocol.config.timeout_advice import with_advice
 from ...protocol.host.text import counted
 from ...protocol.log_events.base import LogEvent
+from ...protocol.log_events.catalog import DECLARED
 from ...protocol.log_events.processes import LogGapEvent
 from ..core.state.commands import Log
 from .lines import LogRecord, readable, structured
@@ -38,7 +42,7 @@ class Logbook:
         Args:
             directory: The directory for the two log files, or None to write no files.
             host: The controller's host name.
-            stream: Receives all readable lines except those of level `debug`.
+            stream: The console.
         """
         self._job = job
         self._host = host
@@ -73,11 +77,13 @@ class Logbook:
             fields.setdefault("detail", detail)
             more = f" [{counted(len(detail.splitlines()), 'more line')} in {STRUCTURED_NAME}]"
         record = self._record(event, text, level, log.round, log.rank, log.slot, log.host or self._host)
-        outputs = self._readable if level == "debug" else [*self._readable, *self._streams]
-        if outputs:
-            data = readable(msgspec.structs.replace(record, text=text), self._host, more)
-            for output in outputs:
-                output.put(data)
+        for output in self._readable:
+            output.put(readable(record, self._host, more))
+        kind = DECLARED[event]
+        if kind.is_on_console(level):
+            shown = msgspec.structs.replace(record, event=kind.console_name(fields))
+            for output in self._streams:
+                output.put(readable(shown, self._host, more))
         for output in self._structured:
             output.put(structured(record, fields))
 

@@ -172,7 +172,8 @@ class FrameworkRound:
             reason = "the job has no checkpoint directory (set save, or --save of perdure run)"
             self.log(f"fallback level: restarts use the checkpoints of {framework}, because {reason}")
             return
-        text = f"exact level: restarts use perdure's checkpoints, because this setup of {framework} is known to be safe"
+        text = "exact level: restarts use perdure's checkpoints, which are known to be safe for this training"
+        text += ", and continue with the same data and random numbers"
         if not has_save_interval(self.round):
             text += f"; save_interval is not set, so perdure saves when {framework} does, at a stop and at the end"
         self.log(text)

@@ -3,24 +3,25 @@
 A message about an expired timeout names the setting in parentheses, as in `no progress for 61 s (soft_timeout=60)` or
 `no exit within 300 s (exit_timeout)`. The log and `perdure inspect` append the advice for that setting when they show
 the message, so that the advice is not sent and stored once for every rank.
+
+The advice is the same for every user, so it names options and no call of a hand-written loop.
 """
 
 import re
 
-_DECLARE = "wrap the work in `with round.pause(max=SECONDS):` or in a section"
+_DECLARE = "declare the long work as a pause (see HANG in docs/log.md)"
 _NO_PROGRESS = (
-    f"if the job was healthy, call round.ping(step) more often, {_DECLARE}, or raise --soft-timeout and "
-    "--hard-timeout (both must stay below --barrier-timeout)"
+    "if the job was healthy, raise --soft-timeout and --hard-timeout (both must stay below --barrier-timeout), or "
+    + _DECLARE
 )
 
 _ADVICE = {
     "soft_timeout": _NO_PROGRESS,
     "hard_timeout": _NO_PROGRESS,
     "rank_section_timeouts": (
-        "if the job was healthy, raise the timeout with --rank-section-timeouts {section}=SECONDS, or wrap the work in "
-        "`with round.pause(max=SECONDS):`"
+        "if the job was healthy, raise the timeout with --rank-section-timeouts {section}=SECONDS, or " + _DECLARE
     ),
-    "section_warmup_timeout": f"if the job was healthy, raise --section-warmup-timeout, or {_DECLARE} of its own",
+    "section_warmup_timeout": f"if the job was healthy, raise --section-warmup-timeout, or {_DECLARE}",
     "rank_out_of_section_timeout": f"if the job was healthy, raise --rank-out-of-section-timeout, or {_DECLARE}",
     "initial_rank_heartbeat_timeout": f"if the job was healthy, raise --initial-rank-heartbeat-timeout, or {_DECLARE}",
     "rank_heartbeat_timeout": (
@@ -29,7 +30,7 @@ _ADVICE = {
     "output_timeout": "if the job was healthy, print and flush output more often, or raise --output-timeout",
     "completion_timeout": f"if the rank was still working, raise --completion-timeout, or {_DECLARE}",
     "barrier_timeout": "if the rank needs longer to clean up or to start a round, raise --barrier-timeout",
-    "startup_timeout": "if the script needs longer to reach its resilient function, raise --startup-timeout",
+    "startup_timeout": "if the script needs longer to start, raise --startup-timeout",
     "forming_timeout": "if nodes or ranks need longer to start, raise --forming-timeout",
     "exit_timeout": "if threads or exit handlers of the script need longer, raise --exit-timeout",
     "heartbeat_timeout": "if the node was only slow or briefly unreachable, raise --heartbeat-timeout",

@@ -1,6 +1,7 @@
 """The base class of all log events."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -16,9 +17,24 @@ class LogEvent(msgspec.Struct, frozen=True):
     slot: str | None = None
     host: str | None = None
 
+    shown_as: ClassVar[str] = ""
+    """The event's name on the console, if its released name means nothing to a newcomer."""
+    is_routine: ClassVar[bool] = False
+    """Whether the console leaves out the event's lines of level `info`, because they need no attention."""
+
     @classmethod
     def event_name(cls) -> str:
         return str(cls.__struct_config__.tag)
+
+    @classmethod
+    def console_name(cls, fields: Mapping[str, Any]) -> str:
+        """Return the name under which the console shows a line of this event that has these JSON `fields`."""
+        return cls.shown_as or cls.event_name()
+
+    @classmethod
+    def is_on_console(cls, level: str) -> bool:
+        """Whether the console shows the event's lines of `level`. The log files have all lines."""
+        return level != "debug" and not (cls.is_routine and level == "info")
 
     @classmethod
     def field_names(cls) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
 """Log events about checkpoints."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from msgspec import UNSET, UnsetType
 
@@ -8,7 +9,7 @@ from .base import LogEvent
 
 
 class CheckpointEvent(LogEvent, tag="checkpoint", frozen=True, kw_only=True):
-    """A checkpoint is committed on the durable tier."""
+    """A checkpoint is complete in the `save` directory, and a restart can resume from it."""
 
     step: int
     """The step of the checkpoint."""
@@ -41,7 +42,7 @@ class LocalSaveEvent(LogEvent, tag="local_save", frozen=True, kw_only=True):
 
 
 class RescueEvent(LogEvent, tag="rescue", frozen=True, kw_only=True):
-    """After a fault, the surviving ranks save the last step that finished `round.update`."""
+    """After a fault, the surviving ranks save the last finished step, so that no finished step is lost."""
 
     step: int
     """The step that is being saved."""
@@ -54,7 +55,7 @@ class RescueEvent(LogEvent, tag="rescue", frozen=True, kw_only=True):
 class NoRescueEvent(LogEvent, tag="no_rescue", frozen=True, kw_only=True):
     """The last finished step cannot be saved after a fault, so the job resumes from its last checkpoint.
 
-    Action: None, unless this happens at every fault. The message gives the reason; see docs/rescue.md.
+    Action: None, unless this happens at every fault. The message gives the reason; see [Saving at a fault](rescue.md).
     """
 
     step: int
@@ -69,6 +70,8 @@ class CheckpointsEvent(LogEvent, tag="checkpoints", frozen=True):
     Action: The message gives the fix.
     """
 
+    shown_as = "storage"
+
 
 class DaemonEvent(LogEvent, tag="depot", frozen=True):
     """A message from a node's checkpoint daemon.
@@ -76,24 +79,36 @@ class DaemonEvent(LogEvent, tag="depot", frozen=True):
     Action: After a warning or an error, check the directory that the message names.
     """
 
+    shown_as = "storage"
+
 
 class SaveFailedEvent(LogEvent, tag="save_failed", frozen=True, kw_only=True):
-    """A rank could not write its shard of a checkpoint.
+    """A rank could not write its shard of a checkpoint, or has skipped the checkpoint. The console shows a skipped
+    checkpoint as `SKIPPED`.
 
-    Action: Check the space and health of that tier's file system.
+    Action: After a failure, check the space and health of the checkpoint directory's file system. If checkpoints are
+    often skipped, save less often, or set `on_busy=wait`.
     """
 
     step: int
     """The step of the checkpoint."""
     tier: str
     """`local` or `durable`."""
+    skipped: bool | UnsetType = UNSET
+    """True if the rank has not tried to write the checkpoint."""
+
+    @classmethod
+    def console_name(cls, fields: Mapping[str, Any]) -> str:
+        return "skipped" if fields.get("skipped") else super().console_name(fields)
 
 
 class SavePassedEvent(LogEvent, tag="save_passed", frozen=True, kw_only=True):
     """Some ranks did not save a step that others saved.
 
-    Action: Call `save()` on every rank at the same steps.
+    Action: In a hand-written loop, call `save()` on every rank at the same steps.
     """
+
+    shown_as = "save_missed"
 
     step: int
     """The step of the checkpoint."""
@@ -136,6 +151,8 @@ class QuarantinedEvent(LogEvent, tag="struck", frozen=True, kw_only=True):
     Action: Examine the checkpoint before you delete it.
     """
 
+    shown_as = "quarantine"
+
     step: int
     """The step of the checkpoint."""
     tiers: Sequence[str]
@@ -161,6 +178,8 @@ class CommitFailedEvent(LogEvent, tag="unpublished", frozen=True, kw_only=True):
     Action: Check the durable tier's file system.
     """
 
+    shown_as = "commit_failed"
+
     step: int
     """The step of the checkpoint."""
 
@@ -170,6 +189,8 @@ class LastCommitLateEvent(LogEvent, tag="publish_late", frozen=True):
 
     Action: Raise `save_timeout`, or check the storage.
     """
+
+    shown_as = "commit_late"
 
 
 class SaveProgressEvent(LogEvent, tag="save_progress", frozen=True, kw_only=True):
@@ -185,6 +206,8 @@ class SaveProgressEvent(LogEvent, tag="save_progress", frozen=True, kw_only=True
 
 class SaveReplacedEvent(LogEvent, tag="save_replaced", frozen=True, kw_only=True):
     """An unfinished checkpoint is left out in favour of a newer one, because the storage is too slow for both."""
+
+    shown_as = "skipped"
 
     step: int
     """The step of the checkpoint that is left out."""
@@ -203,9 +226,13 @@ class TierSpillEvent(LogEvent, tag="tier_takeover", frozen=True):
     Action: Free space in the local checkpoint directory, or repair its disk.
     """
 
+    shown_as = "local_tier"
+
 
 class CommitWaitEvent(LogEvent, tag="commit_wait", frozen=True, kw_only=True):
     """A restart waits for the commit of a checkpoint that all ranks have written."""
+
+    is_routine = True
 
     step: int
     """The step of the checkpoint."""
@@ -224,12 +251,16 @@ class CommitLateEvent(LogEvent, tag="commit_late", frozen=True, kw_only=True):
 class InventoryWaitEvent(LogEvent, tag="stock_wait", frozen=True):
     """A round waits for nodes to report which checkpoints they hold."""
 
+    is_routine = True
+
 
 class InventoryLateEvent(LogEvent, tag="stock_late", frozen=True):
     """A round starts without the checkpoints of nodes that did not report them in time.
 
     Action: Check the file systems of those nodes.
     """
+
+    shown_as = "scan_late"
 
 
 class OlderBranchEvent(LogEvent, tag="older_branch", frozen=True):
@@ -266,6 +297,8 @@ class NameTakenEvent(LogEvent, tag="name_taken", frozen=True, kw_only=True):
 class SuperfluousEvent(LogEvent, tag="superfluous", frozen=True, kw_only=True):
     """A duplicate of a committed checkpoint is deleted."""
 
+    is_routine = True
+
     step: int
     """The step of the checkpoint."""
 
@@ -283,6 +316,8 @@ class UncopiedEvent(LogEvent, tag="uncopied", frozen=True, kw_only=True):
     Action: Add nodes, lower `replication`, or give the job more time to stop.
     """
 
+    shown_as = "replication"
+
     step: int | UnsetType = UNSET
     """The step of the checkpoint."""
 
@@ -292,6 +327,8 @@ class CopiesLagEvent(LogEvent, tag="copies_lag", frozen=True, kw_only=True):
 
     Action: Save less often, or check the network.
     """
+
+    shown_as = "replication"
 
     step: int
     """The step of the checkpoint."""

@@ -28,7 +28,9 @@ class FaultEvent(LogEvent, tag="fault", frozen=True, kw_only=True):
 class HangEvent(LogEvent, tag="hang", frozen=True, kw_only=True):
     """The diagnosis of a hang: which rank blocks the others, and where.
 
-    Action: Look at the place that the message names. If the job was healthy, follow the advice in the message.
+    Action: Look at the place that the message names. If the job was healthy, raise the timeout that the message names.
+    A script with `@perdure.resilient` can instead declare its long work with `round.pause(max=SECONDS)` or a section,
+    and a hand-written loop can call `round.ping(step)` more often.
     """
 
     kind: str
@@ -53,6 +55,8 @@ class StandsEvent(LogEvent, tag="stands", frozen=True):
 
     Action: Look at that place in your code.
     """
+
+    shown_as = "blocked"
 
 
 class StacksEvent(LogEvent, tag="stacks", frozen=True):
@@ -93,6 +97,8 @@ class SlotGoneEvent(LogEvent, tag="slot_gone", frozen=True, kw_only=True):
     Action: If this repeats, read `detail`.
     """
 
+    shown_as = "exited"
+
     pid: int
     """The process ID."""
     detail: str
@@ -105,9 +111,11 @@ class SlotEmptyEvent(LogEvent, tag="slot_empty", frozen=True):
     Action: Check the node.
     """
 
+    shown_as = "not_replaced"
+
 
 class SlowEvent(LogEvent, tag="slow", frozen=True):
-    """A rank was slow to return to the restart barrier.
+    """A rank was slow to get ready for a restart.
 
     Action: The message names the slow stage.
     """

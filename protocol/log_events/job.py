@@ -67,6 +67,8 @@ class StartedOverEvent(LogEvent, tag="starts_over", frozen=True):
     Action: Make the command load its newest checkpoint if there is one.
     """
 
+    shown_as = "resume"
+
 
 class SmallerWorldEvent(LogEvent, tag="smaller_world", frozen=True, kw_only=True):
     """A round has fewer ranks than the job was started for, so its global batch may be smaller.
@@ -107,7 +109,7 @@ class CompleteEvent(LogEvent, tag="complete", frozen=True):
 class PlannedEvent(LogEvent, tag="planned", frozen=True):
     """A planned restart begins, is cancelled, or waits for ranks that do not stop.
 
-    Action: After a warning, call `round.should_stop` or `checkpointer.due` in every step.
+    Action: After a warning, make a hand-written loop call `round.should_stop` or `checkpointer.due` in every step.
     """
 
 
@@ -137,6 +139,8 @@ class ReplacementEvent(LogEvent, tag="replacement", frozen=True):
 class LeftEvent(LogEvent, tag="left", frozen=True, kw_only=True):
     """All ranks have left the round for a planned restart."""
 
+    shown_as = "planned"
+
     step: int
     """The step after which the ranks stopped."""
 
@@ -160,7 +164,11 @@ class StoppingEvent(LogEvent, tag="stopping", frozen=True):
 
 
 class StopStepEvent(LogEvent, tag="stop_step", frozen=True, kw_only=True):
-    """The ranks have agreed on the step after which they stop, unless the training ends before it."""
+    """The ranks have agreed on the step after which they stop, unless the training ends before it.
+
+    Action: If no rank reaches a step after which it can stop, make a hand-written loop call `round.should_stop` or
+    `checkpointer.due` in every step.
+    """
 
     step: int
     """The step after which the ranks stop."""
@@ -190,7 +198,8 @@ class StoppedEvent(LogEvent, tag="stopped", frozen=True, kw_only=True):
 class TerminatedEvent(LogEvent, tag="terminated", frozen=True):
     """The stop signal ended ranks before they had saved, so the work after the last checkpoint is lost.
 
-    Action: Call `round.should_stop` or `checkpointer.due` in every step.
+    Action: An unmodified script must handle SIGTERM by itself. A hand-written loop must call `round.should_stop` or
+    `checkpointer.due` in every step.
     """
 
 
@@ -199,6 +208,8 @@ class EndingEvent(LogEvent, tag="ending", frozen=True):
 
     Action: Look up the code in [Exit codes](exit-codes.md).
     """
+
+    is_routine = True
 
 
 class EndedEvent(LogEvent, tag="ended", frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from .base import LogEvent
 
 
 class ListeningEvent(LogEvent, tag="listening", frozen=True, kw_only=True):
-    """A controller has started and accepts agents."""
+    """A controller has started and accepts agents. The first controller's line names the job's log file."""
 
     incarnation: int
     """The number of the controller, from 1."""
@@ -29,6 +29,8 @@ class FailoverControllerEvent(LogEvent, tag="deputy", frozen=True):
     Action: Find out why the previous controller was lost.
     """
 
+    shown_as = "failover"
+
 
 class ReplacedEvent(LogEvent, tag="replaced", frozen=True):
     """This controller stands by, because a newer one has taken over.
@@ -40,12 +42,16 @@ class ReplacedEvent(LogEvent, tag="replaced", frozen=True):
 class StaleEvent(LogEvent, tag="stale", frozen=True):
     """An agent ignored a message from a controller that has been replaced."""
 
+    is_routine = True
+
 
 class LeaseEvent(LogEvent, tag="lease", frozen=True):
     """The run directory's file locks do not work between machines.
 
     Action: Put the run directory on a file system with working locks.
     """
+
+    shown_as = "locks"
 
 
 class JournalEvent(LogEvent, tag="journal", frozen=True):
@@ -60,6 +66,8 @@ class VerdictEvent(LogEvent, tag="verdict", frozen=True):
 
     Action: Check the space and health of the run directory's file system.
     """
+
+    shown_as = "exit_status"
 
 
 class LogGapEvent(LogEvent, tag="log_gap", frozen=True, kw_only=True):
@@ -133,10 +141,12 @@ class OutputEvent(LogEvent, tag="output", frozen=True):
 
 
 class RankEvent(LogEvent, tag="rank", frozen=True):
-    """A message from perdure's runtime inside a rank.
+    """A message from perdure's code inside a rank, such as the level at which a framework resumes.
 
     Action: After a warning or an error, the message gives the fix.
     """
+
+    shown_as = "note"
 
 
 class WarmUpEvent(LogEvent, tag="warm_up", frozen=True):

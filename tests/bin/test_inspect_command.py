@@ -82,7 +82,7 @@ def test_the_history_of_a_finished_job(run_dir: Path) -> None:
     assert "/train.py:9, step 0\n" in done.stdout
     assert "killed by SIGKILL" in done.stdout
     assert " takes rank 0; after rank " in done.stdout
-    assert "; world 2, 0 hot spares; " in done.stdout
+    assert "; 2 ranks, 0 hot spares; " in done.stdout
     assert inspect(run_dir / "journal", "--details").stdout == done.stdout
 
 

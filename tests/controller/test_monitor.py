@@ -125,7 +125,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health() == ("recovering", "waiting for ranks 0, 2 to leave the training function (0.0 s so far)")
     job.gathered(0, 0, 2)
     job.entered(1, 0, 1, 2)
-    assert job.health()[1].startswith(f"{FIRST_STEP} after resuming from step 21 (durable tier)")
+    assert job.health()[1].startswith(f"{FIRST_STEP} after resuming from step 21")
     job.wait(1000.0)
     assert job.health()[0] == "stalled"
     job.logbook.close(20)

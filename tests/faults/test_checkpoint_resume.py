@@ -105,7 +105,7 @@ def test_a_flipped_bit_in_any_file_falls_back_to_an_older_checkpoint(launch: Cal
     assert_good(job)
     assert resumed_steps(job)[-1] == 10, job.output()
     for step in (50, 40, 30, 20):
-        job.wait_log("bad_save", f"step {step} (round 0), durable tier:")
+        job.wait_log("bad_save", f"step {step} (round 0): ")
     job.assert_rounds(3)
     wait_replaced(job, saves, 20)
     verified_step(saves, 20)

@@ -132,7 +132,7 @@ def test_a_python_livelock_is_recovered_in_process(launch: Callable[..., Job]) -
     job.assert_rounds(2)
     story = job.wait_log("recovered")
     assert (story["rank"], story["kind"]) == (1, "soft_hang")
-    assert "no ping after step 5" in story["text"]
+    assert "no step after step 5" in story["text"]
     assert 1.5 < detection_s(job, job.events("fault")[0].at) < 20, "hard_timeout must not be waited for"
 
 

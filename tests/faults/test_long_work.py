@@ -62,7 +62,7 @@ def test_a_function_that_never_pings_outlasts_the_setup_timeout_and_its_hang_is_
     assert job.wait_end() == 0
     job.assert_rounds(2)
     (line,) = job.log("hang")
-    assert "in setup, before the first ping, for " in line["text"]
+    assert "in setup, before the first step, for " in line["text"]
     assert "(rank_section_timeouts: setup=4)" in line["text"]
     assert "--rank-section-timeouts setup=SECONDS" in line["text"]
 
@@ -162,9 +162,9 @@ train()
     story = run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout
     for text in (*(line["text"] for line in lines), job.output("controller"), story):
         assert "(soft_timeout=3)" in text
-        assert "round.pause(max=SECONDS)" in text
+        assert "declare the long work as a pause" in text
         assert "raise --soft-timeout" in text
-    assert "after round.pause(max=1) expired" in story
+    assert "after a pause of 1 s expired" in story
 
 
 @pytest.mark.alone

@@ -45,7 +45,7 @@ def test_hsdp_loses_no_step_unless_a_shard_has_no_replica_left(start):
     job = start("hsdp", plans, nproc=4)
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 0, 2]
-    assert reasons(job) == ["no surviving replica has the state of ranks 1, 3"]
+    assert [why.partition(":")[0] for why in reasons(job)] == ["the state of ranks 1, 3 is lost"]
 
 
 @pytest.mark.smoke
@@ -53,7 +53,7 @@ def test_fsdp_loses_no_step_while_all_processes_survive(start):
     job = start("fsdp", [[("forward", "raise", 1)], [("backward", "hang", 0)], [("forward", "kill", 1)]])
     assert_same_bits(job)
     assert lost_steps(job) == [0, 0, 2]
-    assert reasons(job) == ["no surviving replica has the state of rank 1"]
+    assert [why.partition(":")[0] for why in reasons(job)] == ["the state of rank 1 is lost"]
 
 
 def test_a_death_during_a_rescue_loses_no_step_but_a_torn_update_does(start):
@@ -115,7 +115,7 @@ def test_a_rank_that_evaluates_alone_and_dies_is_rescued_only_after_its_evaluati
     job = start("ddp", [[("evaluation", "kill", 0)], [("next", "kill", 0)]], alone)
     assert_same_bits(job)
     assert [each.more["step"] for each in job.events("resumed", rank=1)] == [0, 0, 3]
-    assert reasons(job) == ["no surviving replica has the state of rank 0"]
+    assert [why.partition(":")[0] for why in reasons(job)] == ["the state of rank 0 is lost"]
 
 
 @pytest.mark.release
@@ -180,4 +180,4 @@ def test_kills_at_random_moments_lose_steps_only_between_the_gate_and_the_bounda
     begun = {each.round: each.more["step"] for each in job.events("updated")}
     for index, lost in enumerate(lost_steps(job)):
         assert not lost or finished[index, plans[index][0][2]] < begun[index]
-    assert all(why.startswith("no surviving replica has the state of") for why in reasons(job))
+    assert all(why.startswith("the state of rank") for why in reasons(job))

@@ -27,7 +27,7 @@ def saved(job: Job, round: int) -> list[list[int]]:
 def changes(job: Job) -> list[tuple[str, str]]:
     """Return the old and the new interval of each logged change."""
     logged = "\n".join(line["text"] for line in job.log())
-    return re.findall(r"save_interval: (\d+) -> (\d+) steps, because a checkpoint is durable after", logged)
+    return re.findall(r"save_interval: (\d+) -> (\d+) steps, because a checkpoint is written in", logged)
 
 
 def wait_saved(job: Job, round: int, count: int) -> None:

@@ -76,7 +76,7 @@ def test_a_rank_that_is_one_call_ahead_gets_its_collective(launch):
 def test_all_go_on_to_the_next_step_if_a_rank_has_left_the_evaluation(launch):
     lines = ANNOUNCES, 'if batch >= 5 and (round.rank == 1 or has_flag("done")): break', "time.sleep(0.005)"
     job = evaluating(launch, *lines, preempt_time=20)
-    job.wait_log("stop_waits", "rank 1 did not call should_stop(3) again")
+    job.wait_log("stop_waits", "rank 1 did not ask again whether to stop after step 3")
     job.set_flag("done")
     assert_left_after(job, 4)
 

@@ -212,7 +212,8 @@ class ControllerFinder:
         if not unfinished:
             self.warn(f"{mismatch}; the other job has ended, so waiting for a new controller to archive its files")
         elif self._foreign == endpoint:
-            self.refuse(f"{mismatch}; give every job its own run directory (--run-dir)")
+            join = "to join that job, give the controller and all agents the same --job"
+            self.refuse(f"{mismatch}; {join}; otherwise give every job its own run directory (--run-dir)")
         self._foreign = endpoint if unfinished else None
 
     def refuse(self, reason: str) -> None:

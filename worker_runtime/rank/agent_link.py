@@ -192,10 +192,10 @@ class AgentLink(Generic[RunT]):
     def note(self, level: str, text: str) -> None:
         """Send a line to the job's log, or print it to stderr if the socket is full or closed.
 
-        Lines of level `info` are the same on all ranks and are logged once.
+        Lines of the levels `debug` and `info` are the same on all ranks and are logged once.
         """
         text = clip(clean(text), DETAIL_LIMIT)
-        line = LogLine.of(RankEvent(text, level=level), once=level == "info")
+        line = LogLine.of(RankEvent(text, level=level), once=level in ("debug", "info"))
         try:
             self._socket.send(self._encoder.encode(line))
         except OSError:

@@ -195,7 +195,8 @@ def unsupervised_round() -> Round:
 
 
 def _print_note(level: str, text: str) -> None:
-    print_line(text)
+    if level != "debug":
+        print_line(text)
 
 
 def _print_rejected(checked: CheckedStep) -> None:

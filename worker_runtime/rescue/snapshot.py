@@ -148,7 +148,7 @@ class Snapshots:
         try:
             pickler.dump(tree)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
-            raise UnsavableState(f"round.update: values in the state must be picklable: {error}") from error
+            raise UnsavableState(f"values in the state must be picklable: {error}") from error
         snapshot.data = pickle.dumps((file.getvalue(), read_bytes(pickler.small)), pickle.HIGHEST_PROTOCOL)
         snapshot.copied = [each.data_ptr() for each in pickler.small]
         return snapshot

@@ -214,8 +214,8 @@ class Updates:
         self.close()
         if gate.first != gate.last:
             raise StepsDiffer(
-                f"round.update got step {step} here, and steps from {gate.first} to {gate.last} on all ranks: all "
-                "ranks must mark the same steps"
+                f"this rank updates its model for step {step}, and the ranks are at steps from {gate.first} to "
+                f"{gate.last}: all ranks must mark the same steps"
             )
 
     def _survey(self, state: State) -> None:
@@ -230,7 +230,7 @@ class Updates:
             return
         if hooks.world_size > 1 and not (dist.is_initialized() and dist.get_world_size() == hooks.world_size):
             raise RuntimeError(
-                f"round.update needs a default process group of all {hooks.world_size} ranks: call "
+                f"saving at a fault needs a default process group of all {hooks.world_size} ranks: call "
                 "torch.distributed.init_process_group() first"
             )
         self._large_buffers = hash_large_buffers(snapshot)
@@ -244,7 +244,7 @@ class Updates:
             return
         if step <= previous.number:
             fix = "use one block for each step, with all optimizers in it, and keep counting across epochs"
-            self.hooks.refuse(f"enters round.update for step {step} after step {previous.number}: {fix}")
+            self.hooks.refuse(f"updates its model for step {step} after step {previous.number}: {fix}")
         if previous.obstacle:
             self._misses += 1
             if self._misses == MISSES_LOGGED:

@@ -25,7 +25,7 @@ _THREAD = re.compile(r"^(?:Current t|T)hread 0x", re.MULTILINE)
 _FRAME = re.compile(r'^  File "([^"]*)", line (\d+) in (\S+)', re.MULTILINE)
 
 _PACKAGE = Path(__file__).parents[2]
-_SUBPACKAGES = ("worker_runtime", "protocol", "checkpoint_io")
+_SUBPACKAGES = ("worker_runtime", "protocol", "checkpoint_io", "integrations")
 _PATHS = ("stdlib", "platstdlib", "purelib", "platlib")
 _LIBRARIES = (*(f"{_PACKAGE / name}/" for name in _SUBPACKAGES), *(f"{sysconfig.get_path(name)}/" for name in _PATHS))
 """The path prefixes of code that is not the user's: perdure, the standard library and installed packages."""
@@ -91,5 +91,5 @@ def main_thread_of(printed: str) -> MainFrame:
 
 
 def is_library(file: str) -> bool:
-    """A virtual environment may also use the packages of another one, such as a container's torch."""
-    return file.startswith(_LIBRARIES) or "/site-packages/" in file or "/dist-packages/" in file
+    """Whether `file` is not the user's code. An environment may use the packages of another, such as a container's."""
+    return file.startswith((*_LIBRARIES, "<frozen ")) or "/site-packages/" in file or "/dist-packages/" in file

@@ -162,12 +162,13 @@ def _log_outcome(job: JobState) -> None:
     round = job.round
     everyone = wording.ranks(round.assignments)
     cut = [rank for rank in round.exited if round.assignments[rank].state.exit_code not in (0, ExitCode.REQUEUE)]
+    have_exited = len(round.exited) == round.size  # at a stop, perdure's loop and the adapters exit for the script
     if cut:
         text = f"round {round.index} was cut short: {wording.ranks(cut)} ended by a signal or with an error"
         job.log(TerminatedEvent(f"{text}; work after the last checkpoint is lost", level="warning"))
-    elif job.stop.request is not None and (round.is_unmodified_script or job.stop.own_handlers):
+    elif job.stop.request is not None and (round.is_unmodified_script or job.stop.own_handlers or have_exited):
         job.log(CompleteEvent(f"round {round.index} is over: {everyone} stopped on request"))
-    elif len(round.exited) == round.size:
+    elif have_exited:
         job.log(CompleteEvent(f"round {round.index} is complete: {everyone} called sys.exit(0)"))
     else:
         job.log(CompleteEvent(f"round {round.index} is complete: {everyone} returned"))

@@ -162,7 +162,7 @@ def _may_progress_unseen(job: JobState) -> bool:
 
 def _end_loop(job: JobState, blame: RootCause) -> bool:
     step = job.budget.furthest_step
-    no_steps = "" if job.round.is_unmodified_script else " without any step (round.ping)"
+    no_steps = "" if job.round.is_unmodified_script else " without any reported step"
     progress = f" without progress beyond step {step}" if step >= 0 else no_steps
     text = f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {_describe(blame)}"
     return job.end(ExitCode.NO_PROGRESS, text, retry=_may_be_one_node(job, blame))

@@ -52,7 +52,7 @@ def decide(job: JobState, lead_s: float) -> None:
         decide(job, lead_s)
     else:
         missing = wording.ranks(rank for rank in round.assignments if rank not in stop.parked)
-        _give_up(job, f"{missing} did not call should_stop({stop.step - 1}) again")
+        _give_up(job, f"{missing} did not ask again whether to stop after step {stop.step - 1}")
 
 
 def _give_up(job: JobState, why: str) -> None:

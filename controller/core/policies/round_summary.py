@@ -10,11 +10,20 @@ from ..state.round import RoundState
 
 NO_CHECKPOINT = "perdure has no complete checkpoint"
 
+_STAGES = {
+    "abort_ms": "to stop the ranks",
+    "respawn_ms": "to start processes",
+    "backoff_ms": "of delay after repeated faults",
+    "checkpoint_ms": "waiting for a checkpoint",
+    "enter_ms": "to start the round",
+}
+"""What the job does in each stage of `phase_times`."""
+
 
 def log_running(job: JobState) -> None:
     """Log the start of the round, and the recovery that led to it if there was one."""
     round = job.round
-    reserves = len(job.reserves)
+    reserves = sum(not reserve.suspect for reserve in job.reserves)
     if job.closed is not None:
         _log_recovered(job, job.closed, round, reserves)
         job.closed = None
@@ -106,7 +115,8 @@ def blamed(round: RoundState, verdict: RootCause) -> list[str]:
 
 def world(old: RoundState, new: RoundState, reserves: int) -> str:
     spare = counted(reserves, "hot spare")
-    return f"world {new.size}, {spare}" if old.size == new.size else f"world {old.size} -> {new.size}, {spare}"
+    before = "" if old.size == new.size else f" instead of {old.size}"
+    return f"{counted(new.size, 'rank')}{before}, {spare}"
 
 
 def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
@@ -127,16 +137,11 @@ def phase_times(old: RoundState, new: RoundState) -> dict[str, float | None]:
 
 
 def timing(phases: dict[str, float | None]) -> str:
-    """Format the stages of a recovery: `9.0 ms (abort 6.2, enter 2.8)`.
-
-    Three stages appear only if they took time: respawn (new processes), backoff, and checkpoint (waiting for a commit
-    or an inventory).
-    """
+    """Format the stages that took time: `9.0 ms (6.2 ms to stop the ranks, 2.8 ms to start the round)`."""
     if not phases:
         return "not timed because of a controller failover"
-    names = {f"{word}_ms": word for word in ("abort", "respawn", "backoff", "checkpoint", "enter")}
-    always = ("abort_ms", "enter_ms")
-    stages = ", ".join(f"{word} {phases[key]}" for key, word in names.items() if phases.get(key) or key in always)
+    stages = ", ".join(f"{phases[key]} ms {purpose}" for key, purpose in _STAGES.items() if phases.get(key))
+    details = f" ({stages})" if stages else ""
     if phases["total_ms"] is None:
-        return f"ended before all ranks had entered ({stages.removesuffix(', enter None')} ms)"
-    return f"{phases['total_ms']} ms ({stages})"
+        return f"ended before all ranks had entered{details}"
+    return f"{phases['total_ms']} ms{details}"

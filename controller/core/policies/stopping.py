@@ -193,7 +193,7 @@ def _set_stop_step(job: JobState) -> None:
     if not stop.step and stop.own_handlers and stop.request is not None:
         text = f"the trainer's own signal handler gets the stop signal; ranks have {_limit(job)} to save and exit"
     elif not stop.step:  # step 0 means that no rank has checked yet, whatever step they are at
-        text = "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does"
+        text = "no rank has reached a step after which it can stop yet; each rank stops when it does"
         if stop.request is not None:
             grace_s = job.settings.termination_grace_time
             text = f"{text}, within {grace_s:g} s (termination_grace_time)"

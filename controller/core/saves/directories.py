@@ -42,7 +42,7 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
             _refuse(job, text)
             return
         elif directory.is_unwritable or directory.is_outage:
-            text += f"; while this node runs ranks, no checkpoint can complete on the {directory.tier.value} tier"
+            text += "; while this node runs ranks, no checkpoint can complete there"
         job.log(UnwritableEvent(text, level="warning", host=agent.host))
 
 

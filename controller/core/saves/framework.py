@@ -66,7 +66,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     amount = f"{size(event.nbytes)}; " if event.nbytes else ""
     job.log(
         CheckpointEvent(
-            f"{save} is committed, written by the framework: {amount}durable after {event.seconds:.2f} s",
+            f"{save} is committed, written by the framework: {amount}took {event.seconds:.2f} s",
             step=event.step,
             save_round=event.round,
             ranks=job.round.size,

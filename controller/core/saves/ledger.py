@@ -11,9 +11,12 @@ Rules:
 7. A rescue may write a shard again that has failed or is lost. Other versions of a local shard are then deleted.
 """
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from ....protocol.checkpoints import (
+    BUSY,
     GIVEN_UP,
     REPLACED,
     SKIPPED,
@@ -35,6 +38,7 @@ from ....protocol.log_events.checkpoints import (
     SaveReplacedEvent,
     SuperfluousEvent,
 )
+from ..state import wording
 from ..state.events import InventoryReceived, SavesReported
 from ..state.job_state import JobState
 from ..state.operator import RequestStage
@@ -417,6 +421,13 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
     local_log.note_failure(job)
     if logged_count >= MAX_LOGGED_ERRORS:
         return
+    which = wording.checkpoint(job.settings, report.save, report.tier)
+    event = partial(SaveFailedEvent, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
+    if report.why.startswith(SKIPPED):
+        is_busy = report.why.removeprefix(SKIPPED).startswith(BUSY)
+        advice = "; if this is frequent, save less often or set on_busy=wait" if is_busy else ""
+        job.log(event(f"{which}: {report.why}; training continues{advice}", skipped=True))
+        return
     if is_replica:
         what = f"could not replicate the shard of rank {report.rank} to {report.node}"
     else:
@@ -424,14 +435,14 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
     after = "; other ranks with the same error are not logged"
     if logged_count == MAX_LOGGED_ERRORS - 1:
         after = "; further errors for this checkpoint are not logged"
-    text = f"{report.save}, {report.tier.value} tier: {what}: {report.why}{after}"
-    job.log(SaveFailedEvent(text, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value))
+    job.log(event(f"{which}: {what}: {report.why}{after}"))
 
 
 def _log_replaced(job: JobState, report: SaveReport) -> None:
     if report.save.step in job.round.transfers.spills:
         return
-    text = f"{report.save} is left out on the {report.tier.value} tier, which is slower than the save interval"
+    which = wording.checkpoint(job.settings, report.save, report.tier)
+    text = f"{which}: left out, because the storage is slower than the save interval"
     level = "debug" if job.saves.replacement_logged else "warning"
     job.saves.replacement_logged = True
     job.log(SaveReplacedEvent(f"{text}; the newest waiting checkpoint is written", level=level, step=report.save.step))
@@ -464,7 +475,8 @@ def _bad(job: JobState, report: SaveReport) -> None:
         which = f"shard {report.rank}"
     if node:
         which += f" on {node}"
-    text = f"{report.save}, {report.tier.value} tier: {which} is bad: {report.why}; it will not be used again"
+    checkpoint = wording.checkpoint(job.settings, report.save, report.tier)
+    text = f"{checkpoint}: {which} is bad: {report.why}; it will not be used again"
     job.log(BadSaveEvent(text, level="warning", step=report.save.step, tier=report.tier.value))
 
 
@@ -632,11 +644,11 @@ def _cancel_rival_commits(job: JobState, record: CheckpointRecord, agent: AgentR
 
 
 def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> None:
-    times = f"durable after {durable_s:.2f} s"
+    times = f"written in {durable_s:.2f} s"
     local_s = None
     if record.local.complete:
         local_s = record.local.seconds
-        times = f"local after {local_s:.2f} s, {times}"
+        times = f"local after {local_s:.2f} s, durable after {durable_s:.2f} s"
     if record.kind is CheckpointKind.PRECAUTION:
         times += "; a precaution before an evaluation or a save, kept until the next checkpoint"
     amount = f"{counted(record.world_size, 'rank')}, {size(record.durable.nbytes)}"

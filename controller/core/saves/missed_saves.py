@@ -27,6 +27,8 @@ from . import ledger, outcomes
 BUFFERS = 2
 """The number of checkpoints that a rank can have in progress. It reports any further one as skipped."""
 
+_RULE = "every rank must save the same steps"
+
 
 def beaten(job: JobState, event: ProgressReported) -> None:
     round = job.round
@@ -106,7 +108,7 @@ def log_final_summary(job: JobState) -> None:
     ]
     if not silent:
         return
-    text = f"{first.save}: {wording.ranks(silent)} did not save this step or later ones; every rank must call save()"
+    text = f"{first.save}: {wording.ranks(silent)} did not save this step or later ones; {_RULE}"
     job.log(SavePassedEvent(text, level="warning", step=first.step, ranks=silent))
 
 
@@ -157,12 +159,12 @@ def _has_passed(round: RoundState, rank: int, record: CheckpointRecord) -> bool:
 
 def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str) -> None:
     job.saves.passed += 1
-    text = f"{record.save}: {wording.ranks(ranks)} {why}; every rank must call save(); deleting the checkpoint"
+    text = f"{record.save}: {wording.ranks(ranks)} {why}; {_RULE}; deleting the checkpoint"
     # Warn only once: the reason stays the same, and the final summary gives the count.
     level = "warning" if job.saves.passed == 1 else "debug"
     job.log(SavePassedEvent(text, level=level, step=record.step, ranks=ranks))
     if record.alone in (None, outcomes.storing_tier(job)):
-        outcomes.note_failed(job, record.save, f"{wording.ranks(ranks)} {why}; every rank must call save()")
+        outcomes.note_failed(job, record.save, f"{wording.ranks(ranks)} {why}; {_RULE}")
     ledger.give_up(job, record, ranks)
 
 

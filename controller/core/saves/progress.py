@@ -8,6 +8,7 @@ from ....protocol.checkpoints import SaveEvent, SaveReport, Tier
 from ....protocol.host.text import counted, size
 from ....protocol.log_events.checkpoints import SaveProgressEvent
 from ....protocol.progress import is_log_due, report_interval_s
+from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.transfers import ShardProgress, Write, WriteKey
@@ -120,7 +121,8 @@ def restart_end_deadlines(job: JobState, step: int) -> None:
 def _log(job: JobState, report: SaveReport, write: Write, finished_bytes: int) -> None:
     nbytes = finished_bytes + sum(shard.nbytes for shard in write.shards.values())
     rest_s = speeds.rest_s(job, (report.save, report.tier))
-    text = f"{report.save}, {report.tier.value} tier: {size(nbytes)} written after {report.seconds:.0f} s"
+    which = wording.checkpoint(job.settings, report.save, report.tier)
+    text = f"{which}: {size(nbytes)} written after {report.seconds:.0f} s"
     text += f"; {counted(len(write.shards), 'rank')} still writing" + (f", for about {rest_s:.0f} s" if rest_s else "")
     job.log(SaveProgressEvent(text, step=report.save.step, tier=report.tier.value, nbytes=nbytes))
 

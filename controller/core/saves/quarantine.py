@@ -195,10 +195,12 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
         if record is not None:
             record.on[tier].quarantined = True
     _drop_old_rescues(job)
-    where = " and ".join(tier.value for tier in used)
+    where = ""
+    if job.settings.non_persistent_local_ckpt_dir is not None:
+        where = f", {' and '.join(tier.value for tier in used)} tier,"
     job.log(
         QuarantinedEvent(
-            f"{save}, {where} tier, is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
+            f"{save}{where} is quarantined, not deleted: {why} ({wording.what(cause, short=True)})",
             level="warning",
             step=save.step,
             tiers=[tier.value for tier in used],

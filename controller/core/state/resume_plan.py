@@ -46,7 +46,8 @@ class ResumePlan:
     @property
     def text(self) -> str:
         """A description of the checkpoint to resume from, for the log."""
-        return f"resumes from step {self.resume.step} ({self.tier.value} tier){' in memory' if self.staged else ''}"
+        where = " (local tier)" if self.resume.local else ""
+        return f"resumes from step {self.resume.step}{where}{' in memory' if self.staged else ''}"
 
     def for_node(self, node: str, ranks: tuple[int, ...]) -> Resume:
         """Return the `Resume` message with shard locations for `node`, whose ranks in the new round are `ranks`."""

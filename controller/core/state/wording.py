@@ -4,9 +4,11 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import USER_TEXT_LIMIT, plural, shortened, signal_name, spans
 from ....protocol.reports.position import Position
+from ....protocol.settings import Settings
 from .commands import Finished
 from .roster import SlotRecord
 from .round import RoundState
@@ -93,6 +95,13 @@ def describe(fault: Fault, rank: int | None = None, *, short: bool = False) -> s
         return what(fault, short=short)
     who = fault.slot if rank is None else f"rank {rank} ({fault.slot})"
     return f"{who}: {what(fault, short=short)}"
+
+
+def checkpoint(settings: Settings, save: SaveId, tier: Tier) -> str:
+    """Format `step 20 (round 1), local tier`. A job without a local tier has one place, so its tier is not named."""
+    if settings.non_persistent_local_ckpt_dir is None:
+        return str(save)
+    return f"{save}, {tier.value} tier"
 
 
 def listing(names: Iterable[object]) -> str:

@@ -47,7 +47,7 @@ def test_checkpoints_follow_each_other_after_the_first_is_durable() -> None:
     assert 100 <= second - first <= 130, "looked for now and then"
     assert {after - before for before, after in zip([second, *others], others, strict=False)} == {100}
     assert len(training.notes) == 1
-    assert training.notes[0].startswith("save_interval: 10 -> 100 steps, because a checkpoint is durable after ")
+    assert training.notes[0].startswith("save_interval: 10 -> 100 steps, because a checkpoint is written in ")
 
 
 def test_a_fluctuating_interval_does_not_flood_the_log() -> None:

@@ -69,7 +69,7 @@ def test_the_timeout_names_rank_0(make: Make) -> None:
     steps, _ = make(1, 2, HashStore, 0.05)
     assert [step for step in range(1, FIRST_STEPS + 1) if steps.due(step)] == [FIRST_STEPS]
     with pytest.raises(
-        RuntimeError, match=r"due\(11\): rank 0 did not announce within .* which step to save after step 10"
+        RuntimeError, match=r"at step 11, rank 0 did not announce within .* which step to save after step 10"
     ):
         steps.due(FIRST_STEPS + 1)
 

@@ -60,7 +60,7 @@ def test_small_changes_are_ignored() -> None:
 def test_no_checkpoint_is_due_before_the_last_one_is_durable(continuous: bool) -> None:
     steps, why = next_interval(FIRST_STEPS, Cost(0.5, 0.001, 100.0), FaultRate(9, 900.0), 8, continuous=continuous)
     assert steps == 200
-    assert "a checkpoint is durable after 2 min" in why
+    assert "a checkpoint is written in 2 min" in why
     assert next_interval(200, Cost(0.5, 0.001, 101.0), FaultRate(9, 900.0), 8, continuous=continuous)[0] == 202
 
 

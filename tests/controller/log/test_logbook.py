@@ -113,7 +113,7 @@ def test_fields_can_be_anything(tmp_path: Path) -> None:
 def test_further_lines_of_a_message_go_to_the_detail_field(tmp_path: Path) -> None:
     stream = io.StringIO()
     book = Logbook(tmp_path, "llama", "head", stream)
-    log(book, "ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom")
+    log(book, "ending", "ending the job with code 1: boom\nTraceback:\n  File x\nboom", level="error")
     book.close(20)
     assert texts(tmp_path)[0].endswith("ending the job with code 1: boom [3 more lines in perdure.jsonl]")
     assert stream.getvalue().count("\n") == 1
@@ -131,6 +131,22 @@ def test_debug_lines_are_not_written_to_the_stream(tmp_path: Path) -> None:
     assert "soft_timeout" not in stream.getvalue()
     assert [record["event"] for record in records(tmp_path)] == ["setting", "settings"]
     assert "soft_timeout" in texts(tmp_path)[0]
+
+
+def test_the_console_has_its_own_names_and_no_routine_lines(tmp_path: Path) -> None:
+    stream = io.StringIO()
+    book = Logbook(tmp_path, "llama", "head", stream)
+    log(book, "depot", "cannot scan", level="warning")
+    log(book, "save_failed", "skipped: busy", level="warning", skipped=True)
+    log(book, "save_failed", "ENOSPC", level="warning")
+    log(book, "ending", "completed")
+    log(book, "ending", "SIGTERM", level="warning")
+    book.close(20)
+    released = ["depot", "save_failed", "save_failed", "ending", "ending"]
+    assert [record["event"] for record in records(tmp_path)] == released
+    assert [line[56:].split()[0].lower() for line in texts(tmp_path)] == released
+    shown = [line[56:].split()[0] for line in stream.getvalue().splitlines()]
+    assert shown == ["STORAGE", "SKIPPED", "SAVE_FAILED", "ENDING"]
 
 
 def test_the_rank_column_is_not_repeated_in_the_text(tmp_path: Path) -> None:
@@ -309,7 +325,7 @@ def test_a_long_message_is_one_complete_line(tmp_path: Path, text: str, level: s
     assert first.endswith(f" RANK       {shown}".rstrip())
     assert shown.rstrip() in second
     assert second.endswith("[2 more lines in perdure.jsonl]")
-    assert stream.getvalue().splitlines() == [first, second]
+    assert stream.getvalue().splitlines() == [line.replace(" RANK ", " NOTE ") for line in (first, second)]
     assert [record["text"] for record in records(tmp_path)] == [text, text]
 
 

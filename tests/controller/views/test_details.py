@@ -33,8 +33,11 @@ def test_round_shows_its_root_cause_and_times(past: Past) -> None:
     assert "ROUND 0" in text
     assert "3 ranks, 0 hot spares; formed in 0.500 s, ran 1.0 s to step 7" in text
     assert "ranks       ranks 0-2: n0/0-2" in text
-    times, fault = "10.0 ms (abort 7.0, enter 3.0)", "rank 1 (n0/1): ValueError: boom at /x/train.py:12, step 7"
-    assert f"ended       {times}; world 3, 0 hot spares; after {fault}\n" in text
+    times, fault = (
+        "10.0 ms (7.0 ms to stop the ranks, 3.0 ms to start the round)",
+        "rank 1 (n0/1): ValueError: boom at /x/train.py:12, step 7",
+    )
+    assert f"ended       {times}; 3 ranks, 0 hot spares; after {fault}\n" in text
     assert "exception of rank 1: slot n0/1, generation 1, pid 101, host n0" in text
     assert "at /x/train.py:12" in text
     assert '|   File "train.py", line 12, in train' in text
@@ -177,7 +180,7 @@ def test_committed_and_resumed_checkpoints_are_listed(tmp_path: Path) -> None:
     story = past.read()
     text = render(story)
     assert text.count("resumed     from step 80 (round 0), durable tier, saved by 3 ranks\n") == 1
-    assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; durable after 0.25 s\n" in text
+    assert "step 10 (round 0) is committed: 3 ranks, 3.0 kB; written in 0.25 s\n" in text
     assert "... 2 more, shown with --round ..." in text
     assert "step 40 (round 0) is committed" not in text
     assert "step 40 (round 0) is committed" in render(story, 0)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import perdure
 from perdure.worker_runtime.shared.stacks import format_stacks, main_thread_of
 
 LIBRARY = sysconfig.get_path("stdlib")
@@ -16,6 +17,8 @@ OTHER = f"""Thread 0x00007f1 (most recent call first):
 MAIN = f"""(most recent call first):
   File "{Path(threading.__file__)}", line 12 in acquire
   File "/opt/base/lib/python3/dist-packages/torch/serialization.py", line 5 in save
+  File "<frozen importlib._bootstrap>", line 7 in _find_and_load
+  File "{Path(perdure.__file__).parent}/integrations/huggingface.py", line 375 in on_step_end
   File "/home/me/my model/train.py", line 88 in step
   File "/home/me/my model/train.py", line 99 in <module>
 """

@@ -142,7 +142,7 @@ class RankProgress:
             return ""
         if not self.interpreter_runs(now, limits):
             return ": not executing Python (in native code, or frozen)"
-        return ": executing Python" if self.ping is None else f": no ping after step {self.step}, but executing Python"
+        return ": executing Python" if self.ping is None else f": no step after step {self.step}, but executing Python"
 
 
 def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
@@ -313,8 +313,8 @@ def _progress_timeouts(progress: RankProgress, limits: Limits) -> list[RunningTi
     since = progress.setup_since
     if since == -OFF:
         return [general]
-    setup = _timeout(since, limits.setup_s, limits, "in setup, before the first ping,", "rank_section_timeouts: setup")
-    also = f"; no first ping within {setup.soft}"
+    setup = _timeout(since, limits.setup_s, limits, "in setup, before the first step,", "rank_section_timeouts: setup")
+    also = f"; no first step within {setup.soft}"
     return [setup, general._replace(soft=general.soft + also, hard=general.hard + also)]
 
 
@@ -418,7 +418,7 @@ def check_hang(
     ]
     worst = max(timeouts, key=lambda timeout: now - timeout.since - min(timeout.soft_s, timeout.hard_s))
     limit = worst.hard if any(hard) else worst.soft
-    paused = f" after round.pause(max={progress.pause_max_s:g}) expired" if progress.pause_max_s and with_ping else ""
+    paused = f" after a pause of {progress.pause_max_s:g} s expired" if progress.pause_max_s and with_ping else ""
     return HangCheck(
         soft=any(soft),
         hard=any(hard),

@@ -112,12 +112,26 @@ def _describe_hang(local: LocalSlot, fault: Fault) -> LogLine:
     return LogLine.of(StandsEvent(f"main thread was blocked at {fault.place}", level=level, slot=local.slot))
 
 
+_STAGES = {
+    "unwind": "to leave the training code",
+    "abort": "to abort its collectives",
+    "finalize": "to destroy its process groups and clean up",
+    "health": "to check its health and free memory",
+    "total": "in total",
+}
+"""What a rank does in each stage of `Ready.timings`."""
+
+
 def _warn_of_delays(local: LocalSlot, message: Ready) -> list[LogLine]:
     """Return warnings about what has delayed the process on its way to the restart barrier."""
     lines: list[LogLine] = []
-    slow_phases = [f"{phase} {seconds:.1f} s" for phase, seconds in message.timings.items() if seconds >= SLOW_S]
-    if slow_phases:
-        text = f"slow return to the restart barrier: {', '.join(slow_phases)}"
+    slow_stages = [
+        f"{seconds:.1f} s {_STAGES.get(stage, stage)}"
+        for stage, seconds in message.timings.items()
+        if seconds >= SLOW_S
+    ]
+    if slow_stages:
+        text = f"slow to get ready for the restart: {', '.join(slow_stages)}"
         lines.append(LogLine.of(SlowEvent(text, level="warning", slot=local.slot)))
     if message.swallowed:
         text = f"the interrupt was caught and ignored at {', '.join(message.swallowed)}"

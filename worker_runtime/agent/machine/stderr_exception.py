@@ -4,6 +4,7 @@ import re
 from typing import NamedTuple
 
 from ...shared.peer_errors import blames_a_peer
+from ...shared.stacks import is_library
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
 """torch puts `[rank3]: ` before each line of a traceback once there is a process group."""
@@ -50,7 +51,7 @@ def exception_of(stderr: str) -> LastException | None:
     frames = [(match["file"], match["line"]) for match in _FRAME.finditer(last[: error.start()])] if error else []
     if error is None or not (head or frames):  # a SyntaxError in the main script has a frame but no header
         return None
-    own = [frame for frame in frames if not _LIBRARY.search(frame[0])]
+    own = [frame for frame in frames if not _LIBRARY.search(frame[0]) and not is_library(frame[0])]
     place = ":".join((own or frames or [("",)])[-1])
     name = error["name"].rpartition(".")[2]
     detail = error["text"] or ""

@@ -116,7 +116,7 @@ def _order(
     settings = job.settings
     tier = tiers[0]
     if retention.is_being_deleted(job, save, tier):
-        raise NoRescue(f"its failed checkpoint has not been deleted from the {tier.value} tier")
+        raise NoRescue("its failed checkpoint has not been deleted yet")
     covered = writes.written_ranks(job, (save, tier)) | writes.confirmed_ranks(job, (save, tier))
     absent = tuple(rank for rank in round.assignments if rank not in offers)
     stand_ins = _stand_ins([rank for rank in absent if rank not in covered], offers, save.step)
@@ -166,7 +166,8 @@ def _stand_ins(absent: list[int], offers: Mapping[int, RescueOffer], step: int) 
                 replica_of.setdefault(rank, replica)
     lost = [rank for rank in absent if rank not in replica_of]
     if lost:
-        raise NoRescue(f"no surviving replica has the state of {wording.ranks(lost)}")
+        why = "the fault came between the update and the end of the step, or no data-parallel replica has survived"
+        raise NoRescue(f"the state of {wording.ranks(lost)} is lost: {why}")
     return tuple((rank, replica_of[rank]) for rank in absent)
 
 

@@ -131,7 +131,9 @@ def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
     job.arm(Timer.BARRIER, order.limit_s + job.settings.barrier_timeout)
 
     tiers = [tier.value for tier in order.tiers]
-    text = f"saving step {order.step} at the fault, to the {' and '.join(tiers)} tier"
+    text = f"saving step {order.step} at the fault"
+    if job.settings.non_persistent_local_ckpt_dir is not None:
+        text += f", to the {' and '.join(tiers)} tier"
     absent = [rank for rank, _ in order.stand_ins]
     if absent:
         replicas = sorted({replica for _, replica in order.stand_ins})

@@ -48,7 +48,7 @@ def test_an_exception_restarts_all_ranks_with_the_same_assignment() -> None:
     core.enter(*core.seats)
     [story] = core.logged("recovered")
     assert "rank 1 (n0/1): exception in n0/1" in story
-    assert "world 4, 0 hot spares" in story
+    assert "4 ranks, 0 hot spares" in story
 
 
 def test_a_spare_takes_the_dead_rank() -> None:
@@ -66,7 +66,7 @@ def test_without_spares_the_world_shrinks() -> None:
     core.gone("n1/0")
     core.settle()
     assert core.seats == ["n0/0", "n0/1"]
-    assert "world 4 -> 2, 1 hot spare;" in core.logged("recovered")[0]
+    assert "2 ranks instead of 4, 1 hot spare;" in core.logged("recovered")[0]
 
 
 def test_a_dead_rank_takes_its_node_out_under_granularity_node() -> None:

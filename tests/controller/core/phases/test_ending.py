@@ -86,7 +86,7 @@ def test_identical_failures_without_progress_end_the_job() -> None:
 def test_identical_failures_without_pings_mention_ping() -> None:
     core = CoreHarness((2,)).form()
     rounds_until_the_end(core, step=False)
-    assert "times in a row without any step (round.ping): rank" in core.ending[1]
+    assert "times in a row without any reported step: rank" in core.ending[1]
 
 
 def test_identical_failures_with_progress_are_retried() -> None:

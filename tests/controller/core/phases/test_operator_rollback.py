@@ -57,7 +57,7 @@ def next_attempt(core, **knobs):
 def test_no_later_round_or_attempt_returns_to_the_abandoned_steps():
     core = trained()
     roll_back(core, 10)
-    assert core.outcome() == "the steps after 10 are abandoned, and round 1 resumes from step 10 (durable tier)"
+    assert core.outcome() == "the steps after 10 are abandoned, and round 1 resumes from step 10"
     assert next_attempt(core).resumed == (10, "durable")
     core.restart()
     assert core.resumed == (10, "durable")
@@ -230,7 +230,7 @@ def test_a_rollback_to_a_former_directory_takes_effect_with_a_checkpoint_in_the_
     assert (core.resumed, core.outcome(), core.orders("n0").training.rollbacks) == ((10, "durable"), None, ())
     assert core.order("n0").orders.order.saves
     core.published(11)
-    assert core.outcome().endswith("(durable tier); step 11 is committed in /new")
+    assert core.outcome().endswith("from step 10; step 11 is committed in /new")
     assert [each.step for each in core.orders("n0").training.rollbacks] == [10]
 
 

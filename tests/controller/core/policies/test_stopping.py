@@ -56,7 +56,7 @@ def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     core = held(-1, -1, -1)
     assert core.order("n0").stop_step == 0
     assert core.logged("stop_step") == [
-        "no rank has called `round.should_stop` or `checkpointer.due` yet; each rank stops when it does, within 5 s "
+        "no rank has reached a step after which it can stop yet; each rank stops when it does, within 5 s "
         "(termination_grace_time)"
     ]
 

@@ -56,5 +56,5 @@ def test_an_unwritable_directory_on_a_late_node_does_not_end_the_job() -> None:
     bad(core, "n1", DURABLE)
     assert core.phase is JobPhase.RUNNING
     assert core.logged("unwritable") == [
-        f"save on node host1: {WHY}; while this node runs ranks, no checkpoint can complete on the durable tier"
+        f"save on node host1: {WHY}; while this node runs ranks, no checkpoint can complete there"
     ]

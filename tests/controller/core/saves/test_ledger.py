@@ -34,7 +34,7 @@ def test_the_last_shard_triggers_a_commit_by_the_agent_of_rank_0() -> None:
     assert core.orders("n1") == NO_ORDERS
     core.report_saves("n1", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     assert core.orders("n0") == NO_ORDERS
-    assert core.logged("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; durable after 0.50 s"]
+    assert core.logged("checkpoint") == ["step 100 (round 0) is committed: 4 ranks, 4.0 kB; written in 0.50 s"]
 
 
 def test_reports_may_arrive_twice_and_in_any_order() -> None:

@@ -40,7 +40,7 @@ def test_ranks_that_pass_two_checkpoints_are_logged_once_and_the_checkpoints_del
     beat(core, 2, 201)
     assert core.logged("save_passed") == [
         "step 100 (round 0): ranks 1-3 went past this step without saving; "
-        "every rank must call save(); deleting the checkpoint"
+        "every rank must save the same steps; deleting the checkpoint"
     ]
     assert core.pruned("n0", DURABLE) == [100], "200 may still come"
     only_rank_0(core, 300)
@@ -94,7 +94,7 @@ def test_without_pings_a_checkpoint_is_abandoned_after_save_timeout() -> None:
     assert 6.9 < core.now - began < 7.5
     assert core.logged("save_passed") == [
         "step 100 (round 0): ranks 1, 3 did not save within 7 s (save_timeout); "
-        "every rank must call save(); deleting the checkpoint"
+        "every rank must save the same steps; deleting the checkpoint"
     ]
     assert core.pruned("n0", DURABLE) == [100]
     core.written(100, DURABLE, [1])
@@ -108,7 +108,7 @@ def test_pending_checkpoints_are_logged_counted_and_deleted_at_the_end() -> None
     complete(core)
     leave(core)
     assert core.logged("save_passed")[0].startswith(
-        "step 100 (round 0): ranks 1-3 exited without saving; every rank must call"
+        "step 100 (round 0): ranks 1-3 exited without saving; every rank must save"
     )
     assert core.pruned("n0", DURABLE) == [100]
     assert core.finished is not None

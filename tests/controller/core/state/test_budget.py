@@ -265,7 +265,7 @@ def test_the_backoff_grows_without_progress() -> None:
         fail(core, place)
         waits.append(round(core.now - before, 1))
     assert waits == [0.0, 0.3, 1.0, 4.0, 10.0, 10.0, 10.0, 10.0, 10.0]
-    assert ", backoff 9999.0, enter 2.0)" in core.logged("recovered")[-1]
+    assert ", 9999.0 ms of delay after repeated faults, 2.0 ms to start the round)" in core.logged("recovered")[-1]
 
 
 def test_a_round_with_progress_is_followed_at_once() -> None:

@@ -53,7 +53,7 @@ def test_agents_learn_that_the_out_of_section_timeout_was_set_even_to_its_defaul
 
 def test_a_rank_that_loops_in_setup_is_blamed_with_the_timeout_and_the_wait_is_no_work():
     core = CoreHarness((2,)).form()
-    message = "in setup, before the first ping, for 600.00 s (rank_section_timeouts: setup=600)"
+    message = "in setup, before the first step, for 600.00 s (rank_section_timeouts: setup=600)"
     core.report("n0/1", fault=Fault(Slot("n0/1"), 1, core.index, FaultKind.SOFT_HANG, message, stale_s=600.0))
     barrier = Operation("0", "", "barrier", 1, ((0, 1, 1),))
     core.locate({0: Position("train.py:8"), 1: Position("train.py:9", begun=(barrier,), entered=(("0", 1),))})

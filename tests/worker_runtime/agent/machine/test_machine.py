@@ -559,7 +559,9 @@ def test_a_finished_but_unkillable_script_keeps_its_exit_code() -> None:
 def test_a_slow_return_to_the_restart_barrier_is_logged() -> None:
     agent = machine()
     actions = agent.rank_message(S0, 1, Ready(port=9001, timings={"abort": 0.01, "finalize": 7.25}), -1, 2.0)
-    assert [a.text for a in actions if isinstance(a, LogLine)] == ["slow return to the restart barrier: finalize 7.2 s"]
+    assert [a.text for a in actions if isinstance(a, LogLine)] == [
+        "slow to get ready for the restart: 7.2 s to destroy its process groups and clean up"
+    ]
 
 
 def test_ranks_close_to_their_timeout_are_reported_with_the_first_hung_rank() -> None:

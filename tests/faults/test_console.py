@@ -1,0 +1,164 @@
+"""The console of each way in names nothing that its user has not written or set."""
+
+import ast
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from perdure.bin.launch.framework_option import attached
+from perdure.protocol.exit_codes import ExitCode
+
+from ..suites import in_release
+from .framework_scripts import DEADLINE_S, OFFLINE
+from .harness import SCRIPT
+from .test_integrations import _preload  # noqa: F401
+
+ROOT = Path(__file__).resolve().parents[2]
+
+CALLS = r"round\.(?:update|ping|pause)|\bping\b|should_stop|checkpointer\.|trust=True|\bsave\(\)"
+"""The calls of a hand-written loop."""
+KEYS = r"__initial_v1__|__state_dict__|perdure_loop|perdure_changes|perdure\.random|(?:progress|trainer)\.value"
+JARGON = r"\b(?:DEPOT|RANK|STANDS|SLOT_GONE|SAVE_FAILED|durable|tier|incarnation|restart barrier|sys\.exit)\b"
+OWN_FILES = r"(?:worker_runtime|integrations|checkpoint_io)/[\w/]+\.py:\d"
+
+FAULTS = """
+import os, signal, time
+import perdure, torch
+from events_and_flags import has_flag, set_flag
+
+def reach(step):
+    rank = int(os.environ["RANK"])
+    if (step, rank) in ((4, 1), (7, 0), (10, 1), (13, 0)) and not has_flag(step):
+        set_flag(step)
+        if step == 4:
+            raise ValueError("boom")
+        if step == 7:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if step == 10:
+            with perdure.current_round().section("stall"):
+                time.sleep(600)
+        while not perdure.current_round()._stop.held:
+            time.sleep(0.01)
+
+class Options:
+    "Unpickling an object of the script's own class needs trust."
+
+data = torch.arange(640.0).view(160, 4) / 640
+"""
+
+LOOP = """
+@perdure.resilient
+def main(round):
+    torch.distributed.init_process_group("gloo")
+    torch.manual_seed(round.rank)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.AdamW(model.parameters())
+    loader = torch.utils.data.DataLoader(data, batch_size=2)
+    for step, batch in round.steps(16, model=model, optimizer=optimizer, loader=loader):
+        reach(step)
+        model(batch).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+main()
+"""
+
+LIGHTNING = """
+import lightning
+
+class Network(lightning.LightningModule):
+    def __init__(self, options):
+        super().__init__()
+        self.save_hyperparameters()
+        self.layer = torch.nn.Linear(4, 1)
+
+    def training_step(self, batch):
+        reach(self.global_step + 1)
+        return self.layer(batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+trainer = lightning.Trainer(devices=int(os.environ["WORLD_SIZE"]), max_steps=16, **quiet)
+trainer.fit(Network(Options()), torch.utils.data.DataLoader(data, batch_size=2))
+"""
+
+HUGGINGFACE = """
+import transformers
+
+class Network(torch.nn.Linear):
+    def forward(self, x):
+        reach(trainer.state.global_step + 1)
+        return {"loss": super().forward(x).square().mean()}
+
+arguments = transformers.TrainingArguments("out", max_steps=16, use_cpu=True, disable_tqdm=True, report_to="none")
+trainer = transformers.Trainer(Network(4, 1), arguments, train_dataset=[{"x": row} for row in data])
+trainer.train()
+"""
+
+
+def console_of(job):
+    """Return the log lines in the job's output, and assert that they have no internal word."""
+    lines = re.findall(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} .*", job.output())
+    print(*lines, sep="\n")
+    assert [line for line in lines if re.search("|".join((CALLS, KEYS, JARGON, OWN_FILES)), line)] == []
+    return "\n".join(lines)
+
+
+@pytest.mark.fault
+@pytest.mark.xdist_group("integrations")
+@pytest.mark.parametrize("way", ["loop", "lightning", in_release("huggingface")])
+def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way):
+    script = tmp_path / "train.py"
+    script.write_text(FAULTS + {"loop": LOOP, "lightning": LIGHTNING, "huggingface": HUGGINGFACE}[way])
+    command = [sys.executable, str(script)]
+    if way != "loop":
+        command = attached(way, command, os.environ)
+    settings = {"command": command, "torch": True, "env": OFFLINE, "save": tmp_path / "saved", "save_interval": 1}
+    settings |= {"termination_grace_time": 60, "inexact_data": "resize"}
+    job = launch("", nproc=2, rank_section_timeouts="stall=1", section_warmup_timeout=0, **settings)
+    job.wait_for((job.folder / "said-13").exists, "step 13", DEADLINE_S)
+    job.agents["n0"].send_signal(signal.SIGTERM)
+    assert job.wait_end(DEADLINE_S) == ExitCode.TERMINATED
+    console = console_of(job)
+    assert console.count(" RECOVERED ") == 3
+    assert re.search(rf" HANG .* blocked at {script}:\d+, in reach.* if the job was healthy, raise ", console)
+    assert "stopped on request" in console
+    assert str(job.run_dir / "perdure.log") in console
+    assert any("saved separately for each rank" in line["text"] for line in job.log("depot"))
+
+    again = launch("", nproc=1, **settings)
+    assert again.wait_end(DEADLINE_S) == 0
+    assert "resumes from step 1" in console_of(again)
+
+
+@pytest.mark.fault
+def test_an_unmodified_script_with_faults(launch):
+    source = """
+    meet()
+    if (RESTART, RANK) == (0, 1):
+        raise ValueError("boom")
+    if (RESTART, RANK) == (1, 0):
+        os.kill(os.getpid(), signal.SIGKILL)
+    if RESTART < 2:
+        time.sleep(600)
+    """
+    job = launch(source, head=SCRIPT, nproc=2)
+    assert job.wait_end() == 0
+    assert console_of(job).count(" RECOVERED ") == 2
+
+
+def test_the_controller_and_the_agent_name_no_call_of_a_hand_written_loop():
+    files = [*ROOT.glob("controller/core/**/*.py"), *ROOT.glob("worker_runtime/agent/**/*.py")]
+    found = set()
+    for file in [*files, ROOT / "protocol/config/timeout_advice.py"]:
+        nodes = list(ast.walk(ast.parse(file.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+        found |= {file.name for text in texts if re.search(CALLS, text)}
+    assert found == {"requested_steps.py"}, "only a hand-written loop can leave `perdure checkpoint` unanswered"
