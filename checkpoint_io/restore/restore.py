@@ -49,6 +49,8 @@ __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocat
 _SHOWN = 5
 _REDISTRIBUTED = (".position", "random.generators", "changes.built", "changes.record", "perdure_epoch.record")
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
+_ADAPTER_ENTRIES = frozenset({"progress.value", "trainer.value"})
+"""The entries in which the adapters of frameworks keep such state. They report a resize in the framework's terms."""
 _T = TypeVar("_T")
 
 
@@ -289,7 +291,8 @@ class _Passes:
         plan = self._plan
         size = self._shards.resume.world_size
         notes: list[str] = []
-        moved = sorted(name for name in plan.unproven & plan.differing if not name.endswith(_REDISTRIBUTED))
+        differing = (plan.unproven & plan.differing) - _ADAPTER_ENTRIES
+        moved = sorted(name for name in differing if not name.endswith(_REDISTRIBUTED))
         if moved:
             text = f"not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
             notes.append(f"{named(moved)}: {text}")

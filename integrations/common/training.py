@@ -173,7 +173,6 @@ class FrameworkRound:
             self.log(f"fallback level: restarts use the checkpoints of {framework}, because {reason}")
             return
         text = "exact level: restarts use perdure's checkpoints, which are known to be safe for this training"
-        text += ", and continue with the same data and random numbers"
         if not has_save_interval(self.round):
             text += f"; save_interval is not set, so perdure saves when {framework} does, at a stop and at the end"
         self.log(text)

@@ -105,7 +105,6 @@ trainer.train()
 def console_of(job):
     """Return the log lines in the job's output, and assert that they have no internal word."""
     lines = re.findall(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} .*", job.output())
-    print(*lines, sep="\n")
     assert [line for line in lines if re.search("|".join((CALLS, KEYS, JARGON, OWN_FILES)), line)] == []
     return "\n".join(lines)
 

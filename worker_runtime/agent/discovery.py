@@ -25,6 +25,8 @@ ANOTHER_ATTEMPT_S = 60.0
 READ_TIMEOUT_S = 5.0
 """The timeout for reading the run directory."""
 
+_SAME_JOB = "to join that job, give the controller and all agents the same --job"
+
 
 class ControllerFinder:
     """Finds the controller through the run directory, and decides when the agent can no longer join the job."""
@@ -207,13 +209,13 @@ class ControllerFinder:
         because a controller may be about to archive the files.
         """
         if unfinished and self._expects_attempt and are_random_ids(self._job, endpoint.job):
+            self._foreign = endpoint
             return  # this agent's own controller archives that job if it is dead, and otherwise exits
         mismatch = f"{self._run_dir} belongs to job {endpoint.job!r}, but this agent belongs to {self._job!r}"
         if not unfinished:
             self.warn(f"{mismatch}; the other job has ended, so waiting for a new controller to archive its files")
         elif self._foreign == endpoint:
-            join = "to join that job, give the controller and all agents the same --job"
-            self.refuse(f"{mismatch}; {join}; otherwise give every job its own run directory (--run-dir)")
+            self.refuse(f"{mismatch}; {_SAME_JOB}; otherwise give every job its own run directory (--run-dir)")
         self._foreign = endpoint if unfinished else None
 
     def refuse(self, reason: str) -> None:
@@ -235,6 +237,10 @@ class ControllerFinder:
         return f"the controller at {endpoint.address} uses {theirs}, but {source} has {ours}; {fix}"
 
     def warn_of_missing_controller(self) -> None:
+        if self._foreign is not None:
+            mismatch = f"{self._run_dir} belongs to job {self._foreign.job!r}, but this agent belongs to {self._job!r}"
+            self.warn(f"waiting for a controller: {mismatch}; {_SAME_JOB}")
+            return
         advice = (
             "Under Slurm, the step's first task or the batch script starts it. Check that all nodes share the run "
             "directory, that a container mounts it, and that the step has as many tasks as --nnodes or --agents"
