@@ -246,7 +246,8 @@ class ControllerFinder:
             "directory, that a container mounts it, and that the step has as many tasks as --nnodes or --agents"
             if "SLURM_STEP_ID" in self._environ
             else "If the nodes share no run directory, run `perdure keys FILE` once, copy FILE to every node, and pass "
-            "--keys FILE beside --master-addr or --rdzv-endpoint. Otherwise start node 0 or `perdure controller`"
+            "--keys FILE beside --master-addr or --rdzv-endpoint. Otherwise start node 0 or `perdure controller`, "
+            "with the same --job as this agent"
         )
         self.warn(f"waiting for a controller. {advice}: {self._run_dir} has no endpoint.json for this attempt")
 
