@@ -123,6 +123,7 @@ def test_a_suspect_slot_is_excluded_before_the_job_ends() -> None:
         core.settle()
     assert core.seats == ["n0/2", "n0/1"]
     assert "3 identical failures in n0/0 without progress: excluding n0/0" in core.logged("suspect")[0]
+    assert "2 ranks, 0 hot spares;" in core.logged("recovered")[-1], "an excluded process is no spare"
 
 
 @pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "TypeError", "SyntaxError"])
