@@ -1,0 +1,156 @@
+"""`perdure.epochs`: a fault or stop anywhere in an epoch changes no bit of the original script's result."""
+
+# ruff: noqa: E501
+
+import re
+
+import pytest
+
+from ..suites import in_release
+from .script_kit import Script
+
+pytestmark = pytest.mark.fault
+
+LIKE_IMAGENET = """
+    class Meter:
+        def __init__(self):
+            self.sum, self.values = 0, []
+
+        def log_every(self, batches):
+            count = 0
+            for batch in batches:
+                yield batch
+                count += 1
+            self.values.append(count)
+
+    def train(loader, model, optimizer, epoch, scale):
+        meter, total, end = Meter(), torch.zeros(()), time.time()
+        teacher = copy.deepcopy(getattr(model, "module", model))
+        order = torch.randperm(3)
+        model.train()
+        for i, batch in enumerate(meter.log_every(loader), 1):
+            fault("step", epoch, i)
+            loss = (model(batch) - teacher(batch).detach()[:, order]).square().mean() * scale * (epoch * len(loader) + i)
+            loss.backward()
+            if i != 3:
+                optimizer.step()
+                optimizer.zero_grad()
+            total += loss.detach()
+            meter.sum += loss.item()
+            meter.values.append(i)
+            end = time.time()
+        return meter.sum, meter.values, total.item()
+
+    best = 0
+
+    def main():
+        global best
+        model = nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2), nn.Linear(3, 3))
+        layers, sampler = model, None
+        if int(os.environ.get("WORLD_SIZE", 1)) > 1:
+            dist.init_process_group("gloo")
+            model, sampler = nn.parallel.DistributedDataParallel(model), DistributedSampler(DATA)
+        optimizer = torch.optim.Adam(layers[2].parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
+        loader = DataLoader(DATA, 2 if sampler else 4, sampler=sampler, shuffle=not sampler)
+        history, decay, generator = [], 1.0, np.random.default_rng(0)
+        for epoch, loader in perdure.epochs(range(1, 5), loader=loader, model=model, optimizer=optimizer, scheduler=scheduler, best=best, history=history, decay=decay, generator=generator):  # was: for epoch in range(1, 5):
+            if sampler:
+                sampler.set_epoch(epoch + 7)
+            if epoch == 2:
+                layers.zero_grad()
+                optimizer.add_param_group({"params": layers[0].parameters(), "initial_lr": 0.1})
+            if epoch > 1:
+                scheduler.step()
+            decay *= 0.9
+            history.append(epoch)
+            fault("before", epoch)
+            scale = decay * generator.random() * random.random() * layers[2].bias.abs().sum().item()
+            result = train(loader, model, optimizer, epoch, scale)
+            model.eval()
+            fault("after", epoch)
+            best = max(best, sum(model(batch).sum().item() for batch in loader))
+            history.append(result)
+        report(model, best, history)
+
+    main()
+    """
+
+
+def test_an_epoch_loop_resumes_at_every_kind_of_place(launch, tmp_path):
+    script = Script(launch, tmp_path, LIKE_IMAGENET)
+    expected = script.run_alone(is_edited=False)
+    assert script.run_alone(is_edited=True) == expected
+    places = ["step 1 2", "step 1 5", "before 2", "step 2 2", "step 2 4", "after 2", "step 3 1", "step 3 3", "after 4"]
+    faults = dict.fromkeys(places, "raise") | {"step 4 3": "kill"}
+    assert script.run_job(faults, exit_interval=14) == {}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)
+    assert "WARN" not in re.sub(r".*(FAULT|NO_RESCUE|injected).*", "", script.job.output())
+
+
+def test_the_ranks_of_an_epoch_loop_survive_a_death(launch, tmp_path):
+    script = Script(launch, tmp_path, LIKE_IMAGENET)
+    expected = script.run_original(2)
+    faults = {"step 1 3": "raise", "step 2 3": "kill", "after 3": "raise", "step 4 2": "raise"}
+    assert script.run_job(faults, nproc=2, save_interval=100) == expected
+    script.assert_struck(faults)
+
+
+BATCH_LOOPS = {
+    "zip": "for batch, weight in zip(loader, range(1, 9)):",
+    "islice": "for weight, batch in itertools.islice(enumerate(loader), 4):",
+    "next": "for weight in range(5):\n            batch = next(batches := batches if weight else iter(loader))",
+    "iterator": "other = iter(range(9))\n        for batch in loader:\n            weight = next(other)",
+    "prefetcher": "for weight, batch in enumerate(ahead(loader)):",
+    "break": "for weight, batch in enumerate(loader):\n            if weight == 4:\n                break",
+    "peek": "first = next(iter(loader))\n        for weight, batch in enumerate(loader):\n            batch = batch + first",
+}
+INLINE = """
+    def ahead(batches):
+        held = []
+        for batch in batches:
+            held.append(batch)
+            if len(held) > 1:
+                yield held.pop(0)
+        yield from held
+
+    model = nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2))
+    optimizer = torch.optim.Adam(model.parameters())
+    loader = DataLoader(DATA, 4, shuffle=True)
+    step, totals = 0, []
+    for epoch, loader in perdure.epochs(3, loader=loader, model=model, optimizer=optimizer, step=step, totals=totals):  # was: for epoch in range(3):
+        total = 0.0
+        BATCH_LOOP
+            step += 1
+            fault("step", step)
+            optimizer.zero_grad()
+            loss = model(batch).square().mean() * weight
+            loss.backward()
+            optimizer.step()
+            total += loss.item()
+        totals.append(total)
+    report(model, totals)
+    """
+
+
+@pytest.mark.parametrize(
+    "kind", ["zip", "prefetcher", "peek", *map(in_release, ("islice", "next", "iterator", "break"))]
+)
+def test_any_batch_loop_resumes_exactly(launch, tmp_path, kind):
+    script = Script(launch, tmp_path, INLINE.replace("BATCH_LOOP", BATCH_LOOPS[kind]))
+    expected = script.run_alone(is_edited=False)
+    faults = {"step 3": "raise", "step 8": "raise", "step 11": "raise"}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)
+    waits = "saves and stops wait for the epoch's end" in script.job.output()
+    assert waits == (kind not in ("break", "peek"))
+
+
+def test_a_batch_loop_over_the_wrong_loader_is_refused(launch, tmp_path):
+    source = INLINE.replace("BATCH_LOOP", "for weight, batch in enumerate(loader):").replace(
+        "epoch, loader in", "epoch, _ in"
+    )
+    script = Script(launch, tmp_path, source)
+    script.run_job({}, code=1)
+    assert "epoch 0 has not iterated over the loader that perdure.epochs yields" in script.job.output()
