@@ -7,7 +7,7 @@ import re
 import pytest
 
 from ..suites import in_release
-from .script_kit import Script
+from .loop_scripts import Script
 
 pytestmark = pytest.mark.fault
 

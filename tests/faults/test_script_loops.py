@@ -4,7 +4,7 @@
 
 import pytest
 
-from .script_kit import Script
+from .loop_scripts import Script
 
 pytestmark = pytest.mark.fault
 
