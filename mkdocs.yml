@@ -23,8 +23,8 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Start: [Overview: index.md, tutorial.md, rehearse.md, support.md, selftest.md]
-  - Write a trainer: [trainer.md, checkpoints.md, state.md, object-stores.md, data.md, rescue.md, results.md, gpus.md, own-loop.md]
+  - Start: [Overview: index.md, tutorial.md, recipes.md, rehearse.md, support.md, selftest.md]
+  - Write a trainer: [trainer.md, checkpoints.md, state.md, object-stores.md, data.md, rescue.md, results.md, gpus.md, resilient.md, own-loop.md]
   - Use a framework:
       [frameworks.md, runs.md, huggingface.md, lightning.md, deepspeed.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
   - Launch: [scripts.md, nvrx.md, nodes.md, warm-spares.md, slurm.md, kubernetes.md, security.md]

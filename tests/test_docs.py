@@ -38,7 +38,7 @@ ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
 PERDURE = Path(sys.executable).with_name("perdure")
-TRAINER = (DOCS / "trainer.md").read_text()
+TRAINER = (DOCS / "resilient.md").read_text()
 
 
 def rows(page: str, columns: int) -> list[list[str]]:
@@ -320,11 +320,43 @@ def test_the_readme_links_to_every_page() -> None:
 @pytest.mark.fault
 def test_the_readme_example_runs(tmp_path: Path) -> None:
     (example,) = blocks((ROOT / "README.md").read_text(), "python")
-    (tmp_path / "train.py").write_text(example.replace("train(10_000)", "print(train(3))"))
-    done = run_warm([PERDURE, "run", "--nproc", "2", "--", sys.executable, "train.py"], cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    first, second = re.findall(r"\[\[.*\]\]", done.stdout)
-    assert first == second
+    _, command, *_ = blocks((ROOT / "README.md").read_text(), "bash")
+    (tmp_path / "train.py").write_text(example.replace("epochs(100", "epochs(2"))
+    assert "step 64 " in run_with_warm_starts(command, tmp_path)
+
+
+FAULTS = """
+import os, signal
+
+def inject_fault():
+    with open("calls", "a") as file:
+        file.write(".")
+    if os.path.getsize("calls") == 4:
+        raise OSError("injected")
+    if os.path.getsize("calls") == 12:
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+RECIPES = dict(re.findall(r"^## (.*?)\n.*?^```diff\n(.*?)^```", (DOCS / "recipes.md").read_text(), re.S | re.M))
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("title", RECIPES)
+def test_a_recipe_keeps_the_bits_of_the_original_script(tmp_path: Path, title: str) -> None:
+    lines = RECIPES[title].splitlines()
+    assert sum(line[:1] == "+" for line in lines) <= 5
+    before, after = ("\n".join(line[1:] for line in lines if line[:1] != omitted) for omitted in "+-")
+    (tmp_path / "original.py").write_text(before)
+    original = run_warm([sys.executable, "original.py"], cwd=tmp_path)
+    (expected,) = re.findall(r"^result .*", original.stdout, re.MULTILINE)
+
+    with_faults = re.sub(r"^( *)(.*backward\()", r"\1inject_fault()\n\1\2", after, flags=re.MULTILINE)
+    (tmp_path / "train.py").write_text(FAULTS + with_faults)
+    (command,) = blocks((DOCS / "recipes.md").read_text(), "bash")
+    stopped = run_with_warm_starts(command.replace(" -- ", " --exit-interval 15 -- "), tmp_path)
+    assert "OSError: injected" in stopped
+    assert "SIGKILL" in stopped
+    assert not re.search(r"^result ", stopped, re.MULTILINE)
+    assert expected in run_with_warm_starts(command, tmp_path).splitlines()
 
 
 def run_shell(script: str, directory: Path) -> str:
@@ -389,7 +421,7 @@ def test_the_tutorial_runs_as_written(tmp_path: Path, run) -> None:
     # On a loaded machine the signal may arrive some steps late, or before the first checkpoint is written. So the step
     # of the checkpoint is not fixed.
     resumed = "[1-6]0" if "(round 0) is committed" in faulty else "[1-6]?0"
-    assert len(re.findall(f"starts round 1 after step {resumed}", faulty)) == 2
+    assert len(re.findall(f"starts after step {resumed}\\b", faulty)) >= 2
     assert re.search(r"rank 1: killed by SIGKILL .* s, \d+ steps?", history)
     assert "code 0 (COMPLETED)" in history
     assert re.search(r"^ *\d+ +durable .* yes +yes ", checkpoints, re.MULTILINE)

@@ -11,6 +11,7 @@ import pytest
 
 from perdure.protocol.settings import KNOBS
 
+from .suites import in_release
 from .warm import run_warm
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -27,7 +28,7 @@ def test_the_site_builds_with_search_and_without_external_assets(tmp_path):
     assert done.returncode == 0, done.stderr
     index = json.loads((site / "search" / "search_index.json").read_text())
     assert "runbook.html#perdurejobstalled" in {entry["location"] for entry in index["docs"]}
-    assert 'href="source/examples/train_gpt.py.html"' in (site / "trainer.html").read_text()
+    assert 'href="source/examples/train_gpt.py.html"' in (site / "resilient.html").read_text()
     assert "replayable" in (site / "source" / "examples" / "train_gpt.py.html").read_text()
     for page in site.glob("*.html"):
         html = page.read_text()
@@ -57,11 +58,12 @@ def test_the_timeout_table_has_every_timeout_with_its_default():
 
 
 @pytest.mark.fault
-def test_the_recommended_loop_resumes_exactly(tmp_path):
-    loop = re.search(r"```python\n(.*?)```", (ROOT / "docs" / "trainer.md").read_text(), re.DOTALL)[1]
-    fault = "assert (round.index, round.rank, step) != (0, 1, 20); optimizer.zero_grad()"
-    result = "print('result', round.resume.step if round.resume else 0, model.module.weight.tolist())"
-    loop = loop.replace("train(steps=1000)", f"    {result}\ntrain(steps=40)")
+@pytest.mark.parametrize(("page", "indent"), [("trainer.md", ""), in_release("resilient.md", "    ")])
+def test_the_first_example_of_a_page_resumes_exactly(tmp_path, page, indent):
+    loop = re.search(r"```python\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)[1]
+    fault = "now = perdure.current_round(); assert (now.index, now.rank, step) != (0, 1, 20); optimizer.zero_grad()"
+    result = "print('result', getattr(perdure.current_round().resume, 'step', 0), model.module.weight.tolist())"
+    loop = loop.replace("optimizer.step()", f"optimizer.step()\n{indent}{result}").replace("1000", "40")
     # A busy machine can delay the healthy rank's update by more than the second for which a rescue waits.
     loop = f"from perdure.worker_runtime.rescue import updates\nupdates.LEAST_SHIELD_S = 10.0\n{loop}"
     results = []
