@@ -19,8 +19,10 @@ from ...worker_runtime.rehearsal.records import (
     RestoreRecord,
     SaveRecord,
     StepRecord,
+    Way,
+    WayRecord,
 )
-from .advice import ADD, fix_for_failure, likely_fix, listed
+from .advice import FOR_MISSING_CALL, Advice, Advisor, listed
 from .comparison import Mismatch, StateEntry, UndisturbedState
 from .planning import FaultPlanner, lines_of
 from .report import FAULT_NAMES, RehearsalReport, ReportedDifference, ReportedFault
@@ -30,10 +32,6 @@ RunScript = Callable[[str, tuple[PlannedFault, ...], int | None], ScriptRun]
 """Runs the script, given a title, the faults, and the last step if that is known."""
 
 MIN_STEPS = 3
-NO_RESUME = (
-    "Use round.steps, or save whenever round.checkpointer.due(step) is true and continue after the step that restore "
-    "returns. A script with its own schedule of checkpoints needs more --steps."
-)
 
 
 def rehearse(run_script: RunScript, sweeps: int) -> RehearsalReport:
@@ -44,8 +42,8 @@ def rehearse(run_script: RunScript, sweeps: int) -> RehearsalReport:
 
 def _unusable(run: ScriptRun) -> RehearsalReport | None:
     """Return the report for an undisturbed run with which no other can be compared."""
-    if problem := next((each.problem for each in run.of(EndRecord) if each.problem), ""):
-        return RehearsalReport("inconclusive", problem)
+    if problem := next((end.problem for end in run.of(EndRecord) if end.problem), None):
+        return RehearsalReport("inconclusive", problem.text, fix=FOR_MISSING_CALL[problem.missing])
     if run.code == ExitCode.STATE_MISMATCH:
         return RehearsalReport("refused", run.reason)
     if run.code:
@@ -53,10 +51,28 @@ def _unusable(run: ScriptRun) -> RehearsalReport | None:
         return RehearsalReport("inconclusive", text, output=run.output)
     if (steps := len(run.steps())) < MIN_STEPS:
         text = f"the script reported {counted(steps, 'step')}, and a rehearsal needs at least {MIN_STEPS}"
-        return RehearsalReport(
-            "inconclusive", text, fix="Train with round.steps, or call round.ping(step) in each step."
-        )
+        return RehearsalReport("inconclusive", text, fix=_fix_for_few_steps(run))
     return None
+
+
+def _fix_for_few_steps(run: ScriptRun) -> str:
+    ways = {record.way for record in run.of(WayRecord)}
+    if not ways:
+        return Advice.USE_LOOP.value
+    if run.steps() or Way.LOOP in ways:
+        return Advice.TRAIN_LONGER.value
+    if Way.HAND_WRITTEN in ways:
+        return Advice.PING.value
+    return ""  # a framework has trained without perdure's integration, which may have many reasons
+
+
+def _unusable_again(run: ScriptRun) -> RehearsalReport | None:
+    """Like `_unusable`, for a later run that has had no fault. Only the script's own files can make it differ."""
+    report = _unusable(run)
+    if report is not None and report.result == "inconclusive":
+        report.summary = f"only the script's first run has worked; {report.summary}"
+        report.fix = Advice.MAKE_REPEATABLE.value
+    return report
 
 
 class _Rehearsal:
@@ -66,6 +82,7 @@ class _Rehearsal:
         self._steps = undisturbed.steps()
         self._state = UndisturbedState(undisturbed)
         self._planner = FaultPlanner(undisturbed)
+        self._advisor = Advisor(undisturbed.of(WayRecord)[-1], self._state)
         self._runs: list[ScriptRun] = []
         self._faults: list[FaultOutcome] = []
         self._repeated: ScriptRun | None = None
@@ -100,7 +117,7 @@ class _Rehearsal:
         state.learn_variation(run)
         if self._repeated is None and (state.first_mismatch(run) or (not run.code and self._other_end(run))):
             self._repeated = self._run_script("second undisturbed run", (), None)
-            if unusable := _unusable(self._repeated):
+            if unusable := _unusable_again(self._repeated):
                 return unusable
             state.learn_variation(self._repeated)
         if mismatch := state.first_mismatch(run):
@@ -109,12 +126,13 @@ class _Rehearsal:
         if run.code == ExitCode.STATE_MISMATCH:
             return RehearsalReport("refused", run.reason, cause=cause)
         if run.code and cause is None:
-            return _unusable(run)
+            return _unusable_again(run)
         if run.code:
             text = f"the job did not recover, and ended with code {run.code}: {run.reason}"
-            return RehearsalReport("differs", text, cause=cause, fix=fix_for_failure(run.reason), output=run.output)
+            fix = self._advisor.for_failure(run.reason)
+            return RehearsalReport("differs", text, cause=cause, fix=fix, output=run.output)
         if (text := self._other_end(run)) and not state.is_nondeterministic():
-            fix = f"Keep the values that end the loop, such as a count of epochs, in a dict, and pass that {ADD}."
+            fix = self._advisor.for_other_end(state.unrestored(run))
             return RehearsalReport("differs", text, cause=cause, fix=fix)
         return None
 
@@ -135,31 +153,30 @@ class _Rehearsal:
         entry, (expected, actual) = next(iter(mismatch.entries.items()))
         step = mismatch.step
         rank = mismatch.rank
-        state = self._state
         return RehearsalReport(
             "differs",
             f"the first difference is in {entry.name} after step {step}, on rank {rank}",
             ReportedDifference(step, rank, entry.name, expected, actual, _variables(mismatch.entries)),
             mismatch.cause and _reported(mismatch.cause),
-            likely_fix(mismatch, state.changing, _variables(each for each in state.entries if each.group == "state")),
+            self._advisor.for_mismatch(mismatch),
         )
 
     def _conclude(self) -> RehearsalReport:
         if missing := self._missing_kinds():
             kinds = " or ".join(FAULT_NAMES[kind] for kind in missing)
             text = f"the training never resumed from a checkpoint after {kinds}"
-            return RehearsalReport("inconclusive", text, fix=NO_RESUME)
+            if any(outcome.was_caught for outcome in self._faults):
+                return RehearsalReport("inconclusive", text, fix=self._advisor.for_caught_exception())
+            return RehearsalReport("inconclusive", text, fix=self._advisor.for_no_resume())
         compared = _variables(self._state.compared())
         if self._state.is_nondeterministic():
             rest = f"the deterministic entries of {listed(compared)} are equal" if compared else "nothing was compared"
-            fix = "To compare everything, seed all generators and call torch.use_deterministic_algorithms(True)."
-            return RehearsalReport(
-                "nondeterministic", f"the script differs from itself without faults; {rest}", fix=fix
-            )
+            text = f"the script differs from itself without faults; {rest}"
+            return RehearsalReport("nondeterministic", text, fix=Advice.SEED.value)
         trained = (each for each in self._state.changing - self._state.varying if each.group != "values")
         if all(each.variable == "batch" or each.name.startswith("random.") for each in trained):
             text = f"no model or other state changed in {len(self._steps)} steps, so there was nothing to compare"
-            return RehearsalReport("inconclusive", text, fix=f"Pass the model and the optimizer {ADD}.")
+            return RehearsalReport("inconclusive", text, fix=self._advisor.for_no_change())
         text = f"{len(self._steps)} steps with {len(self._faults)} faults are bit-identical to the undisturbed run"
         return RehearsalReport("exact", text)
 

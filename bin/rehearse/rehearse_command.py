@@ -90,8 +90,9 @@ def _violations(args: argparse.Namespace, command: list[str]) -> Iterator[Violat
     elif script is not None and not os.path.exists(script):
         yield Violation((), f"{script} does not exist", "correct its path", given)
     else:
-        rule = "no resilient function was found, and an unmodified script would use its real checkpoints"
-        yield Violation((), rule, "use perdure.resilient or --framework; if the script does, pass --no-plain", given)
+        rule = "the source shows no use of perdure, and an unmodified script would use its real checkpoints"
+        fix = "use --framework, perdure.steps or perdure.resilient; if the script does, pass --no-plain"
+        yield Violation((), rule, fix, given)
 
 
 def _make_scratch(parent: str | None) -> Path:

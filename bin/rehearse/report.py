@@ -8,7 +8,7 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.host.text import counted
-from .advice import listed
+from .advice import Advice, listed
 
 RehearsalResult = Literal["exact", "differs", "inconclusive", "nondeterministic", "refused"]
 EXIT_CODES: dict[RehearsalResult, int] = {
@@ -91,14 +91,16 @@ def _details(report: RehearsalReport) -> Iterator[tuple[str, str]]:
         ("compared", report.compared, ""),
         ("not compared", report.varying, " (they differ between runs without faults)"),
         ("not restored", report.not_restored, " (harmless if they are only logged)"),
-        ("not tested", report.untested_lines, " (raise --steps or --sweeps)"),
-        ("not reached", report.unreached_lines, " (shorten the script's epochs and intervals, or raise --steps)"),
+        ("not tested", report.untested_lines, f". {Advice.RAISE_SWEEPS.value}"),
+        ("not reached", report.unreached_lines, f". {Advice.SHORTEN_INTERVALS.value}"),
     ):
         if names:
             yield label, listed(names) + remark
     for name, copies in report.leaks.items():
-        fix = "remove the references from globals, caches and threads, or clear them with perdure.register_reset"
-        yield "leak", f"{copies} copies of {name} from earlier rounds are still in memory: {fix}"
+        yield (
+            "leak",
+            f"{copies} copies of {name} from earlier rounds are still in memory. {Advice.DROP_REFERENCES.value}",
+        )
     for name, seconds in report.seconds.items():
         duration = f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
         yield ("recovery", f"{duration} after {FAULT_NAMES[name]}") if name in FAULT_NAMES else (name, duration)

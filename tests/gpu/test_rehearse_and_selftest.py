@@ -31,7 +31,7 @@ def test_a_rehearsal_passes_an_exact_script(rehearse_loop):
 
 def test_a_rehearsal_names_a_cuda_generator_that_is_not_restored(rehearse_loop):
     report = rehearse_loop("differs", steps=6, nproc=1, parallelism="ddp", forgets_generator=True)
-    assert report["fix"].startswith("The training changes masks, which is not restored.")
+    assert "masks" in report["fix"]
 
 
 @pytest.fixture

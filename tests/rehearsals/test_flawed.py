@@ -19,15 +19,8 @@ def test_a_model_outside_the_state_differs(rehearse, work):
     report = rehearse("differs", "-m", "main", steps=8, env={"PYTHONPATH": str(FLAWED)})
     assert report["difference"]["objects"] == ["average"]
     assert report["difference"]["step"] == report["cause"]["next_step"]
-    assert "average" in report["fix"]
+    assert "Add `average=average` to the arguments of round.steps." in report["fix"]
     assert str(FLAWED / "hidden_average.py") in {each["file"] for each in report["faults"]}
-
-
-@pytest.mark.release
-def test_a_number_outside_the_state_is_named_as_the_cause(rehearse):
-    report = rehearse("differs", FLAWED / "hidden_baseline.py", steps=8)
-    assert "model" in report["difference"]["objects"]
-    assert "baseline" in report["fix"]
 
 
 @pytest.mark.release

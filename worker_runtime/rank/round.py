@@ -69,8 +69,8 @@ WAIT_LIMIT_S = 86_400.0
 class RoundObserver(Protocol):
     """Follows the training function's calls of its `Round`. Only `perdure rehearse` has an observer."""
 
-    def on_steps(self, state: Mapping[str, Any]) -> None:
-        """Note the state of `Round.steps`, which includes the loader."""
+    def on_loop(self, name: str, state: Mapping[str, Any]) -> None:
+        """Note that the script has called the loop `name`, such as `perdure.steps`. `state` includes the loader."""
 
     def on_update(self, state: object) -> None:
         """Note the state of `Round.update`, or the function that returns it."""
@@ -815,7 +815,7 @@ def open_loop(
         raise round_over_error(round.index, name.partition(".")[2])
     observer = round._observer  # pyright: ignore[reportPrivateUsage]
     if observer is not None:
-        observer.on_steps(state if loader is None else {**state, "loader": loader})
+        observer.on_loop(name, state if loader is None else {**state, "loader": loader})
     return resolve_name(kind)(round, scope_of(round), state, name=name, loader=loader, **options)
 
 

@@ -30,23 +30,28 @@ from .records import (
     EndRecord,
     LeakRecord,
     LoopRecord,
+    MissingCall,
+    Problem,
     RehearsalPlan,
     RestoreRecord,
     SaveRecord,
     SourceLine,
     StepRecord,
+    Way,
+    WayRecord,
     append_record,
 )
-from .source import loop_lines, loop_variables
+from .source import loop_lines
 from .tracing import OURS, LineTracer, running_frames
+from .variables import LoopCall, add_variables
 
 T = TypeVar("T")
 
-NO_RESTORE = (
-    "the script does not restore its state through perdure, and its own checkpoints cannot be redirected: use "
-    "round.steps, or call round.checkpointer.restore(state) before the loop in every round"
+NO_RESTORE = Problem(
+    "the script does not restore its state through perdure, and its own checkpoints cannot be redirected",
+    MissingCall.RESTORE,
 )
-NO_PING = "the loop reports no steps: use round.steps, or call round.ping(step) on all ranks in every step"
+NO_PING = Problem("the loop reports no steps", MissingCall.PING)
 
 
 @dataclass
@@ -59,8 +64,8 @@ class _RoundProgress:
     """The state that the script has passed to perdure."""
     is_current: bool = False
     """Whether `given` is up to date in every step; see `Fingerprinter.add_state`."""
-    has_loop: bool = False
-    """Whether the script uses `round.steps`."""
+    loop: LoopCall | None = None
+    """The script's call of perdure's loop, if it uses that."""
     step: int | None = None
     """The latest step that was recorded."""
     steps: int = 0
@@ -108,7 +113,10 @@ class RankProbe(CheckpointObserver):
             return function(round)
         finally:
             self._tracer.stop()
+            if not self._now.steps:
+                self._record_way()
             self._now.given = None
+            self._now.loop = None
             self._frameworks.end_round()
             if self._now.steps:
                 self._trained_function = number
@@ -119,7 +127,7 @@ class RankProbe(CheckpointObserver):
         now = self._now
         if differing:
             append_record(self._plan, RestoreRecord(time.monotonic(), now.round.rank, sorted(differing)))
-        if now.has_loop or self._frameworks.is_training:
+        if now.loop is not None or self._frameworks.is_training:
             return
         if now.given is None:
             now.given = state
@@ -157,14 +165,14 @@ class RankProbe(CheckpointObserver):
 
     # ---- the script's calls of the round ----------------------------------------------------------------------
 
-    def on_steps(self, state: Mapping[str, Any]) -> None:
+    def on_loop(self, name: str, state: Mapping[str, Any]) -> None:
         self._now.given = state
         self._now.is_current = True
-        self._now.has_loop = True
+        self._now.loop = LoopCall(name, state)
 
     def on_update(self, state: object) -> None:
         now = self._now
-        if isinstance(state, Mapping) and now.given is not None and not now.has_loop:
+        if isinstance(state, Mapping) and now.given is not None and now.loop is None:
             now.given = cast("Mapping[str, Any]", state)
             now.is_current = True
 
@@ -178,8 +186,8 @@ class RankProbe(CheckpointObserver):
                 self._end(problem=NO_RESTORE)
             return
         if now.step is not None and step < now.step:
-            fix = "pass the number of the step in the whole training"
-            self._end(problem=f"round.ping({step}) follows round.ping({now.step}), but steps must increase: {fix}")
+            text = f"round.ping({step}) follows round.ping({now.step}), but steps must increase"
+            self._end(problem=Problem(text, MissingCall.PING))
         if self._is_beyond_plan(step):
             self._end()
         self._tracer.start()
@@ -198,13 +206,31 @@ class RankProbe(CheckpointObserver):
             return self._now.steps >= self._plan.steps
         return step > self._plan.last_step
 
-    def _end(self, *, problem: str = "", note: str = "") -> NoReturn:
+    def _end(self, *, problem: Problem | None = None, note: str = "") -> NoReturn:
         """End the script, so that the code after its loop does not take the model for a finished one."""
         Path(self._plan.records, "ended").touch()
         append_record(self._plan, EndRecord(time.monotonic(), self._now.round.rank, problem, note))
         raise SystemExit(0)
 
     # ---- records ----------------------------------------------------------------------------------------------
+
+    def _record_way(self) -> None:
+        now = self._now
+        record = WayRecord(time.monotonic(), now.round.rank, Way.FRAMEWORK)
+        if not self._frameworks.is_training:
+            if now.given is None:
+                return
+            record.entries = {str(name) for name in now.given}
+            record.has_generators = "perdure" in now.given  # the entry that `exact_state` adds
+            if now.loop is None:
+                record.way = Way.HAND_WRITTEN
+                record.has_loader = any(type(entry).__name__ == "ResumableLoader" for entry in now.given.values())
+            else:
+                record.way = Way.LOOP
+                record.has_loader = "loader" in now.given
+                record.call = now.loop.name
+                record.variables = now.loop.variables
+        append_record(self._plan, record)
 
     def _record_step(self, step: int) -> None:
         now = self._now
@@ -219,6 +245,7 @@ class RankProbe(CheckpointObserver):
             visits = []
             self._leaks.watch(now.round.index, reader.models)
             if self._is_reference:
+                self._record_way()
                 append_record(self._plan, LoopRecord(reported, now.round.rank, _lines_of_loops(frames)))
         if not self._is_reference:
             visits = []
@@ -242,6 +269,8 @@ class RankProbe(CheckpointObserver):
         if self._frameworks.trained_objects is None:
             state = self._now.given or {}
             is_current = self._now.is_current
+            if self._now.loop is not None:
+                state = {**state, **self._now.loop.passed_values()}
         else:
             state = self._frameworks.trained_objects()
             is_current = True
@@ -251,7 +280,7 @@ class RankProbe(CheckpointObserver):
             reader.add_state(str(name), value, is_current=is_current)
         reader.add_generators()
         reader.add_batch("batch", self._frameworks.batch)
-        _add_variables(reader, frames)
+        add_variables(reader, frames, self._now.loop)
         return reader
 
     def _is_defined_by_user(self, kind: type) -> bool:
@@ -299,26 +328,6 @@ def _lines_of_loops(frames: list[FrameType]) -> list[SourceLine]:
         file = frame.f_code.co_filename
         lines += [SourceLine(file, number) for number in loop_lines(file, frame.f_lineno)]
     return lines
-
-
-def _add_variables(reader: Fingerprinter, frames: list[FrameType]) -> None:
-    """Add the targets of the running loops as the batch, and then the variables that last from step to step."""
-    variables: dict[str, Any] = {}
-    for frame in reversed(frames):
-        local_variables = dict(frame.f_locals)
-        variables |= frame.f_globals
-        loop = loop_variables(frame.f_code.co_filename, frame.f_lineno)
-        if loop is None:
-            variables |= local_variables
-            continue
-        lasting = loop.carried.union(frame.f_code.co_freevars)
-        variables |= {name: value for name, value in local_variables.items() if name in lasting}
-        for name in sorted(loop.targets):
-            label = "batch" if name == "batch" else f"batch.{name}"
-            reader.add_batch(label, local_variables.get(name))
-    for name, value in variables.items():
-        if not name.startswith("__"):
-            reader.add_variable(name, value)
 
 
 @functools.cache

@@ -3,6 +3,7 @@
 Both exist only during one rehearsal, so they have no version. All processes share one machine's monotonic clock.
 """
 
+import enum
 import os
 from pathlib import Path
 from typing import Literal
@@ -11,6 +12,10 @@ import msgspec
 
 Digests = dict[str, str]
 """A short text for each entry of a state: the value of a number, or else a hash."""
+OF_FUNCTION = "():"
+"""Joins a function and its variable in the name of an entry, if another function calls perdure's loop."""
+OF_MODULE = ":"
+"""Joins a module and its variable in the name of an entry, if another module calls perdure's loop."""
 
 
 def is_array(digest: str) -> bool:
@@ -101,6 +106,31 @@ class LoopRecord(RankRecord):
     lines: list[SourceLine]
 
 
+class Way(enum.Enum):
+    """How a script trains."""
+
+    LOOP = "perdure's loop"
+    FRAMEWORK = "framework"
+    HAND_WRITTEN = "hand-written loop"
+
+
+class WayRecord(RankRecord):
+    """How the script trains, which decides the advice that it can follow.
+
+    call: The script's call of perdure's loop, such as `perdure.steps`.
+    variables: The variables that have a value at that call.
+    entries: The names in the state that the script has passed.
+    has_loader, has_generators: Whether that state includes a loader, and the global random number generators.
+    """
+
+    way: Way
+    call: str = ""
+    variables: set[str] = set()
+    entries: set[str] = set()
+    has_loader: bool = False
+    has_generators: bool = False
+
+
 class RestoreRecord(RankRecord):
     """The values that their objects report differently after a restore."""
 
@@ -114,14 +144,28 @@ class LeakRecord(RankRecord):
     copies: int
 
 
-class EndRecord(RankRecord):
-    """The rehearsal has ended the script. `problem` is the reason if the script cannot be rehearsed."""
+class MissingCall(enum.Enum):
+    """A call without which a hand-written loop cannot be rehearsed."""
 
-    problem: str = ""
+    RESTORE = "restore"
+    PING = "ping"
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """Why a script cannot be rehearsed."""
+
+    text: str
+    missing: MissingCall
+
+
+class EndRecord(RankRecord):
+    """The rehearsal has ended the script."""
+
+    problem: Problem | None = None
     note: str = ""
 
 
-AnyRecord = StepRecord | FaultRecord | SaveRecord | LoopRecord | RestoreRecord | LeakRecord | EndRecord
+AnyRecord = StepRecord | FaultRecord | SaveRecord | LoopRecord | WayRecord | RestoreRecord | LeakRecord | EndRecord
 
 
 def append_record(plan: RehearsalPlan, record: AnyRecord) -> None:

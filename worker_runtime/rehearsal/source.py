@@ -7,13 +7,18 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 _NEVER_FAILED = frozenset({"__enter__", "__exit__", "__del__", "state_dict", "load_state_dict"})
+_SCOPES = (ast.FunctionDef, ast.ClassDef, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
 
 class LoopVariables(NamedTuple):
-    """The names that a function has bound before a loop, and those that the `for` statement itself binds."""
+    """The variables of a function or module that runs a loop.
 
-    carried: frozenset[str]
-    targets: frozenset[str]
+    targets: Those that the `for` statement binds.
+    temporaries: Those that are not bound before the loop, so that a step has to assign them before it uses them.
+    """
+
+    targets: frozenset[str] = frozenset()
+    temporaries: frozenset[str] = frozenset()
 
 
 @functools.cache
@@ -51,18 +56,20 @@ def fallible_lines(file: str) -> frozenset[int]:
 
 
 @functools.cache
-def loop_variables(file: str, line: int) -> LoopVariables | None:
-    """Return the variables of the innermost loop around `line` in its function, or None if it is in no loop."""
+def loop_variables(file: str, line: int) -> LoopVariables:
+    """Return the variables for the innermost loop around `line` in its function. Outside a loop, both are empty."""
     scope = _parsed(file)
     loop = None
     for node in ast.walk(scope):  # breadth first, so inner nodes come later
         if isinstance(node, ast.FunctionDef | ast.For | ast.While) and node.lineno <= line <= (node.end_lineno or 0):
             scope, loop = (node, None) if isinstance(node, ast.FunctionDef) else (scope, node)
     if loop is None:
-        return None
-    targets = frozenset(_bound(ast.walk(loop.target)) if isinstance(loop, ast.For) else ())
-    earlier = (node for node in ast.walk(scope) if getattr(node, "lineno", line) < loop.lineno)
-    return LoopVariables(frozenset(_bound(earlier)) - targets, targets)
+        return LoopVariables()
+    targets = _assigned(ast.walk(loop.target) if isinstance(loop, ast.For) else ())
+    nodes = list(_own_nodes(scope))
+    parameters = frozenset(node.arg for node in nodes if isinstance(node, ast.arg))
+    earlier = parameters | _assigned(node for node in nodes if getattr(node, "lineno", line) < loop.lineno)
+    return LoopVariables(targets, (_assigned(nodes) - earlier) | targets)
 
 
 def loop_lines(file: str, line: int) -> list[int]:
@@ -75,9 +82,13 @@ def loop_lines(file: str, line: int) -> list[int]:
     return sorted(lines & fallible_lines(file))
 
 
-def _bound(nodes: Iterable[ast.AST]) -> Iterator[str]:
-    for node in nodes:
-        if isinstance(node, ast.arg):
-            yield node.arg
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.id
+def _own_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes below `parent`, except those of scopes with their own variables."""
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, _SCOPES):
+            yield node
+            yield from _own_nodes(node)
+
+
+def _assigned(nodes: Iterable[ast.AST]) -> frozenset[str]:
+    return frozenset(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))

@@ -7,7 +7,7 @@ import pytest
 from perdure.bin.rehearse.rehearsal import rehearse
 from perdure.bin.rehearse.report import format_report
 from perdure.bin.rehearse.runs import ScriptRun
-from perdure.worker_runtime.rehearsal.records import FaultRecord, Fingerprint, SourceLine, StepRecord
+from perdure.worker_runtime.rehearsal.records import FaultRecord, Fingerprint, SourceLine, StepRecord, Way, WayRecord
 
 EVALUATION = 99
 
@@ -16,6 +16,8 @@ class Script:
     """Runs `lines` lines in every step, and line EVALUATION in every tenth."""
 
     steps, lines, injects, resumes, catches, code, ends_early = 30, 5, True, True, False, 0, False
+
+    way = Way.LOOP
 
     def __init__(self, entries=lambda script: {}, **options):
         self.entries, self.titles = entries, []
@@ -30,6 +32,7 @@ class Script:
             0,
             None,
         )
+        run.records.append(WayRecord(0, 0, self.way, "perdure.steps"))
         self.step, self.faults = 0, []
         while self.step < self.steps - (self.ends_early and bool(faults)) * 3:
             self.step += 1
@@ -99,7 +102,15 @@ def test_a_difference_names_its_fault_even_if_the_weights_vary():
     assert (report.result, report.difference.entry, report.cause.line) == ("differs", "optimizer.lr", EVALUATION)
     assert report.difference.step == report.cause.after_step + 1
     assert script.titles[-1] == "second undisturbed run"
-    assert all(words in format_report(report) for words in ("train.py:99", "True instead of False", "scheduler"))
+    assert all(words in format_report(report) for words in ("train.py:99", "True instead of False", "closure"))
+
+
+def test_a_hand_written_loop_that_changes_its_mode_is_advised_to_call_train():
+    def entries(it):
+        return {"state": {"model.bias": str(len(it.faults))}, "values": {"model.training": str(it.step < 2)}}
+
+    assert "train()" in rehearse(Script(entries, way=Way.HAND_WRITTEN), 1).fix
+    assert "train()" not in rehearse(Script(entries), 1).fix
 
 
 def test_variation_that_begins_after_the_first_fault_is_not_blamed_on_it():

@@ -20,5 +20,10 @@ def test_cleanup_never_fails_and_temporaries_are_not_carried(tmp_path):
     (file := tmp_path / "train.py").write_text(SCRIPT)
     assert fallible_lines(str(file)) == {2, 3, 6, 10}
     assert loop_lines(str(file), 10) == [6, 10]
-    assert loop_variables(str(file), 10) == ({"round", "hidden"}, {"x", "y"})
-    assert loop_variables(str(file), 2) is None
+    assert loop_variables(str(file), 10) == ({"x", "y"}, {"x", "y", "loss"})
+    assert not any(loop_variables(str(file), 2))
+
+
+def test_the_variables_of_functions_are_not_those_of_their_module(tmp_path):
+    (file := tmp_path / "train.py").write_text("def f():\n    loss = 0\nbest = 0\nfor x in y:\n    best = loss = x\n")
+    assert loop_variables(str(file), 4).temporaries == {"x", "loss"}
