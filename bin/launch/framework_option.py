@@ -25,22 +25,37 @@ def apply(
 ) -> tuple[list[str], bool, list[str]]:
     """Return a rank's command, whether it is an unmodified script, and the lines to print.
 
-    plain: the value of `--plain`, if that is given.
+    is_unmodified: the value of `--plain`, if that is given.
 
     Raises:
         ConfigurationError: If the framework cannot be attached to `command`.
     """
     if framework and is_unmodified:
         raise refusal(f"--framework {framework} --plain", "--plain runs the script without an adapter", "leave out one")
-    if is_unmodified is not None and not framework:
-        return command, is_unmodified, []
-    if calls_resilient(command, Path.cwd(), environ):
+    if is_unmodified:
+        return command, True, []
+    if framework != LOOP and _is_resilient(command, environ):  # an imported module may have an unused decorator
         return command, False, [ignoring("--framework", "the script already uses perdure")] if framework else []
-    if not framework and calls_loop(_with_interpreter(command, environ), Path.cwd(), environ):
+    if not framework and _calls_loop(command, environ):
         framework = LOOP
-    if not framework:
+    if framework:
+        return attached(framework, command, environ) if command else [], False, []
+    if is_unmodified is None:
         return command, True, suggestion(command, environ)
-    return attached(framework, command, environ) if command else [], False, []
+    return command, False, []
+
+
+def has_script_loop(command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether the program uses `perdure.steps` or `perdure.epochs` without a decorator."""
+    return _calls_loop(command, environ) and not _is_resilient(command, environ)
+
+
+def _calls_loop(command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    return calls_loop(_with_interpreter(command, environ), Path.cwd(), environ)
+
+
+def _is_resilient(command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    return calls_resilient(_with_interpreter(command, environ) or command, Path.cwd(), environ)
 
 
 def suggestion(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:

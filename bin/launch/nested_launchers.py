@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...protocol.config.rules import ConfigurationError, Violation
-from .framework_option import PYTHON
+from .framework_option import PYTHON, has_script_loop
 
 TORCHRUN = ("torchrun", "ft_launcher", "torch.distributed.run", "torch.distributed.launch")
 """The launchers whose options `perdure run` accepts. They are always refused."""
@@ -187,6 +187,8 @@ def check(command: Sequence[str], launch: Launch, environ: Mapping[str, str]) ->
         rule = f"perdure starts the ranks itself, so {nested.name} would start a separate job in each rank"
     elif launch.framework:
         rule = f"--framework cannot reach a script that {nested.name} starts"
+    elif has_script_loop(nested.program, environ):
+        rule = f"perdure's loop cannot save or restart a script that {nested.name} starts"
     else:
         return
     line, lost = _replacement(nested, launch, config)

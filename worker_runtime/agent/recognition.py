@@ -180,7 +180,7 @@ def _is_decorated(source: str) -> bool:
 
 
 def _has_loop(source: str) -> bool:
-    """Return whether `source` names one of perdure's loops, even under a condition."""
+    """Return whether `source` names one of perdure's loops, even under a condition, and does not name `resilient`."""
     if "perdure" not in source:
         return False
     try:
@@ -195,7 +195,7 @@ def _has_loop(source: str) -> bool:
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in packages:
             names.add(node.attr)
-    return not names.isdisjoint(("steps", "epochs"))
+    return "resilient" not in names and not names.isdisjoint(("steps", "epochs"))
 
 
 def _unconditional(tree: ast.AST) -> Iterator[ast.AST]:

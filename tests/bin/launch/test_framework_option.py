@@ -7,7 +7,7 @@ import pytest
 from perdure.bin.launch import framework_option
 from perdure.bin.main import main
 from perdure.protocol.config.rules import ConfigurationError
-from perdure.protocol.frameworks import RUNNER, script_arguments
+from perdure.protocol.frameworks import RUNNER, framework_of, script_arguments
 
 
 def apply(command, framework="lightning", plain=None, path=""):
@@ -71,3 +71,41 @@ def test_the_batch_script_passes_the_option_on(more, capsys, monkeypatch):
 def test_the_fork_server_imports_libraries_with_the_scripts_arguments():
     assert script_arguments(RUNNER, ("torchtitan", "-m", "torchtitan.train", "-x")) == ("-m", "-x")
     assert script_arguments(RUNNER, ("lightning", "t.py", "fit")) == ("t.py", "fit")
+
+
+LOOPS = "import perdure\nfor step, batch in perdure.steps(3): pass\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (LOOPS, "loop"),
+        ("from perdure import epochs as each_epoch", "loop"),
+        ("import os, perdure as p\ndef main():\n    if os.environ: p.steps(3)", "loop"),
+        ("import perdure\nprint(args.steps, 'perdure.steps')", "unmodified"),
+        (f"{LOOPS}perdure.resilient(main)()", "resilient"),
+        (f"{LOOPS}if protect: main = perdure.resilient(main)", "unmodified"),
+    ],
+)
+@pytest.mark.parametrize("command", ["python engine.py", "env A=1 python -m engine", "tool"])
+def test_perdures_loop_gets_the_runner_unless_the_script_has_a_decorator(
+    command, source, expected, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tool").write_text("#!/opt/bin/python\nfrom engine import main")
+    (tmp_path / "tool").chmod(0o755)
+    (tmp_path / "engine.py").write_text(source)
+    words, plain, _ = apply(command, None, path=tmp_path)
+    assert (framework_of(words), plain) == ("loop" if expected == "loop" else "", expected == "unmodified")
+
+
+@pytest.mark.parametrize(("plain", "expected"), [(False, "loop"), (True, "")])
+def test_only_plain_keeps_the_runner_from_a_loop(plain, expected, tmp_path):
+    (tmp_path / "t.py").write_text(LOOPS)
+    assert framework_of(apply(f"python {tmp_path}/t.py", None, plain)[0]) == expected
+
+
+def test_the_option_loop_overrules_a_decorator_in_an_imported_module(tmp_path):
+    (tmp_path / "t.py").write_text(f"import other\n{LOOPS}")
+    (tmp_path / "other.py").write_text("from perdure import resilient")
+    assert framework_of(apply(f"python {tmp_path}/t.py", "loop")[0]) == "loop"

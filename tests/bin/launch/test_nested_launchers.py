@@ -79,3 +79,8 @@ def test_the_commands_print_the_whole_line(command, capsys):
     assert main([command, "--nproc=2", "--save-interval=5", "--save=/s", "--", "deepspeed", "t.py", long]) == 78
     last = capsys.readouterr().err.splitlines()[-1]
     assert last.strip() == f"perdure {command} --nproc=2 --save-interval=5 --save=/s -- python t.py {long}"
+
+
+def test_a_launcher_that_would_start_perdures_loop_as_its_child_is_refused(tmp_path):
+    (tmp_path / "t.py").write_text("from perdure import steps")
+    assert refusal(f"accelerate launch {tmp_path}/t.py", nproc=1).line.endswith(f" -- python {tmp_path}/t.py")
