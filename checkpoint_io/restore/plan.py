@@ -127,6 +127,7 @@ class Plan:
         same_world: bool = True,
         partial: bool = False,
         padded: Collection[str] = (),
+        per_rank: Collection[str] = (),
     ) -> None:
         """tensors: the tensors to fill, by name.
         values: the names of the other values.
@@ -134,6 +135,7 @@ class Plan:
         same_world: whether the reader is that rank, in a world of unchanged size.
         partial: skip names that no shard has.
         padded: tensors whose whole shape may differ from the saved one. Elements beyond the saved shape become zero.
+        per_rank: top-level entries that are no shards of the weights, although the ranks may differ in them.
 
         Raises StateMismatch for tensors that no checkpoint could fill.
         """
@@ -170,6 +172,7 @@ class Plan:
         self._needs = needs_of(save, tensors)
         self._tensors_left = sum(bool(need.left) for need in self._needs.values())
         self._padded = padded
+        self._per_rank = per_rank
         self._padding: list[torch.Tensor] = []
         """The parts of padded tensors that lie outside the saved shape."""
         self._pieces: dict[str, list[RequiredTensor]] = {}
@@ -333,7 +336,8 @@ class Plan:
 
         Values, counters, generator states and small vectors such as BatchNorm statistics are not among them.
         """
-        needs = (self._needs[fqn] for fqn in self.unproven if fqn in self._needs)
+        names = (fqn for fqn in self.unproven if fqn.partition(".")[0] not in self._per_rank)
+        needs = (self._needs[fqn] for fqn in names if fqn in self._needs)
         return sorted(need.fqn for need in needs if _may_be_weights(need) and not need.fqn.endswith(PER_RANK))
 
     def refuse_ambiguous(self, world_size: int) -> None:

@@ -147,6 +147,7 @@ def fill(
             same_world=shards.same_world,
             partial=partial,
             padded=sharded.padded(),
+            per_rank={name for _, late in late_entries(state) for name in late.per_rank_entries},
         )
         passes = _Passes(shards, plan, sidecars)
         values = passes.run(own, target.check, trust=trust)

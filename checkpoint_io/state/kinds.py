@@ -62,6 +62,8 @@ class LateState(OptionalState, Bookkeeping):
     """The key of the value in its state dict that `prepare` needs."""
     at_boundary = False
     """The state is saved only between two steps, so the entry also holds that a whole model is in evaluation mode."""
+    per_rank_entries: tuple[str, ...] = ()
+    """Top-level entries that `prepare` has found to be no shards of the weights; see `PER_RANK`."""
 
     def state_dict_beside(self, saved: object, *, is_quick: bool = False) -> dict[str, Any]:
         """Like `state_dict`, but without the tensors in `saved`. is_quick: this is a snapshot for a rescue."""

@@ -17,8 +17,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast
 
-from ... import declare_own_checkpoints
-from ...protocol.frameworks import FRAMEWORKS, LOOP
+from ... import declare_own_checkpoints, forbid_restart
+from ...protocol.frameworks import FRAMEWORKS, LOOP, NOT_A_RANK
 from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
 from ..pytorch.runtime_notes import is_placeholder
@@ -93,7 +93,8 @@ class _Rounds:
             if not exit.code:
                 attachment.end_script()
             raise
-        except Exception:
+        except Exception as error:
+            attachment.explain(error)
             if self._has_run and not attachment.training.has_trained:
                 declare_own_checkpoints(new_processes=True)  # the script may be unable to run twice in a process
             raise
@@ -145,11 +146,10 @@ class _Attachment:
         training = self.training
         if self._framework == "torchtitan":  # its trainer's module is the program, and is not imported by it
             import_module(FRAMEWORKS["torchtitan"][0])
-        if self._framework == LOOP:
-            lend = cast("Any", training.round)._lend_to_loop
-            lend(training)
-            training.patches.callback(lend, None)
-        else:
+        lend = cast("Any", training.round)._lend_to_loop  # a script may use perdure's loop under any `--framework`
+        lend(training)
+        training.patches.callback(lend, None)
+        if self._framework != LOOP:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)
         if _has_own_setup_timeout(training.round.settings):
@@ -157,6 +157,17 @@ class _Attachment:
         training.phases.watch_only_training()
         if not training.resumes:  # otherwise the program is known to train
             training.phases.suspend_timeouts()
+
+    def explain(self, error: Exception) -> None:
+        """Name the fix for an error that a script with perdure's loop would raise again in every round."""
+        training = self.training
+        if self._framework != LOOP or training.has_trained:
+            return
+        if refusal := next((line for line in str(error).splitlines() if NOT_A_RANK in line), ""):
+            forbid_restart(refusal.partition(": ")[2] or refusal)  # `mp.spawn` has passed a child's traceback on
+        elif isinstance(error, FileExistsError) and (training.resumes or training.round.index > 0):
+            text = f"the script runs from the top after each restart, so create {error.filename} with exist_ok=True"
+            training.round.log(text, "warning")
 
     def end_script(self) -> None:
         self._first.end_script()

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from ..pytorch.engines import deepspeed_members
 from ..pytorch.loader import ResumableLoader
+from ..pytorch.variables import needs_assignment
 
 DEPTH = 6
 _LISTED_WEIGHTS = 256
@@ -29,16 +30,17 @@ def checked_entries(entries: Mapping[str, Any], variables: Collection[str], loop
     """
     checked: dict[str, Any] = {}
     for name, entry in entries.items():
-        items = list(cast("tuple[Any, ...]", entry)) if isinstance(entry, tuple) else [entry]
-        is_immutable = any(isinstance(each, _IMMUTABLE) for each in items)
-        if is_immutable and name not in variables:
-            raise TypeError(
-                f"{loop} cannot restore {name}={entry!r:.80}, because the calling function has no variable of that "
-                f"name to assign to: name the keyword like the variable, as in {name}={name}, or keep the value in a "
-                "dict and pass that"
-            )
-        if entry is not None and not is_immutable:  # None may be an optional scheduler
-            checked[name] = items if isinstance(entry, tuple) else entry
+        if needs_assignment(entry):
+            if name not in variables:
+                raise TypeError(
+                    f"{loop} cannot restore {name}={entry!r:.80}, because the calling function has no variable of that "
+                    f"name to assign to: pass its own variable, a global or an instance attribute under its name, as "
+                    f"in {name}={name} or {name}=self.{name}, or keep the value in a dict and pass that"
+                )
+        elif isinstance(entry, tuple):
+            checked[name] = list(cast("tuple[Any, ...]", entry))
+        elif entry is not None:  # None may be an optional scheduler
+            checked[name] = entry
     return checked
 
 

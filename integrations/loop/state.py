@@ -89,7 +89,8 @@ class LoopState:
         self._record = _Record(progress, batch, carryover, InitialValues())
         self._options = dict(dict_options(entries))
         self.changes = Changes(entries, at_boundary=True)
-        self.changes.variables = PassedVariables({key: entries[key] for key in entries.keys() - variables.values})
+        others = {key: entry for key, entry in entries.items() if key not in variables.keywords.values()}
+        self.changes.variables = PassedVariables(others)
         counters = {name: value for name, value in variables.values.items() if type(value) is int}
         state = state_with(entries, self.changes, counters)
         self._state: dict[str, Any] = {**state, **stateful_dicts(entries), ENTRY: self._record}

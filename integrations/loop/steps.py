@@ -57,6 +57,7 @@ class Scope(Protocol):
     is_leaving: Callable[[], bool]
     is_in_step: Callable[[], bool]
     on_loop: Callable[[], None]
+    after_loop: Callable[[], None]
 
     def push(self, exit: Any, /) -> Any: ...
 
@@ -91,7 +92,7 @@ class TrainingLoop:
         self._round = round
         self._scope = scope
         self._variables = LoopVariables(entries)
-        self._entries = checked_entries(entries, self._variables.values, name)
+        self._entries = checked_entries(entries, self._variables.keywords.values(), name)
         self._total = _count(name, "total", total, least=0)
         self._epochs = _count(name, "epochs", epochs, least=0)
         self._accumulate = _count(name, "accumulate", accumulate, least=1)
@@ -239,7 +240,7 @@ class TrainingLoop:
     def _enter_scope(self) -> None:
         """Register this loop as the only one of the training function."""
         scope = self._scope
-        if scope.has_loop:
+        if scope.has_loop or self._training.has_trained:
             self._refuse(f"a second loop begins with {self._name}, but {ONE_LOOP}")
         scope.on_loop()
         scope.has_loop = True
@@ -459,6 +460,7 @@ class TrainingLoop:
         self._stage = _Stage.ENDED
         if self._batches is not None:
             self._batches.loader.close()
+        self._scope.after_loop()
 
     def _at_exit(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Remove the hooks when the training function exits, and fail if it hides that the loop has not ended."""

@@ -37,7 +37,7 @@ from .seeking import Indices, SeekingLoader, is_torchdata_loader, iterates_like_
 from .shuffle_buffers import has_shuffle_buffer
 
 _REPEATABLE = (
-    "create the loader inside the resilient function, from the same data, seeds and number of workers, or give it "
+    "create the loader again after each restart, from the same data, seeds and number of workers, or give it "
     "state_dict() and load_state_dict()"
 )
 

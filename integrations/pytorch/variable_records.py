@@ -14,8 +14,9 @@ from torch import Tensor
 from ... import current_round
 from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
-from ...checkpoint_io.state.kinds import PER_RANK, LateState, OptionalState
+from ...checkpoint_io.state.kinds import PER_RANK, SCALARS, LateState, OptionalState, nested_entries
 from ...checkpoint_io.state.options import describes_process, listed, override, shown
+from ...checkpoint_io.state.values import unpacked
 from ...checkpoint_io.state.walk.earlier_states import restore_small_parts
 from ...checkpoint_io.state.walk.graph import Graph
 from ...checkpoint_io.state.walk.nodes import MISSING, Form, Keeper, Node, Part, is_a, is_leaf, is_same
@@ -172,6 +173,20 @@ def is_later_job() -> bool:
     return round is not None and round.resume is not None and round.resume.save.epoch < round.attempt_id
 
 
+def _keeps_new_value(own: Any, saved: Any) -> bool:
+    """Return whether a variable that training has not changed keeps the value that this round's set-up has given it."""
+    round: Any = current_round()
+    if is_later_job() or is_clock_reading(own) or describes_process(own, saved):
+        return True
+    return type(own) in (int, float) and round.resume.world_size != round.world_size  # it may derive from that size
+
+
+def _may_be_batch(value: object) -> bool:
+    """Return whether `value` is a tensor that is not trained, or a flat container of such tensors and plain values."""
+    items = nested_entries(value).values() or (value,)
+    return all(is_leaf(item) or (isinstance(item, Tensor) and not item.requires_grad) for item in items)
+
+
 class _Received(OptionalState):
     """Receives a saved entry as it is."""
 
@@ -188,7 +203,8 @@ class _Received(OptionalState):
 class VariablesEntry(LateState):
     """The variables that a script has passed to a loop, as an entry of its state.
 
-    A variable that training has not changed is not saved, so a later job may give it another value.
+    A number or string that training has not changed follows the rules for options (`state/options.py`). A later job
+    may give it another value. Within a job, another value comes from chance or a file, so the saved one is restored.
     """
 
     at_boundary = True
@@ -196,7 +212,8 @@ class VariablesEntry(LateState):
     def __init__(self, variables: LoopVariables, entries: Mapping[str, Any], state: Graph) -> None:
         """entries, state: the loop's other entries and their graph. A variable may come to hold one of them."""
         self._variables = variables
-        self._first = {name: value for name, value in variables.values.items() if is_leaf(value)}
+        self._first = {name: value for name, value in variables.values.items() if type(value) in SCALARS}
+        self._batches = {label for label, value in variables.values.items() if _may_be_batch(value)}
         roots = {_ROOT: variables.values, "entries": dict(entries)}
         self._walked = WalkedVariables(roots, lambda value: state.node_of(value) is not None)
         self._has_reported = False
@@ -220,11 +237,13 @@ class VariablesEntry(LateState):
         if self._walked.losses and not self._has_reported:
             self._has_reported = True
             log_once(f"{describe_losses(self._walked.losses)}. A resume from now on will be refused", "warning")
-        first = {name: shown(value) for name, value in self._first.items()}
-        return {self.RECORD: (FORMAT, first, record), "tensors": tensors}
+        return {self.RECORD: (FORMAT, dict(self._first), record), "tensors": tensors}
 
     def prepare(self, record: Any) -> None:
-        """Do nothing, because no state dict depends on a variable."""
+        """Find the entries that only hold a variable's first batch, which must not prevent another world size."""
+        *_, stored = unpacked(record)
+        assigned = {change.key for change in read_record(stored).changes if change.path == _ROOT}
+        self.per_rank_entries = tuple(self._variables.keywords[label] for label in assigned & self._batches)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not state:
@@ -232,19 +251,34 @@ class VariablesEntry(LateState):
         version, first, record = state[self.RECORD]
         if version != FORMAT:
             raise ValueError(f"the record of the variables has format {version}, not {FORMAT}: upgrade perdure")
+        values = self._variables.values
+        new = {name: own for name, own in self._first.items() if repr(first.get(name, own)) != repr(own)}
+        for name, own in new.items():
+            if is_same(own, values[name]) and not _keeps_new_value(own, first[name]):
+                values[name] = first[name]
         self._walked.restore(Values(record, state["tensors"]), skips=lambda _key, _first: False)
         if self._walked.losses:
             fix = "keep only numbers, tensors and containers of those in the variables that you pass"
             refuse_resume(f"{describe_losses(self._walked.losses)}. To continue, {fix}")
-        self._log_overridden(first)
-
-    def _log_overridden(self, first: Mapping[str, str]) -> None:
-        values = self._variables.values
-        new = {name: own for name, own in self._first.items() if first.get(name, shown(own)) != shown(own)}
-        phrases = [override(name, own, values[name]) for name, own in new.items() if not is_same(own, values[name])]
+        if absent := sorted(values.keys() - self._variables.keywords.keys()):
+            problem = f"training has changed {named(absent)}, but the script no longer passes that to its loop"
+            refuse_resume(f"{problem}. To continue, pass it under the same name")
         if is_later_job():
-            for line in listed(phrases, "to apply a new value, assign it at the top of the loop's body"):
-                log_once(f"restore: {line}", "warning")
+            self._log_new_values(new, first)
+
+    def _log_new_values(self, new: Mapping[str, Any], first: Mapping[str, Any]) -> None:
+        kept: list[str] = []
+        overridden: list[str] = []
+        for name, own in new.items():
+            restored = self._variables.values[name]
+            if is_same(own, restored):
+                kept.append(f"{name} keeps this job's value {shown(own)} instead of {shown(first[name])}")
+            else:
+                overridden.append(override(name, own, restored))
+        lines = listed(kept, "training had not changed what is kept")
+        lines += listed(overridden, "to apply a new value, assign it at the top of the loop's body")
+        for line in lines:
+            log_once(f"restore: {line}", "warning")
 
     def objection(self) -> str:
         return self._walked.objection()

@@ -7,8 +7,9 @@ perdure only notices that a variable has got another object (`PassedVariables`).
 
 from collections.abc import Iterator, Mapping
 from inspect import CO_OPTIMIZED
+from numbers import Number
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from torch import Tensor
@@ -32,19 +33,22 @@ class _Variable(NamedTuple):
 class LoopVariables:
     """The variables that a script has passed to a loop, as in `best=best`, `X=X` or `step=self.step`.
 
-    Many variables may hold the same number, so the keyword of an immutable value must be the variable's name.
+    Many variables may hold the same number, so the keyword of an immutable value must be the variable's name. If both
+    `step` and `self.step` hold the value, the call may have passed either, so both are saved.
 
     Attributes:
-        values: The value of each variable at the latest `read`, by its keyword.
+        keywords: The keyword of each variable, by its label.
+        values: The value of each variable at the latest `read`, by a label such as `best` or `self.step`.
     """
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
         frame = next(script_frames())
         self._frame = FrameId.of(frame)
-        self._locals: dict[str, str] = {}
+        self._locals = set[str]()
         self._shared: dict[str, tuple[dict[str, Any], str]] = {}
         """The namespace and the name of each global and attribute. These may outlive the round."""
         self._globals = set[str]()
+        self.keywords: dict[str, str] = {}
         self.values: dict[str, Any] = {}
         candidates = {key: entry for key, entry in entries.items() if _is_data(entry) or _is_immutable(entry)}
         if candidates:
@@ -58,55 +62,55 @@ class LoopVariables:
         found = dict(_variables(code, visible))
         for keyword, entry in entries.items():
             holders = _holders(found, keyword, entry)
-            if _Variable(code, keyword) in holders:
-                holders = [_Variable(code, keyword)]
-            if len(holders) != 1:
+            if len(holders) > 1 and not _is_named(holders[0], keyword):
                 continue
-            _, name, attribute = holders[0]
-            if attribute:
-                self._shared[keyword] = vars(visible[name]), attribute
-            elif name not in own or not code.co_flags & CO_OPTIMIZED:
-                self._shared[keyword] = frame.f_globals, name
-                self._globals.add(name)
-            elif name not in code.co_freevars:  # `put_back` could not reach a variable of an enclosing function
-                self._locals[keyword] = name
-            else:
-                continue
-            self.values[keyword] = entry
+            if any(not holder.attribute and holder.name in code.co_freevars for holder in holders):
+                continue  # `put_back` could not reach a variable of an enclosing function
+            for holder in holders:
+                _, name, attribute = holder
+                if attribute:
+                    self._shared[str(holder)] = vars(visible[name]), attribute
+                elif name in own and code.co_flags & CO_OPTIMIZED:
+                    self._locals.add(name)
+                else:
+                    self._shared[name] = frame.f_globals, name
+                    self._globals.add(name)
+                self.keywords[str(holder)] = keyword
+                self.values[str(holder)] = entry
 
     @property
     def names(self) -> set[str]:
         """The names of the variables, without attributes."""
-        return {*self._locals.values(), *self._globals}
+        return self._locals | self._globals
 
     @property
     def unreachable(self) -> list[str]:
-        """The local variables of a function that has returned, or has left the loop to another thread."""
-        if self._frame.find() is None:
-            return list(self._locals.values())
-        return []
+        """The local variables that only an assignment could restore, if their function is not among the callers."""
+        if self._frame.find() is not None:
+            return []
+        return sorted(name for name in self._locals if needs_assignment(self._first_values[name]))
 
     def read(self) -> None:
         """Update `values`. A variable that the script has deleted counts as unchanged."""
         values = self.values
-        for keyword, (namespace, name) in self._shared.items():
-            values[keyword] = namespace.get(name, values[keyword])
+        for label, (namespace, name) in self._shared.items():
+            values[label] = namespace.get(name, values[label])
         if self._locals and (frame := self._frame.find()) is not None:
             own = locals_of(frame)
-            for keyword, name in self._locals.items():
-                values[keyword] = own.get(name, values[keyword])
+            for name in self._locals:
+                values[name] = own.get(name, values[name])
 
     def write(self) -> None:
         """Assign `values` to the variables."""
-        for keyword, (namespace, name) in self._shared.items():
-            namespace[name] = self.values[keyword]
+        for label, (namespace, name) in self._shared.items():
+            namespace[name] = self.values[label]
         if self._locals and (frame := self._frame.find()) is not None:
-            assign(frame, {name: self.values[keyword] for keyword, name in self._locals.items()})
+            assign(frame, {name: self.values[name] for name in self._locals})
 
     def put_back(self) -> None:
-        """Give the globals and attributes their first values, because the next round may resume before a change."""
-        for keyword, (namespace, name) in self._shared.items():
-            namespace[name] = self._first_values[keyword]
+        """Give the globals and attributes their first values, because the next round may have no checkpoint."""
+        for label, (namespace, name) in self._shared.items():
+            namespace[name] = self._first_values[label]
 
 
 class PassedVariables:
@@ -160,10 +164,20 @@ class PassedVariables:
 def _holders(found: Mapping[_Variable, Any], keyword: str, entry: object) -> list[_Variable]:
     """Return the variables that hold `entry` and are named like its keyword, or else all that hold a mutable one."""
     holders = [variable for variable, value in found.items() if value is entry]
-    namesakes = [variable for variable in holders if (variable.attribute or variable.name) == keyword]
+    namesakes = [variable for variable in holders if _is_named(variable, keyword)]
     if namesakes or is_leaf(entry):
         return namesakes
     return holders
+
+
+def _is_named(variable: _Variable, keyword: str) -> bool:
+    return (variable.attribute or variable.name) == keyword
+
+
+def needs_assignment(entry: object) -> bool:
+    """Return whether `entry` is a number or a string, or a tuple with one, which a restore cannot change in place."""
+    items = cast("tuple[object, ...]", entry) if isinstance(entry, tuple) else (entry,)
+    return any(isinstance(item, Number | str | bytes | frozenset) for item in items)
 
 
 def _has_tensors(value: object) -> bool:

@@ -54,3 +54,70 @@ def test_a_loop_that_perdure_does_not_run_names_the_fix(launch, tmp_path):
     assert job.wait_end() == 1
     assert "--framework loop" in job.output()
     assert launch(source, head="", nproc=1, torch=True, framework="loop").wait_end() == 0
+
+
+def test_without_perdure_run_each_loop_has_a_round_and_frees_its_model(launch, tmp_path):
+    source = """
+    import gc, weakref
+
+    def train():
+        model = nn.Linear(3, 3)
+        loop = perdure.steps(2, model=model, loader=DataLoader(DATA, 4))
+        for step, batch in loop:
+            with loop.evaluating(), perdure.current_round().pause(max=1):
+                model(batch)
+        return weakref.ref(model)
+
+    models = [train(), train()]
+    gc.collect()
+    with perdure.current_round().pause(max=1):
+        assert [model() for model in models] == [None, None]
+    """
+    Script(launch, tmp_path, source).run_alone(is_edited=True)
+
+
+def test_a_restart_gets_the_first_value_of_a_variable_and_advice_on_its_directory(launch, tmp_path):
+    source = """
+    import gc, weakref
+
+    gc.collect()
+    assert not any(model() for model in vars(os).setdefault("models", []))
+    try:
+        os.makedirs("output")
+    except FileExistsError:
+        os.rmdir("output")
+        raise
+    model = nn.Linear(3, 3)
+    os.models.append(weakref.ref(model))
+    optimizer = torch.optim.SGD(model.parameters())
+    scale = 2.5 + os.path.exists("struck step 4")
+    for step, _ in perdure.steps(5, model=model, optimizer=optimizer, scale=scale):  # was: for step in range(1, 6):
+        fault("step", step)
+        optimizer.zero_grad()
+        (model(DATA).sum() * scale).backward()
+        optimizer.step()
+    report(model, scale)
+    """
+    script = Script(launch, tmp_path, source)
+    expected = script.run_alone(is_edited=False)
+    (script.work / "output").rmdir()
+    assert script.run_job({"step 4": "raise"}) == expected
+    assert "create output with exist_ok=True" in script.job.output()
+    assert "AssertionError" not in script.job.output()
+
+
+@pytest.mark.release
+def test_ranks_that_the_script_spawns_end_the_job_at_once(launch, tmp_path):
+    source = """
+    import os, tempfile, perdure, torch.multiprocessing
+
+    def train(rank):
+        list(perdure.steps(1))
+
+    if __name__ == "__main__":
+        tempfile.tempdir = os.environ["SCRATCH"]  # torch leaves the child's error in a file
+        torch.multiprocessing.spawn(train)
+    """
+    job = launch(source, head="", nproc=1, env={"SCRATCH": str(tmp_path)})
+    assert job.wait_end() == 1
+    assert "start no ranks of its own" in job.log("ended")[0]["text"]

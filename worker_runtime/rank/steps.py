@@ -122,6 +122,7 @@ class FunctionScope(ExitStack):
         is_in_step: Returns whether the body of the loop is running.
         keep_random: Implements `Round.keep_initial_random`.
         on_loop, on_early_ping: Report that the set-up has ended, or may have. They raise if it has wrong values.
+        after_loop: Called when the loop has ended.
     """
 
     def __init__(self, is_leaving: Callable[[], bool]) -> None:
@@ -132,5 +133,6 @@ class FunctionScope(ExitStack):
         self.is_in_step: Callable[[], bool] = lambda: False
         self.keep_random: Callable[[], None] = lambda: None
         self.on_loop: Callable[[], None] = lambda: None
+        self.after_loop: Callable[[], None] = lambda: None
         self.on_early_ping: Callable[[], None] = lambda: None
         self.is_leaving = is_leaving

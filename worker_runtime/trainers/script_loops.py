@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from ...protocol.frameworks import LOOP, RUNNER
+from ...protocol.frameworks import LOOP, NOT_A_RANK, RUNNER
 from ..rank.entry import unsupervised_round
-from ..rank.process_hooks import current_round
-from ..rank.round import Round, open_loop
+from ..rank.process_hooks import current_round, set_current_round
+from ..rank.round import Round, open_loop, scope_of
 from ..rank.steps import EPOCHS, STEPS, Steps
 from ..rank.supervision import NotSupervised
 from .job_requests import forbid_restart
@@ -83,18 +83,33 @@ def epochs(epochs: int | range | None = None, *, loader: Iterable[Any], **state:
     return open_loop(_round("perdure.epochs"), EPOCHS, "perdure.epochs", state, loader=loader, epochs=epochs)
 
 
+class _Unsupervised:
+    round: Round | None = None
+    """The round of the latest loop outside of a job and of a resilient function."""
+
+
 def _round(name: str) -> Round:
-    """Return the running round, or outside of a job one that saves nothing."""
+    """Return the running round, or outside of a job a new one that saves nothing."""
     round = current_round()
-    if round is not None:
+    if round is not None and round is not _Unsupervised.round:
         return round
     if "PERDURE_RANK_FD" not in os.environ:
-        return unsupervised_round()
+        return _begin_unsupervised_round()
     text = (
-        f"{name} cannot save or restart this process, because perdure does not run its script. Make the script itself "
-        f"the command of `perdure run --nproc N --framework {LOOP}`, and let it start no ranks of its own. In a shell "
-        f"script, write `exec python -m {RUNNER} {LOOP} SCRIPT`"
+        f"{name} {NOT_A_RANK}, because perdure does not run its script. Make the script itself the command of `perdure "
+        f"run --nproc N --framework {LOOP}`, without --plain, and let it start no ranks of its own, as mp.spawn does. "
+        f"In a shell script, write `exec python -m {RUNNER} {LOOP} SCRIPT`"
     )
     with suppress(NotSupervised):
         forbid_restart(text)
     raise NotSupervised(text)
+
+
+def _begin_unsupervised_round() -> Round:
+    """The round stays the current one after its loop, so that the script can use `current_round` as in a job."""
+    round = unsupervised_round()
+    scope = scope_of(round)
+    scope.after_loop = scope.close  # the scope would keep the model alive
+    _Unsupervised.round = round
+    set_current_round(round)
+    return round
