@@ -38,7 +38,7 @@ class LoopCall:
     def passed_values(self) -> dict[str, Any]:
         """Return the present values of the variables that the script has passed, as in `best=best`."""
         self._passed.read()
-        return self._passed.values
+        return {keyword: self._passed.values[label] for label, keyword in self._passed.keywords.items()}
 
 
 def add_variables(reader: Fingerprinter, frames: list[FrameType], call: LoopCall | None) -> None:
