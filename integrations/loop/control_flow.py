@@ -10,12 +10,17 @@ and the loop reports an error, but an exception is never taken for a `break`.
 
 import dis
 import functools
+import re
 from collections.abc import Iterator
-from inspect import CO_GENERATOR, currentframe
+from inspect import CO_GENERATOR, CO_OPTIMIZED, currentframe
 from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from ..pytorch.epoch_variables import Assignments
+
+_ACCESS = re.compile("(LOAD|STORE)_(FAST|NAME|DEREF|CLOSURE|GLOBAL)(?!_AND_CLEAR)")
+"""Python 3.13 has instructions that access two variables, such as `STORE_FAST_LOAD_FAST`."""
 _RESULTS = frozenset({"BUILD_LIST", "BUILD_SET", "BUILD_MAP"})
 _POPS = frozenset({"POP_TOP", "POP_ITER"})
 _WITHOUT_EFFECT = (
@@ -142,6 +147,39 @@ def uses_length(statements: list[ForStatement]) -> bool:
         and (use.opname.startswith("STORE") or use.argrepr in ("/", "/="))
         for function, argument, call, use in zip(body, body[1:], body[2:], body[3:], strict=False)
     )
+
+
+def assignments_in(statement: ForStatement) -> Assignments:
+    """Return the variables of the statement's own frame that its body assigns."""
+    return _assignments_in(statement.code, statement.offset)
+
+
+@functools.lru_cache(maxsize=16)
+def _assignments_in(code: CodeType, loop: int) -> Assignments:
+    flow = _flow(code)
+    if flow[loop].instruction.opname != "FOR_ITER":
+        return Assignments()
+    accesses = {offset: _first_accesses(node.instruction) for offset, node in flow.items()}
+    body = [offset for offset in flow if loop < offset < flow[loop].instruction.argval]
+    names = {name for offset in body for name, access in accesses[offset].items() if access == "STORE"}
+    if code.co_flags & CO_OPTIMIZED:
+        names &= {*code.co_varnames, *code.co_cellvars}
+    forward = {offset: list(node.successors) for offset, node in flow.items()}
+    carried = set[str]()
+    for name in names:
+        keep_value = {offset for offset in flow if accesses[offset].get(name) != "STORE"}
+        if any(name in accesses[offset] for offset in _reached(body[:1], forward, keep_value)):
+            carried.add(name)
+    return Assignments(frozenset(carried), frozenset(names - carried))
+
+
+def _first_accesses(instruction: dis.Instruction) -> dict[str, str]:
+    """Return "LOAD" or "STORE" for each variable that the instruction accesses."""
+    accesses = [access for access, _ in _ACCESS.findall(instruction.opname)]
+    names: Any = instruction.argval
+    if len(accesses) < 2:
+        names = [names]
+    return dict(reversed(list(zip(names, accesses, strict=False))))
 
 
 def _offset(frame: FrameType) -> int:

@@ -7,48 +7,67 @@ A boundary within an epoch is useful only if a resume can continue the batch loo
 describes how that works. If there is no evidence for it, the epoch's saves and stops wait for its end.
 """
 
+import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass
 from operator import index
 from threading import current_thread, main_thread
 from types import FrameType
-from typing import Any, SupportsIndex
+from typing import Any, NamedTuple, SupportsIndex
+from weakref import WeakMethod
+
+import torch
 
 from ... import Round
+from ...protocol.patching.patches import Patches
 from ..pytorch.epoch_state import EPOCH, EpochEntry, Place
 from ..pytorch.epoch_variables import EpochVariables
 from ..pytorch.frames import FrameId
 from ..pytorch.loader import EpochsLoader, ResumableLoader
-from .control_flow import ForStatement, consumer, running_statements
+from .control_flow import ForStatement, assignments_in, consumer, running_statements
 from .steps import Scope, TrainingLoop
-from .wrappers import Wrappers, collections_so_far
+from .wrappers import Wrappers
 
 
 class LoaderView:
-    """The loader that an epoch loop yields. Its attributes are those of the script's loader."""
+    """The loader that an epoch loop yields. Its attributes and its class are those of the script's loader."""
 
     __slots__ = ("_iterate", "_loader")
 
     def __init__(self, loader: Any, iterate: Callable[[], Iterator[Any]]) -> None:
+        """iterate: a method of the loop. A variable that outlives the round must not keep that and its state alive."""
         object.__setattr__(self, "_loader", loader)
-        object.__setattr__(self, "_iterate", iterate)
+        object.__setattr__(self, "_iterate", WeakMethod(iterate))
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
-
-    def __len__(self) -> int:
-        return len(self._loader)
+        iterate = self._iterate()
+        if iterate is None:
+            return iter(self._loader)
+        return iterate()
 
     def __getitem__(self, key: Any) -> Any:
         return self._loader[key]
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_loader"), name)
+    def __setitem__(self, key: Any, value: object) -> None:
+        self._loader[key] = value
+
+    def __getattribute__(self, name: str) -> Any:
+        """This also passes on `__class__` for `isinstance`, and `__reduce_ex__` for copies and pickles."""
+        if name in ("_iterate", "_loader", "__iter__"):
+            return object.__getattribute__(self, name)
+        return getattr(self._loader, name)
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._loader, name, value)
+
+
+class _SizedLoaderView(LoaderView):
+    __slots__ = ()
+
+    def __len__(self) -> int:
+        return len(self._loader)
 
 
 class _Pass(Iterator[Any]):
@@ -61,7 +80,6 @@ class _Pass(Iterator[Any]):
         self.taken = 0
         self.is_exhausted = False
         self.statements: list[ForStatement] = []
-        self.wrappers: Wrappers | None = None
         self.obstacle = ""
         """Why the pass has no step boundaries. Empty if it has them."""
         self.has_trained = False
@@ -72,19 +90,28 @@ class _Pass(Iterator[Any]):
         return self._take(self, consumer())
 
 
+class _Tracking(NamedTuple):
+    """What the checkpoints within one epoch need."""
+
+    entry: EpochEntry
+    variables: EpochVariables
+    wrappers: Wrappers
+
+
 @dataclass
 class _Epoch:
     """The running epoch.
 
-    collections: see `Wrappers`.
+    tracking: None if the job saves nothing.
+    first_computations: the observer's count when the epoch began.
     resumed: where the checkpoint was saved, until the batch loop has been reached again.
     passes: the number of iterations over the loader before `batch_loop`.
     batch_loop: the first pass that has trained, or else the latest one.
     computations: the observer's count when a pass after the batch loop began.
     """
 
-    variables: EpochVariables | None
-    collections: int
+    tracking: _Tracking | None
+    first_computations: int
     resumed: Place | None = None
     passes: int = 0
     batch_loop: _Pass | None = None
@@ -107,27 +134,26 @@ class EpochLoop(TrainingLoop):
         numbers = _epoch_numbers(name, epochs)
         if loader is None:
             raise TypeError(f"{name} needs what the batch loop iterates over: pass loader=, such as a DataLoader")
+        self._source: Any = loader
         if isinstance(loader, LoaderView):  # a variable that has outlived an earlier loop
-            loader = object.__getattribute__(loader, "_loader")
-        assert loader is not None
-        super().__init__(round, scope, entries, name=name, epochs=len(numbers), loader=loader)
+            self._source = self._source._loader
+        super().__init__(round, scope, entries, name=name, epochs=len(numbers), loader=self._source)
+        assert self._batches is not None
+        self._note_batch = self._batches.note_batch
+        self._resumable = self._batches.loader
         self._numbers = numbers
         self._progress.epoch = numbers.start
         self._epoch: _Epoch | None = None
         self._entry: EpochEntry | None = None
         self._resumed: Place | None = None
-        self._outer: FrameId | None = None
+        self._replay = Patches()
+        """In place while a resume runs the code before the batch loop again."""
         self._outside_batches = ExitStack()
         """Gives the code around the batch loop the timeout of an evaluation."""
         self._warnings = set[str]()
 
     def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
         return EpochsLoader(loader)
-
-    @property
-    def _resumable(self) -> ResumableLoader[Any]:
-        assert self._batches is not None
-        return self._batches.loader
 
     @property
     def ends_epoch(self) -> bool:
@@ -138,6 +164,7 @@ class EpochLoop(TrainingLoop):
     def _begin(self, statements: list[ForStatement]) -> None:
         self._outer = FrameId(statements[-1].frame, statements[-1].code)
         self._hooks.enter_context(self._outside_batches)
+        self._hooks.enter_context(self._replay)
         self._hooks.callback(self._forget_epoch)
         super()._begin(statements)
 
@@ -155,6 +182,7 @@ class EpochLoop(TrainingLoop):
             self._entry.return_to(start, self._round, self._state.state())
             self._variables.write()
             self._progress.epoch = start.epoch
+            self._replay.wrap(torch, "save", self._save_unless_written)
             return
         super()._restore_and_start()
         if position is None and self._resumable.running and not self._is_complete():
@@ -162,6 +190,13 @@ class EpochLoop(TrainingLoop):
                 f"another kind of loop has saved step {self.step} within an epoch, so {self._name} cannot know where "
                 "its batch loop continues: resume with the earlier loop, or use another save directory"
             )
+
+    def _save_unless_written(self, save: Callable[..., None], obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
+        """Keep a file that was written at the epoch's start, because the weights of that moment are gone."""
+        if isinstance(f, str | os.PathLike) and os.path.isfile(f):  # pyright: ignore[reportUnknownArgumentType]
+            self._round.log(f"keeping {f}, because the code before the batch loop has already run in this epoch")
+        else:
+            save(obj, f, *args, **kwargs)
 
     # ---- an epoch -------------------------------------------------------------------------------------------------
 
@@ -185,13 +220,20 @@ class EpochLoop(TrainingLoop):
             if self._entry is not None:
                 self._entry.begin_epoch(progress.epoch)
             self._begin_step()
-        variables = None
-        if self._entry is not None and self._outer is not None and (outer := self._outer.find()) is not None:
-            variables = EpochVariables(outer, self._variables.names)
-        self._epoch = _Epoch(variables, collections_so_far(), self._resumed)
+        self._epoch = _Epoch(self._new_tracking(), self._observer.computations, self._resumed)
         self._resumed = None
         self._outside_batches.enter_context(self._training.phases.evaluating())
-        return [(progress.epoch, LoaderView(self._loader, self._iterate))]
+        if isinstance(self._source, Sized):
+            return [(progress.epoch, _SizedLoaderView(self._source, self._iterate))]
+        return [(progress.epoch, LoaderView(self._source, self._iterate))]
+
+    def _new_tracking(self) -> _Tracking | None:
+        if self._entry is None:
+            return None
+        outer = self._outer.find()
+        if outer is None:
+            self._refuse(f"the function that has begun {self._name} has returned: take the epochs in one for statement")
+        return _Tracking(self._entry, EpochVariables(outer, self._variables.names), Wrappers())
 
     def _end_item(self) -> None:
         if self._error is not None:
@@ -199,8 +241,7 @@ class EpochLoop(TrainingLoop):
         epoch = self._epoch
         if epoch is None:  # the body has called `finish`
             return
-        if epoch.batch_loop is None:
-            self._refuse_without_batch_loop(epoch)
+        self._refuse_without_batch_loop(epoch)
         if self._is_cut_short_for_stop():
             super()._leave(is_step_finished=False)
             raise SystemExit(0)
@@ -213,8 +254,11 @@ class EpochLoop(TrainingLoop):
         self._end_step()
 
     def _refuse_without_batch_loop(self, epoch: _Epoch) -> None:
+        """An epoch that trains nothing is accepted, because a script may skip some with `continue`."""
         if epoch.resumed is not None:
             self._refuse(self._describe_skipped_batch_loop())
+        if epoch.batch_loop is not None or epoch.first_computations == self._observer.computations:
+            return
         self._refuse(
             f"epoch {self.epoch} has not iterated over the loader that {self._name} yields: write `for epoch, loader "
             f"in {self._name}(..., loader=loader)`, and use that variable in the batch loop"
@@ -233,10 +277,12 @@ class EpochLoop(TrainingLoop):
 
     def _forget_epoch(self) -> None:
         """Break the reference cycle with its pass, which would keep the state alive."""
-        epoch = self._epoch
+        self._release_wrappers()
         self._epoch = None
-        if epoch is not None and epoch.batch_loop is not None:
-            self._release(epoch.batch_loop)
+
+    def _release_wrappers(self) -> None:
+        if self._epoch is not None and self._epoch.tracking is not None:
+            self._epoch.tracking.wrappers.release()
 
     def _end_epoch(self) -> None:
         self._forget_epoch()
@@ -270,7 +316,7 @@ class EpochLoop(TrainingLoop):
                 epoch.computations = self._observer.computations
             return self._iterate_without_steps()
         if latest is not None:
-            self._release(latest)
+            self._release_wrappers()
             epoch.passes += 1
         if epoch.resumed is None:
             epoch.batch_loop = _Pass(self._take, iter(self._resumable))
@@ -283,14 +329,9 @@ class EpochLoop(TrainingLoop):
 
     def _iterate_without_steps(self) -> Iterator[Any]:
         """Only the wrapper keeps track of persistent workers, but it must keep the position of a running pass."""
-        assert self._loader is not None
         if self._resumable.running or self._has_ended():
-            return iter(self._loader)
+            return iter(self._source)
         return iter(self._resumable)
-
-    def _release(self, batches: _Pass) -> None:
-        """Break the reference cycle between a pass and its wrappers, which keeps the loader's workers alive."""
-        batches.wrappers = None
 
     def _has_computed(self, batches: _Pass) -> bool:
         return batches.taken > 0 and batches.computations != self._observer.computations
@@ -312,8 +353,7 @@ class EpochLoop(TrainingLoop):
         except StopIteration:
             self._end_batches(batches)
             raise
-        assert self._batches is not None
-        self._batches.note_batch()
+        self._note_batch()
         return batch
 
     def _begin_batches(self, epoch: _Epoch, batches: _Pass, frame: FrameType | None) -> None:
@@ -322,33 +362,28 @@ class EpochLoop(TrainingLoop):
             return
         self._outside_batches.close()
         batches.statements = running_statements(frame)
-        variables = epoch.variables
-        if self._entry is None or variables is None:
+        if epoch.tracking is None:
             return
-        batches.wrappers = Wrappers(batches, batches.statements, epoch.collections)
+        entry, variables, wrappers = epoch.tracking
+        wrappers.find(batches, batches.statements)
+        variables.find(frame, {statement.frame: assignments_in(statement) for statement in batches.statements})
+        self._variables.read()
         if epoch.resumed is None:
-            variables.find(frame)
-            self._variables.read()
-            self._entry.begin_batches(variables)
+            entry.begin_batches(variables, wrappers)
         else:
-            self._continue_batches(epoch, batches, frame)
-        batches.obstacle = batches.wrappers.obstacle
-        for path in self._entry.iterators(batches.wrappers.__contains__):
+            self._continue_batches(epoch.tracking, epoch.resumed, batches)
+            epoch.resumed = None
+        batches.obstacle = wrappers.obstacle
+        for path in entry.iterators():
             batches.obstacle = f"may also advance the iterator {path}"
 
-    def _continue_batches(self, epoch: _Epoch, batches: _Pass, frame: FrameType) -> None:
+    def _continue_batches(self, tracking: _Tracking, place: Place, batches: _Pass) -> None:
         """Restore the checkpoint, now that the resumed epoch has reached its batch loop again."""
-        assert self._entry is not None
-        assert epoch.variables is not None
-        assert epoch.resumed is not None
-        assert self._round.resume is not None
-        assert batches.wrappers is not None
-        epoch.variables.find(frame)
-        self._variables.read()
-        self._entry.continue_batches(epoch.variables, self._restore, self._round)
-        epoch.variables.write()
-        batches.wrappers.set_counts([self._resumable.position + offset for offset in epoch.resumed.offsets])
-        epoch.resumed = None
+        entry, variables, wrappers = tracking
+        self._replay.close()
+        entry.continue_batches(variables, wrappers, self._restore, self._round)
+        variables.write()
+        wrappers.set_counts([self._resumable.position + offset for offset in place.offsets])
         batches.has_trained = True
         self._start()
         self._begin_step()
@@ -367,13 +402,13 @@ class EpochLoop(TrainingLoop):
         is_in_body = running_statements(frame) != batches.statements
         if is_in_body or (batches.obstacle and not has_computed) or not self._resumable.has_next():
             return
-        if epoch.variables is not None:
-            epoch.variables.forget_earlier_values()
+        if epoch.tracking is not None:
+            epoch.tracking.variables.forget_earlier_values()
         if batches.obstacle:
             self._warn_of_obstacle(batches.obstacle)
             self._end_step_without_boundary()
         else:
-            self._note_place(epoch, batches)
+            self._note_place(epoch)
             self._end_step()
         self._begin_step()
 
@@ -384,19 +419,20 @@ class EpochLoop(TrainingLoop):
             f"{self._name}, and write `for batch in loader`, with at most enumerate and tqdm"
         )
 
-    def _note_place(self, epoch: _Epoch, batches: _Pass) -> None:
-        if self._entry is None or epoch.variables is None or batches.wrappers is None:
+    def _note_place(self, epoch: _Epoch) -> None:
+        if epoch.tracking is None:
             return
-        epoch.variables.read()
+        entry, variables, wrappers = epoch.tracking
+        variables.read()
         position = self._resumable.position
-        self._entry.place = Place(epoch.passes, tuple(count - position for count in batches.wrappers.counts()))
+        entry.place = Place(epoch.passes, tuple(count - position for count in wrappers.counts()))
 
     def _end_batches(self, batches: _Pass) -> None:
         epoch = self._epoch
         if epoch is None or epoch.batch_loop is not batches or batches.is_exhausted:
             return
         batches.is_exhausted = True
-        self._release(batches)
+        self._release_wrappers()
         if current_thread() is main_thread():
             self._outside_batches.enter_context(self._training.phases.evaluating())
 

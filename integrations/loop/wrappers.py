@@ -22,26 +22,34 @@ _ITERTOOLS = (kind for kind in vars(itertools).values() if isinstance(kind, type
 _KINDS = frozenset({GeneratorType, enumerate, zip, map, filter, *_ITERTOOLS})
 
 
-def collections_so_far() -> int:
+def _collections_so_far() -> int:
     """Return the number of collections that have made objects old."""
     return sum(generation["collections"] for generation in gc.get_stats()[1:])
 
 
 class Wrappers:
-    """The wrappers of one iterator. Create this while the iterator is asked for an item.
+    """The wrappers of one iterator. Create this before any of them, and call `find` while the iterator is read.
 
     Attributes:
         obstacle: Why a resume could not continue the loop, or an empty string.
     """
 
-    def __init__(self, iterator: object, statements: list[ForStatement], collections: int) -> None:
-        """statements: the result of `running_statements`.
-        collections: a result of `collections_so_far` from before any of the wrappers was created.
-        """
+    def __init__(self) -> None:
         self.obstacle = ""
+        self._collections = _collections_so_far()
         self._counters: list[enumerate[Any]] = []
+        self._known = set[int]()
+
+    def release(self) -> None:
+        """Break the reference cycle with the iterator, which keeps the loader's workers alive."""
+        self._counters = []
+
+    def find(self, iterator: object, statements: list[ForStatement]) -> None:
+        """statements: the result of `running_statements`."""
+        self.obstacle = ""
+        self._counters = []
         self._known = {id(iterator)}
-        candidates = _iterators(are_young=collections == collections_so_far())
+        candidates = _iterators(are_young=self._collections == _collections_so_far())
         frames = {statement.frame for statement in statements}
         running = (each for each in candidates if getattr(each, "gi_running", False))
         self._known.update(id(generator) for generator in running if id(generator.gi_frame) in frames)

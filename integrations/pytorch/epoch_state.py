@@ -12,9 +12,11 @@ The weights of the epoch's start are gone, so the preamble sees those of the che
 the weights, such as a threshold or a copy of the model, would differ. Therefore step 4 also restores the numbers and
 tensors that the preamble has left in variables. In a world of another size it does not, because they may derive from
 the rank or the world size, and the result cannot be that of an undisturbed run anyway.
+
+Step 2 leaves out the optimizers' state, which is twice as large as the weights and which a preamble rarely reads.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import suppress
 from io import IOBase
 from typing import Any, NamedTuple
@@ -23,12 +25,12 @@ from torch import nn
 
 from ... import Round
 from ...checkpoint_io.api.checkpointer import read_resumed
-from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
 from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.options import listed, shown
 from ...checkpoint_io.state.walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
 from ...checkpoint_io.state.walk.nodes import Form, is_a, is_leaf, is_same
+from ...checkpoint_io.state.walk.record import Loss
 from .changes import Changes
 from .engines import deepspeed_members
 from .epoch_variables import EpochVariables
@@ -89,6 +91,8 @@ class EpochEntry(LateState):
         self._computed = Values((), {})
         """The numbers and tensors that the preamble has left in variables."""
         self._walked: WalkedVariables | None = None
+        self._dispensable: Collection[str] = ()
+        self._has_reported = False
         self._loaded: Mapping[str, Any] = {}
 
     # ---- saving ---------------------------------------------------------------------------------------------------
@@ -99,34 +103,38 @@ class EpochEntry(LateState):
             variables = record_small_parts(self._passed.recorder)
         self._start = Start(epoch, get_random(), record_small_parts(self._changes.recorder), variables)
 
-    def begin_batches(self, variables: EpochVariables) -> None:
-        """Note that the preamble has ended."""
+    def begin_batches(self, variables: EpochVariables, wrappers: Container[object]) -> None:
+        """Note that the preamble has ended. wrappers: the iterators that the loop continues by itself."""
         self._pin_differences()
-        self._walk_twice(variables)
+        self._walk_twice(variables, wrappers)
 
-    def _walk_twice(self, variables: EpochVariables) -> None:
-        self._computed = self._walk(variables).numbers_and_tensors(variables.unassigned)
-        self._walked = self._walk(variables)
+    def _walk_twice(self, variables: EpochVariables, wrappers: Container[object]) -> WalkedVariables:
+        self._computed = self._walk(variables, wrappers).numbers_and_tensors(variables.unassigned)
+        self._walked = self._walk(variables, wrappers)
+        self._dispensable = variables.dispensable
+        return self._walked
 
-    def _walk(self, variables: EpochVariables) -> WalkedVariables:
+    def _walk(self, variables: EpochVariables, wrappers: Container[object]) -> WalkedVariables:
+        """The state's entries get paths too, because a variable may come to hold one of them."""
         graph = self._changes.graph
 
         def is_foreign(value: object) -> bool:
-            return graph.node_of(value) is not None or variables.is_foreign(value)
+            return graph.node_of(value) is not None or variables.is_foreign(value) or value in wrappers
 
-        return WalkedVariables(variables.values, is_foreign)
+        entries = {name: root.value for name, root in graph.roots.items()}
+        return WalkedVariables({**variables.values, "<entries>": entries}, is_foreign)
 
     def _pin_differences(self) -> None:
         pin_differences(self._changes.recorder.tracker)
         if self._passed is not None:
             pin_differences(self._passed.recorder.tracker)
 
-    def iterators(self, is_known: Callable[[object], bool]) -> Iterator[str]:
+    def iterators(self) -> Iterator[str]:
         """Yield the paths of the iterators in the epoch's variables, whose positions no checkpoint can hold."""
         assert self._walked is not None
         for node in self._walked.graph.nodes.values():
             is_iterator = is_a(node.value, Iterator) and not is_a(node.value, IOBase)
-            if is_iterator and node.form is not Form.OPAQUE and not is_known(node.value):
+            if is_iterator and node.form is not Form.OPAQUE:
                 yield node.path
 
     def end_epoch(self) -> None:
@@ -142,8 +150,19 @@ class EpochEntry(LateState):
         if self._start is None or self.place is None or self._walked is None:
             return {self.RECORD: (FORMAT,), "computed": {}, "changed": {}}
         changed = self._walked.changes(is_quick=is_quick)
+        if not self._has_reported and (losses := self._needed(self._walked.losses)):
+            self._has_reported = True
+            log_once(f"{describe_losses(losses)}. A resume within such an epoch will be refused", "warning")
         record = FORMAT, tuple(self._start), tuple(self.place), self._computed.record, changed.record
         return {self.RECORD: record, "computed": self._computed.tensors, "changed": changed.tensors}
+
+    def _needed(self, losses: list[Loss]) -> list[Loss]:
+        return [loss for loss in losses if loss.name not in self._dispensable]
+
+    def omission(self) -> str:
+        if self._walked is None:
+            return ""
+        return self._walked.omission()
 
     def objection(self) -> str:
         if self._walked is None:
@@ -180,7 +199,9 @@ class EpochEntry(LateState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._loaded = state
 
-    def continue_batches(self, variables: EpochVariables, restore: Callable[[], None], round: Round) -> None:
+    def continue_batches(
+        self, variables: EpochVariables, wrappers: Container[object], restore: Callable[[], None], round: Round
+    ) -> None:
         """Like `begin_batches`, with steps 3 and 4 above. Raises StateMismatch. restore: restores the checkpoint."""
         self._pin_differences()
         restore()
@@ -188,17 +209,16 @@ class EpochEntry(LateState):
         self._loaded = {}
         *_, computed, changed = loaded[self.RECORD]
         if round.resume is not None and round.resume.world_size == round.world_size:
-            self._restore_computed(variables, Values(computed, loaded["computed"]))
-        self._walk_twice(variables)
-        assert self._walked is not None
-        self._walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_clock_reading(own))
-        if self._walked.losses:
-            names = named([loss.name for loss in self._walked.losses])
-            log_once(f"{names}: could not be saved, so its value for the interrupted epoch may differ", "warning")
+            self._restore_computed(variables, wrappers, Values(computed, loaded["computed"]))
+        walked = self._walk_twice(variables, wrappers)
+        walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_clock_reading(own))
+        if losses := self._needed(walked.losses):
+            fix = "keep only numbers, tensors and containers of those in what the batch loop changes"
+            refuse_resume(f"{describe_losses(losses)}. To resume within an epoch, {fix}")
 
-    def _restore_computed(self, variables: EpochVariables, computed: Values) -> None:
+    def _restore_computed(self, variables: EpochVariables, wrappers: Container[object], computed: Values) -> None:
         before = {frame: dict(values) for frame, values in variables.values.items()}
-        walked = self._walk(variables)
+        walked = self._walk(variables, wrappers)
         walked.restore(computed, skips=lambda _, own: belongs_to_process(own))
         if walked.misfits:
             fix = "create it before the epoch loop and pass it to the loop"

@@ -2,17 +2,18 @@
 
 A script cannot pass these to its epoch loop, because it creates them anew in each epoch. They are the variables that
 exist when the batch loop begins, in the frames from the epoch loop down to the batch loop. A variable that the batch
-loop assigns for the first time is a temporary of one step.
+loop assigns for the first time counts only if the code can read it in a later step or after the loop, as with
+`if i == 0: total = loss`. The others are temporaries of one step.
 
 The frame of the epoch loop also has the variables of the whole script. Of those, only the ones count that the epoch has
 assigned, and all numbers, because `count = 0` leaves no trace if the count was 0 before.
 """
 
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from inspect import CO_VARARGS, CO_VARKEYWORDS
 from types import CodeType, FrameType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...checkpoint_io.state.walk.nodes import builtin_of, is_a, is_leaf, items_in, items_of
 from ...checkpoint_io.state.walk.process import is_local_module
@@ -23,12 +24,25 @@ _MEMBERS = 10_000
 """A longer container is data, whose items are not looked at."""
 
 
+class Assignments(NamedTuple):
+    """The variables that the body of a `for` statement assigns.
+
+    carried: those whose value at the start of a step may be read, in that step or later.
+    temporaries: the others.
+    """
+
+    carried: frozenset[str] = frozenset()
+    temporaries: frozenset[str] = frozenset()
+
+
 class EpochVariables:
     """The variables of one epoch. Create this before the epoch's first line, and call `find` at its first batch.
 
     Attributes:
         values: The variables of each frame at the latest `read`, by the name of its function.
         unassigned: The numbers of the script that are among `values`, as pairs of such a name and a variable's name.
+        dispensable: The paths of the variables that a resume may lack. The script assigns such a variable before it
+            reads it, or else gets a NameError.
     """
 
     def __init__(self, outer: FrameType, passed: Collection[str]) -> None:
@@ -39,12 +53,18 @@ class EpochVariables:
         self._passed = passed
         self._earlier = {name: _reference(value) for name, value in locals_of(outer).items()}
         self._frames: dict[str, FrameId] = {}
+        self._names: dict[str, list[str]] = {}
         self._foreign = set[int]()
         self.values: dict[str, dict[str, Any]] = {}
         self.unassigned = set[tuple[str, str]]()
+        self.dispensable = set[str]()
 
-    def find(self, consumer: FrameType) -> None:
-        """Select the variables. consumer: the frame that asks for the first batch."""
+    def find(self, consumer: FrameType, loops: Mapping[int, Assignments]) -> None:
+        """Select the variables.
+
+        consumer: the frame that asks for the first batch.
+        loops: what the `for` statements that wait for that batch assign, by the `id` of their frames.
+        """
         outer, *inner = reversed(list(self._frames_from(consumer)))
         self._frames = {}
         self.values = {}
@@ -64,6 +84,18 @@ class EpochVariables:
             given = _parameters(frame.f_code)
             self._foreign |= _with_members(own[name] for name in own.keys() & given if id(own[name]) not in created)
             created |= _with_members(own[name] for name in own.keys() - given)
+        self._add_carried(root, loops)
+
+    def _add_carried(self, root: str, loops: Mapping[int, Assignments]) -> None:
+        """These are left out of `values` until the next `read`, so each record has them as new entries."""
+        self._names = {}
+        self.dispensable = set()
+        for name, values in self.values.items():
+            carried, temporaries = loops.get(self._frames[name].address, Assignments())
+            if name == root:
+                carried = carried.difference(self._passed)
+            self._names[name] = [*values, *sorted(carried)]
+            self.dispensable.update(f"{name}[{key!r}]" for key in temporaries | carried.difference(values))
 
     def _is_assigned(self, name: str, value: object) -> bool:
         if name in self._passed:
@@ -104,9 +136,9 @@ class EpochVariables:
         """Update `values`. A variable that the script has deleted counts as unchanged."""
         for name, values in self.values.items():
             frame = self._frames[name].find()
-            if frame is not None and values:
+            if frame is not None and self._names[name]:
                 own = locals_of(frame)
-                values.update({key: own[key] for key in values if key in own})
+                values.update({key: own[key] for key in self._names[name] if key in own})
 
     def write(self) -> None:
         """Assign `values` to the variables."""

@@ -154,3 +154,95 @@ def test_a_batch_loop_over_the_wrong_loader_is_refused(launch, tmp_path):
     script = Script(launch, tmp_path, source)
     script.run_job({}, code=1)
     assert "epoch 0 has not iterated over the loader that perdure.epochs yields" in script.job.output()
+
+
+WITH_METRICS = """
+    import collections
+    from tqdm.auto import tqdm
+
+    class Smoothed:
+        def __init__(self):
+            self.window, self.total = collections.deque(maxlen=3), 0.0
+
+    class Trainer:
+        def __init__(self):
+            self.model = nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2))
+            self.optimizer = torch.optim.Adam(self.model.parameters())
+            self.scaler = torch.GradScaler("cpu", growth_interval=3)
+            self.loader = DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 1, 0))
+            self.step, self.history = 0, []
+
+        def train_epoch(self, epoch):
+            meters, predictions = collections.defaultdict(Smoothed), []
+            bar = enumerate(self.loader)
+            bar = tqdm(bar, total=len(self.loader), file=open(os.devnull, "w"))
+            for i, batch in bar:
+                self.step += 1
+                fault("step", self.step)
+                output = self.model(batch)
+                self.scaler.scale(output.square().mean()).backward()
+                self.scaler.step(self.optimizer)
+                self.scaler.update()
+                self.optimizer.zero_grad()
+                outputs = output.detach() if i == 0 else torch.cat([outputs, output.detach()])
+                if i == 1:
+                    second = output.sum().item()
+                predictions.extend(output.flatten().tolist() * 6000)
+                meters["sum"].window.append(output.sum().item())
+                meters["sum"].total += output.sum().item()
+            return outputs.sum().item(), second, sum(predictions), vars(meters["sum"])
+
+        def fit(self):
+            for epoch, self.loader in perdure.epochs(4, loader=self.loader, model=self.model, optimizer=self.optimizer, scaler=self.scaler, step=self.step, history=self.history):  # was: for epoch in range(4):
+                if epoch == 1:
+                    continue
+                torch.save(self.model.state_dict(), f"start {epoch}")
+                if isinstance(self.loader, DataLoader):
+                    self.loader.sampler.set_epoch(epoch)
+                self.history.append(self.train_epoch(epoch))
+            starts = [torch.load(f"start {epoch}")["0.bias"].tolist() for epoch in (0, 2, 3)]
+            report(self.model, self.history, self.scaler.get_scale(), starts)
+
+    Trainer().fit()
+    """
+
+
+def test_an_epoch_keeps_its_metrics_and_its_files(launch, tmp_path):
+    script = Script(launch, tmp_path, WITH_METRICS)
+    expected = script.run_alone(is_edited=False)
+    faults = {"step 3": "raise", "step 10": "raise", "step 15": "kill"}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)
+    assert "will be refused" not in script.job.output()
+
+
+def inline(before, inside):
+    """Return `INLINE` with a statement before a plain batch loop, and one at its top."""
+    return INLINE.replace(
+        "BATCH_LOOP", f"{before}\n        for weight, batch in enumerate(loader):\n            {inside}"
+    )
+
+
+@pytest.mark.release
+def test_a_flag_that_the_epoch_sets_to_its_earlier_value_is_saved(launch, tmp_path):
+    source = inline("is_late = False", "is_late = is_late or step == 11\n            weight += is_late")
+    script = Script(launch, tmp_path, source)
+    expected = script.run_alone(is_edited=False)
+    assert script.run_job({"step 14": "raise"}) == expected
+
+
+def test_a_resume_without_a_variable_of_the_epoch_is_refused(launch, tmp_path):
+    script = Script(launch, tmp_path, inline("hooks = []", "hooks.append(lambda: 0)"))
+    script.run_job({}, exit_interval=2)
+    assert "A resume within such an epoch will be refused" in script.job.output()
+    script.run_job({}, code=97)
+    assert "script['hooks'] has other contents" in script.job.output()
+
+
+@pytest.mark.release
+def test_a_list_that_is_slow_to_copy_costs_only_the_rescue(launch, tmp_path):
+    source = inline("kept = []", "kept += torch.rand(8000 * (step == 0)).unbind()").replace("epochs(3", "epochs(1")
+    source = source.replace("DataLoader(DATA, 4", "DataLoader(DATA, 1").replace("range(3)", "range(1)")
+    script = Script(launch, tmp_path, source.replace("totals.append(total)", "totals.append(sum(kept).item())"))
+    expected = script.run_alone(is_edited=False)
+    assert script.run_job({"step 19": "raise"}, save_interval=12) == expected

@@ -137,6 +137,7 @@ class Encoder:
         tensors: The tensors that are saved beside the record, by name.
         kept: The places of the large tensors that a step has left in a model.
         omits_large: A tensor, an array or a container of over 64 KiB counts as too large.
+        most_items: A longer container counts as too large.
     """
 
     def __init__(self, graph: Graph, coverage: Coverage, is_weight: Callable[[int], bool], *, is_quick: bool) -> None:
@@ -147,6 +148,7 @@ class Encoder:
         self.tensors: dict[str, Tensor] = {}
         self.kept: list[str] = []
         self.omits_large = False
+        self.most_items = ITEMS
         self._graph = graph
         self._coverage = coverage
         self._is_weight = is_weight
@@ -296,11 +298,11 @@ class Encoder:
         if not self._purpose.is_structure and is_bulk(value, self._purpose.part):
             if self._coverage.holds(value):
                 raise Unencodable(Obstacle.SAVED, value)
-            data = pickled_data(value, is_quick=self._is_quick)
+            data = pickled_data(value, is_quick=self._is_quick, most_items=self.most_items)
             if data is not None:
                 self._check_size(len(data), value)
                 return [Shape.PICKLE, None, data]
-            if self._purpose.part is Part.DATA or len(value) > ITEMS:
+            if self._purpose.part is Part.DATA or len(value) > self.most_items:
                 raise Unencodable(Obstacle.TOO_LARGE, value)
         definition = [Tag.DEFINITION, list]
         if is_a(value, dict):
@@ -418,15 +420,16 @@ class _DataPickler(pickle.Pickler):
         raise pickle.PicklingError
 
 
-def pickled_data(container: Any, *, is_quick: bool) -> bytes | Tensor | None:
+def pickled_data(container: Any, *, is_quick: bool, most_items: int = ITEMS) -> bytes | Tensor | None:
     """Pickle a long list, dict or set of built-in data. Return None for any other, and for one that is too long."""
-    if len(container) > ITEMS or type(container) not in (list, tuple, dict, set):
+    if len(container) > most_items or type(container) not in (list, tuple, dict, set):
         return None
     file = io.BytesIO()
     try:
         _DataPickler(file, protocol=4).dump(container)
     except pickle.PicklingError:
         return None
-    if is_quick and file.tell() > _REFERENCED_BYTES:  # a snapshot does not copy a large tensor
+    may_be_in_snapshot = is_quick or len(container) > ITEMS  # that of an epoch's start is in each of its snapshots
+    if may_be_in_snapshot and file.tell() > _REFERENCED_BYTES:  # a snapshot does not copy a large tensor
         return torch.frombuffer(bytearray(file.getbuffer()), dtype=torch.uint8)
     return file.getvalue()

@@ -20,7 +20,7 @@ from ..dtensors import is_dtensor
 from ..subclasses import address_of
 from .caches import Followers
 from .classifying import is_structure_slot
-from .contents import BulkContents, Contents, are_same, look_at_all, sample_items
+from .contents import ITEMS, BulkContents, Contents, are_same, look_at_all, sample_items
 from .encoding import Coverage, Encoder, Obstacle, Purpose, Unencodable, pickled_data
 from .iterators import has_own_position, is_iterator
 from .lazy_setup import LazySetup
@@ -67,12 +67,14 @@ class Recorder:
             followed by a `train()` that a resume skips, so that mode is not recorded.
         stands_alone: No checkpoint belongs to the records. They then include the entries that a checkpoint holds
             whole, and omit all that is large.
+        most_items: See `Encoder`.
     """
 
     def __init__(self, tracker: Tracker) -> None:
         self.tracker = tracker
         self.at_boundary = False
         self.stands_alone = False
+        self.most_items = ITEMS
         self.known_slots = set[Slot]()
         """The slots that had changed in the previous record."""
         self.lazy: dict[Slot, Any] = {}
@@ -197,6 +199,7 @@ class _Recording:
         self._coverage = Coverage(saved, recorder.is_original)
         self._encoder = Encoder(self._graph, self._coverage, recorder.is_weight, is_quick=is_quick)
         self._encoder.omits_large = recorder.stands_alone
+        self._encoder.most_items = recorder.most_items
         self._changes: list[Change] = []
         self._losses: list[Loss] = []
         self._flags: dict[Slot, Any] = {}
