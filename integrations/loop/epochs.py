@@ -30,6 +30,8 @@ from .control_flow import ForStatement, assignments_in, consumer, running_statem
 from .steps import Scope, TrainingLoop
 from .wrappers import Wrappers
 
+_READ_TOO_LATE = "an iterator over an epoch's loader is read after the end of that epoch: create one in each epoch"
+
 
 class LoaderView:
     """The loader that an epoch loop yields. Its attributes and its class are those of the script's loader."""
@@ -37,7 +39,9 @@ class LoaderView:
     __slots__ = ("_iterate", "_loader")
 
     def __init__(self, loader: Any, iterate: Callable[[], Iterator[Any]]) -> None:
-        """iterate: a method of the loop. A variable that outlives the round must not keep that and its state alive."""
+        """iterate: a method of the loop. A variable that outlives the round must not keep the loop's state alive, nor
+        leave the loader's workers to a garbage collection, which waits 5 s for each.
+        """
         object.__setattr__(self, "_loader", loader)
         object.__setattr__(self, "_iterate", WeakMethod(iterate))
 
@@ -74,8 +78,10 @@ class _Pass(Iterator[Any]):
     """One iteration over the loader that may be an epoch's batch loop."""
 
     def __init__(self, take: Callable[["_Pass", FrameType | None], Any], batches: Iterator[Any] | None) -> None:
-        """batches: None if a restore has to come first."""
-        self._take = take
+        """take: a method of the loop, which is referenced weakly as in `LoaderView`.
+        batches: None if a restore has to come first, and after the epoch.
+        """
+        self._take = WeakMethod(take)
         self.batches = batches
         self.taken = 0
         self.is_exhausted = False
@@ -87,7 +93,12 @@ class _Pass(Iterator[Any]):
         """The observer's count when the latest batch was taken."""
 
     def __next__(self) -> Any:
-        return self._take(self, consumer())
+        if self.is_exhausted:
+            raise StopIteration
+        take = self._take()
+        if take is None:
+            raise RuntimeError(_READ_TOO_LATE)
+        return take(self, consumer())
 
 
 class _Tracking(NamedTuple):
@@ -276,8 +287,10 @@ class EpochLoop(TrainingLoop):
         return self._scope.is_leaving() and not (batch_loop and batch_loop.is_exhausted)
 
     def _forget_epoch(self) -> None:
-        """Break the reference cycle with its pass, which would keep the state alive."""
+        """Take the loader away from the epoch's pass, to which the script may still refer."""
         self._release_wrappers()
+        if self._epoch is not None and self._epoch.batch_loop is not None:
+            self._epoch.batch_loop.batches = None
         self._epoch = None
 
     def _release_wrappers(self) -> None:
@@ -339,13 +352,13 @@ class EpochLoop(TrainingLoop):
     def _take(self, batches: _Pass, frame: FrameType | None) -> Any:
         """Return the next batch of a pass. frame: the one that asks for it."""
         epoch = self._epoch
-        if epoch is not None and epoch.batch_loop is batches and not batches.is_exhausted and not self._round.over:
+        if epoch is not None and epoch.batch_loop is batches and not self._round.over:
             if batches.taken:
                 self._end_batch(epoch, batches, frame)
             else:
                 self._begin_batches(epoch, batches, frame)
         if batches.batches is None:
-            raise RuntimeError(f"the loader of {self._name} is read after the end of its epoch")
+            raise RuntimeError(_READ_TOO_LATE)
         batches.taken += 1
         batches.computations = self._observer.computations
         try:
@@ -429,7 +442,7 @@ class EpochLoop(TrainingLoop):
 
     def _end_batches(self, batches: _Pass) -> None:
         epoch = self._epoch
-        if epoch is None or epoch.batch_loop is not batches or batches.is_exhausted:
+        if epoch is None or epoch.batch_loop is not batches:
             return
         batches.is_exhausted = True
         self._release_wrappers()

@@ -41,7 +41,7 @@ class Wrappers:
         self._known = set[int]()
 
     def release(self) -> None:
-        """Break the reference cycle with the iterator, which keeps the loader's workers alive."""
+        """Drop the wrappers, of which `enumerate` keeps the latest batch alive."""
         self._counters = []
 
     def find(self, iterator: object, statements: list[ForStatement]) -> None:
@@ -49,7 +49,7 @@ class Wrappers:
         self.obstacle = ""
         self._counters = []
         self._known = {id(iterator)}
-        candidates = _iterators(are_young=self._collections == _collections_so_far())
+        candidates = _iterators(self._collections)
         frames = {statement.frame for statement in statements}
         running = (each for each in candidates if getattr(each, "gi_running", False))
         self._known.update(id(generator) for generator in running if id(generator.gi_frame) in frames)
@@ -82,12 +82,14 @@ class Wrappers:
         return (field for field in map(_count_field, self._counters) if field is not None)
 
 
-def _iterators(*, are_young: bool) -> list[Any]:
-    if are_young and sys.version_info < (3, 14):  # later versions make objects old in small increments
-        objects = [*gc.get_objects(0), *gc.get_objects(1)]
-    else:
+def _iterators(collections: int) -> list[Any]:
+    """Return at least the iterators that were created since `_collections_so_far` has returned `collections`."""
+    # A list that existed before these calls would contain itself, and keep all young objects alive.
+    objects = gc.get_objects(0) + gc.get_objects(1)
+    if collections != _collections_so_far() or sys.version_info >= (3, 14):  # 3.14 makes objects old in increments
         objects = gc.get_objects()
-    return list(itertools.compress(objects, map(_KINDS.__contains__, map(type, objects))))
+    found = itertools.compress(objects, map(_KINDS.__contains__, map(type, objects)))
+    return list({id(iterator): iterator for iterator in found}.values())  # a collection may have moved one meanwhile
 
 
 def _wraps(wrapper: object, known: Collection[int]) -> bool:

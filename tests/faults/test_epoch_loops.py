@@ -246,3 +246,39 @@ def test_a_list_that_is_slow_to_copy_costs_only_the_rescue(launch, tmp_path):
     script = Script(launch, tmp_path, source.replace("totals.append(total)", "totals.append(sum(kept).item())"))
     expected = script.run_alone(is_edited=False)
     assert script.run_job({"step 19": "raise"}, save_interval=12) == expected
+
+
+WITH_GARBAGE = """
+    import gc
+
+    class Stream:
+        def __iter__(self):
+            open("reading", "x").close()
+            try:
+                yield from DATA.split(4)
+            finally:
+                os.remove("reading")
+
+    @perdure.resilient
+    def main(round):
+        gc.disable()
+        model = nn.Linear(3, 3)
+        optimizer = torch.optim.Adam(model.parameters())
+        for epoch, loader in round.epochs(1, loader=Stream(), model=model, optimizer=optimizer):
+            garbage = [loader, enumerate(loader)]
+            garbage.append(garbage)
+            for i, batch in garbage[1]:
+                fault("step", i)
+                model(batch).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    main()
+    """
+
+
+def test_the_garbage_of_a_script_does_not_keep_its_loader_running(launch, tmp_path):
+    script = Script(launch, tmp_path, WITH_GARBAGE)
+    faults = {"step 1": "raise", "step 3": "raise"}
+    script.run_job(faults, max_restarts=2)
+    script.assert_struck(faults)
