@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from operator import index
 from threading import current_thread, main_thread
 from types import FrameType
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any, NamedTuple, SupportsIndex, cast
 from weakref import WeakMethod
 
 import torch
@@ -37,6 +37,7 @@ class LoaderView:
     """The loader that an epoch loop yields. Its attributes and its class are those of the script's loader."""
 
     __slots__ = ("_iterate", "_loader")
+    _loader: Any
 
     def __init__(self, loader: Any, iterate: Callable[[], Iterator[Any]]) -> None:
         """iterate: a method of the loop. A variable that outlives the round must not keep the loop's state alive, nor
@@ -46,9 +47,9 @@ class LoaderView:
         object.__setattr__(self, "_iterate", WeakMethod(iterate))
 
     def __iter__(self) -> Iterator[Any]:
-        iterate = self._iterate()
+        iterate = cast("Callable[[], Iterator[Any]] | None", self._iterate())
         if iterate is None:
-            return iter(self._loader)
+            return iter(cast("Iterable[Any]", self._loader))
         return iterate()
 
     def __getitem__(self, key: Any) -> Any:

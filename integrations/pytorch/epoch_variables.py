@@ -89,7 +89,7 @@ class EpochVariables:
     def _add_carried(self, root: str, loops: Mapping[int, Assignments]) -> None:
         """These are left out of `values` until the next `read`, so each record has them as new entries."""
         self._names = {}
-        self.dispensable = set()
+        self.dispensable = set[str]()
         for name, values in self.values.items():
             carried, temporaries = loops.get(self._frames[name].address, Assignments())
             if name == root:

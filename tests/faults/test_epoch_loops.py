@@ -282,3 +282,26 @@ def test_the_garbage_of_a_script_does_not_keep_its_loader_running(launch, tmp_pa
     faults = {"step 1": "raise", "step 3": "raise"}
     script.run_job(faults, max_restarts=2)
     script.assert_struck(faults)
+
+
+@pytest.mark.release
+def test_an_epoch_continues_in_a_world_of_another_size(launch, tmp_path):
+    source = LIKE_IMAGENET.replace("range(1, 5)", "range(1, 3)")
+    source = source.replace("return meter.sum, meter.values, total.item()", "return meter.values")
+    script = Script(launch, tmp_path, source.replace("> 1:\n            dist", "> 0:\n            dist"))
+    script.run_job({}, nproc=2, exit_interval=2)
+    # Two steps of two ranks have used four batches of one rank, and the count follows that position.
+    assert "[1, [1, 2, 5, 6, 7, 8, 9, 10, 8], 2, " in script.run_job({})["result 0"]
+
+
+@pytest.mark.release
+def test_an_epoch_on_gpus_resumes_exactly(launch_on_gpus, tmp_path):
+    source = WITH_METRICS.replace('"cpu"', '"cuda"').replace("nn.Dropout(0.2))", "nn.Dropout(0.2)).cuda()")
+    source = source.replace("self.model(batch)", "self.model(batch.cuda())").replace(
+        "(self.model, self.h", "(self.model.cpu(), self.h"
+    )
+    script = Script(launch_on_gpus, tmp_path, source)
+    expected = script.run_original(1)
+    faults = {"step 3": "raise", "step 9": "raise"}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)
