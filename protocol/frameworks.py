@@ -75,10 +75,17 @@ def inexact_version(framework: str, version: str) -> str:
     return f"perdure cannot save the state of {framework} {version} (use version {exact} for the exact level)"
 
 
+def way_in(framework: str) -> str:
+    """Return what the user has written to attach `framework`, for a message. Nobody has to write `--framework loop`."""
+    if framework == LOOP:
+        return "perdure's loop"
+    return f"--framework {framework}"
+
+
 def advice_on_lost_adapter(framework: str) -> str:
     """Return the fix for a job whose script trains without the adapter of `framework`."""
     return (
-        "the adapter reaches no subprocess, and no program whose environment or PYTHONPATH a shell replaces: make the "
+        "perdure reaches no subprocess, and no program whose environment or PYTHONPATH a shell replaces: make the "
         f"trainer the job's command, or start it from a shell with `python -m {RUNNER} {framework} SCRIPT`"
     )
 

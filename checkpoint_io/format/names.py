@@ -30,6 +30,13 @@ BUNDLE = "sidecars.bundle"
 """All sidecars of a committed checkpoint in one file."""
 
 _NAMES_SHOWN = 5
+_OWN_ENTRIES = {
+    "perdure_loop": "the loop's progress",
+    "perdure_epoch": "the variables of the current epoch",
+    "perdure_variables": "the variables passed to the loop",
+    "perdure_changes": "the changes to the training's objects",
+}
+"""What the top-level entries hold that perdure adds to a state. No user has written their names."""
 _SAVE = re.compile(r"iter_(\d{7,18})(?:\.(saving-|bad-|kept-|)([0-9a-f]{1,16})-(\d{1,9}))?")
 
 
@@ -104,8 +111,13 @@ def sidecar_name(rank: int) -> str:
     return f"__{rank}.shard"
 
 
+def described(name: str) -> str | None:
+    """Return what to call a flattened name in a message if it is part of perdure's own entries, or else None."""
+    return _OWN_ENTRIES.get(name.partition(".")[0])
+
+
 def named(names: Sequence[str]) -> str:
     """Format the first few names of state entries for a message."""
-    shown = ", ".join(json.dumps(name) for name in names[:_NAMES_SHOWN])
+    shown = ", ".join(dict.fromkeys(described(name) or json.dumps(name) for name in names[:_NAMES_SHOWN]))
     more = len(names) - _NAMES_SHOWN
     return f"{shown} and {more} more" if more > 0 else shown

@@ -315,7 +315,7 @@ def _load(loading: Loading, state_dict: Any) -> None:
         text = f"{loading.name!r} rejects the state that it saved, which is not like its present one: {error!r}"
         if "parameter group" in str(error):
             text += (
-                "; if the training adds parameter groups, add those of the steps up to round.resume.step before the"
+                "; if the training adds parameter groups, add those of the steps up to the resumed one before the"
                 " restore, or create all groups at the start"
             )
         raise MismatchReasons([text]) from error

@@ -28,12 +28,12 @@ import torch
 
 from ...protocol.checkpoints import Resume, SaveId, Tier
 from ..format.directory_key import SIGNING_KEY
-from ..format.names import named
+from ..format.names import described, named
 from ..format.pieces import CONTAINERS, PIECES
 from ..format.sidecar import Item, Sidecar
 from ..format.structure import MappingNode, has_tensors
 from ..state.flatten import Flat
-from ..state.kinds import late_entries
+from ..state.kinds import ResizingState, late_entries
 from ..state.sharded import ShardedState, Wrappers
 from ..state.values import NotData, NoValue, as_data, as_object, packed_in
 from .locate import BadShard, FoundShard, RestoreError, ShardLocations, Shards
@@ -49,8 +49,6 @@ __all__ = ["RestoreError", "Restored", "StateMismatch", "Untrusted", "ShardLocat
 _SHOWN = 5
 _REDISTRIBUTED = (".position", "random.generators", "changes.built", "changes.record", "perdure_epoch.record")
 """The entries of `ResumableLoader` and `RandomState`, which adapt to another world size themselves."""
-_ADAPTER_ENTRIES = frozenset({"progress.value", "trainer.value"})
-"""The entries in which the adapters of frameworks keep such state. They report a resize in the framework's terms."""
 _T = TypeVar("_T")
 
 
@@ -162,7 +160,7 @@ def fill(
     if not partial:
         _refuse_unrequested(root, sharded, resume.save, where.world_size)
 
-    notes = [*passes.notes(), *target.loader.notes()]
+    notes = [*passes.notes(state), *target.loader.notes()]
     if target.left_out and not partial:
         text = "saved by only some ranks and not in this rank's state, so not restored on this rank"
         notes.append(f"{named(target.left_out)}: {text}")
@@ -287,12 +285,13 @@ class _Passes:
         finally:
             self.reader.close()
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, state: Mapping[str, Any]) -> tuple[str, ...]:
         """Return log lines about anything that is not bit for bit what this rank saved."""
         plan = self._plan
         size = self._shards.resume.world_size
         notes: list[str] = []
-        differing = (plan.unproven & plan.differing) - _ADAPTER_ENTRIES
+        adapting = tuple(f"{name}." for name, entry in state.items() if isinstance(entry, ResizingState))
+        differing = (name for name in plan.unproven & plan.differing if not name.startswith(adapting))
         moved = sorted(name for name in differing if not name.endswith(_REDISTRIBUTED))
         if moved:
             text = f"not the same on all {size} ranks that saved it; rank r now has that of rank r % {size}"
@@ -408,9 +407,9 @@ class _Passes:
                     if trust or self._is_ours(shard):
                         values[fqn] = as_object(data)
                     else:
-                        untrusted.append(f"{fqn!r} ({shard}) holds {unsafe}")
+                        untrusted.append(f"{described(fqn) or repr(fqn)} ({shard}) holds {unsafe}")
             except NoValue as error:
-                reasons.append(f"{fqn!r} ({shard}): {error}")
+                reasons.append(f"{described(fqn) or repr(fqn)} ({shard}): {error}")
         if reasons:  # the bytes are intact, so the program's class has changed or is missing
             raise StateMismatch(self._shards.resume.save, reasons)
         if untrusted:
@@ -458,7 +457,7 @@ def _why_untrusted(values: list[str], no_key: str) -> str:
     if no_key:
         problem += f" ({no_key})"
     fix = f"If the job that wrote it had {SIGNING_KEY}, set the same value. "
-    fix += "If you trust the writer, pass trust=True: round.checkpointer.restore(state, trust=True)"
+    fix += "If your own code loads the checkpoint, and you trust its writer, pass trust=True"
     if no_key:
         fix += ". To copy a checkpoint of your own, use `perdure checkpoints copy`, which takes its key along"
     return f"{shown}; {problem}. {fix}"

@@ -45,4 +45,4 @@ def _describe_wait(savings: Sequence[Saving], limit_s: float, *, is_total: bool)
     limit = f"{limit_s:g} s (save_timeout)"
     if not is_total:
         limit += " without progress"
-    return f"the training function has returned; waiting up to {limit} for its checkpoints: step {steps}"
+    return f"the training code has returned; waiting up to {limit} for its checkpoints: step {steps}"

@@ -51,6 +51,10 @@ class OptionalState:
     """The entry prepares other objects for their state dicts."""
 
 
+class ResizingState:
+    """Base class of a top-level entry whose adapter fits it to another world size, and reports that by itself."""
+
+
 class Bookkeeping:
     """Base class of perdure's objects that refer to a state's objects only to observe them. No search enters it."""
 

@@ -22,7 +22,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
         case JobPhase.FORMING | JobPhase.PLANNING:
             return _before_a_round(job)
         case JobPhase.RUNNING if round.to_enter:
-            return f"{_ranks(round.to_enter)} to enter the training function"
+            return f"{_ranks(round.to_enter)} to enter the training code"
         case JobPhase.RUNNING if awaits_first_step:
             resume = round.resumes_from
             text = "the ranks to report their first step"  # they may have restored, and even have finished that step
@@ -30,7 +30,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
                 return text
             return f"{text} after resuming from step {resume.resume.step}"
         case JobPhase.COMPLETING if not round.is_unmodified_script:
-            return f"{_ranks(round.to_return)} to return from the training function"
+            return f"{_ranks(round.to_return)} to return from the training code"
         case JobPhase.ABORTING:
             return _after_a_fault(job)
         case JobPhase.STOPPING:
@@ -42,7 +42,7 @@ def waiting_for(job: JobState, *, awaits_first_step: bool) -> str:
 def _after_a_fault(job: JobState) -> str:
     round = job.round
     if round.to_settle:
-        return f"{_ranks(round.to_settle)} to leave the training function"
+        return f"{_ranks(round.to_settle)} to leave the training code"
     return "a checkpoint that is being written" if Timer.WRITE in job.timers else "the exit status of a failed rank"
 
 

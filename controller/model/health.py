@@ -111,7 +111,7 @@ def _while_training(attempt: AttemptHistory, live: LiveStatus, incidents: Sequen
     notes = list[str]()
     state = HealthState.HEALTHY
     if live.phase == "released":
-        notes.append("the training function has returned; the script or its last checkpoint is still finishing")
+        notes.append("the training code has returned; the script or its last checkpoint is still finishing")
     elif (progress_at := _progress_at(live)) is None:
         state = HealthState.RUNNING
         notes.append("the ranks have reported no step, so their progress is unknown")

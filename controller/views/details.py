@@ -105,7 +105,7 @@ class _Blocks:
         reached = f" to step {round.reached}" if round.reached >= 0 else ""
         until = round.fault or round.left
         if round.entered is None:
-            parts.append("not all ranks entered the training function")
+            parts.append("not all ranks entered the training code")
         elif until is None:
             parts.append(f"running since {_clock(round.entered)}")
         else:
@@ -279,7 +279,7 @@ def _fault_details(fault: RankFailure) -> Iterator[str]:
         known.append(f"{fault.stale_s:.2f} s without progress at detection")
     known.append(f"step {fault.step}" if fault.step >= 0 else "no step known")
     if not fault.entered:
-        known.append("before entering the training function")
+        known.append("before entering the training code")
     if fault.in_collective:
         known.append("inside a collective")
     if fault.peer_error and fault.error != GIL_HELD:

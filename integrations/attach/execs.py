@@ -28,7 +28,7 @@ from contextlib import ExitStack, suppress
 from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
-from ...protocol.frameworks import FRAMEWORKS, PYTHON, RUNNER, framework_of, split_python_command, with_runner
+from ...protocol.frameworks import FRAMEWORKS, PYTHON, RUNNER, framework_of, split_python_command, way_in, with_runner
 from ...protocol.patching.patches import PERMANENT, Patches
 from ...protocol.patching.startup import WRAPPED_STARTUP, needs_unset_pythonpath, with_sitecustomize
 
@@ -189,7 +189,7 @@ def arrive() -> None:
             _attach_to_child(handover.framework)
         return
     if program[:1] in ([], ["-"]):
-        warn(f"--framework {handover.framework} cannot follow os.exec to Python without a script: name the script")
+        warn(f"{way_in(handover.framework)} cannot follow os.exec to Python without a script: name the script")
         return
     words = with_runner(handover.framework, [sys.executable, *interpreter[1:]], program)
     _execute(Exec(sys.executable, words, {**os.environ, HANDOVER: str(handover)}))
@@ -200,7 +200,7 @@ def _attach_to_child(framework: str) -> None:
         import_module("..megatron", __package__).install_when_imported()
         return
     text = (
-        f"--framework {framework} does not reach this process, which a shell has started as its child: write `exec` "
+        f"{way_in(framework)} does not reach this process, which a shell has started as its child: write `exec` "
         f"before its command, or start it with `python -m {RUNNER} {framework} SCRIPT`"
     )
     before_trainer(PERMANENT, framework, functools.cache(functools.partial(warn, text)))

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from ... import Round, UnsavableState, declare_own_checkpoints, forbid_restart, resilient
 from ...protocol.patching.patches import Patches
 from ..pytorch.random_state import preserved_random
-from ..pytorch.runtime_notes import note_training, refusal_in, report_last_step
+from ..pytorch.runtime_notes import ResizingState, note_training, refusal_in, report_last_step
 from .backends import CheckpointBackend, ExactBackend, FallbackBackend, StepSource, has_save_interval
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
@@ -338,7 +338,7 @@ class SavedValue:
         self.value = state["value"]
 
 
-class SavedProgress(SavedValue):
+class SavedProgress(SavedValue, ResizingState):
     """An adapter's own record of where the training stands. A checkpoint stores it as one value, with its version."""
 
     FORMAT = 1

@@ -1,6 +1,14 @@
 """What the adapters pass to the runtime beyond the public API: facts that serve only warnings and a script's checks."""
 
+from ...checkpoint_io.state.kinds import ResizingState
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
 from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step
 
-__all__ = ["is_placeholder", "note_training", "refusal_in", "report_added_checkpoint", "report_last_step"]
+__all__ = [
+    "ResizingState",
+    "is_placeholder",
+    "note_training",
+    "refusal_in",
+    "report_added_checkpoint",
+    "report_last_step",
+]

@@ -4,6 +4,7 @@ The variables of each frame are one dict, so a variable that has got another val
 Objects that belong to the state, or to code outside the loop, get a path but are not entered.
 """
 
+import re
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -112,7 +113,7 @@ class WalkedVariables:
     def objection(self) -> str:
         """See `LateState`."""
         if path := self.recorder.missed_change():
-            return f"has changed the contents of {path} for the first time since the last checkpoint"
+            return f"has changed the contents of {_as_written(path)} for the first time since the last checkpoint"
         return ""
 
     def numbers_and_tensors(self, omitted: Collection[tuple[str, str]]) -> Values:
@@ -182,7 +183,12 @@ def belongs_to_process(value: object) -> bool:
 
 
 def describe_losses(losses: list[Loss]) -> str:
-    return named([f"{loss.name} {loss.why}" for loss in losses])
+    return named([f"{_as_written(loss.name)} {loss.why}" for loss in losses])
+
+
+def _as_written(path: str) -> str:
+    """Return a path as the script writes it: `best.loss` for `variables['best'].loss`."""
+    return re.sub(rf"^{_ROOT}\['([\w.]+)'\]", r"\1", path)
 
 
 def refuse_resume(reason: str) -> None:

@@ -165,7 +165,7 @@ class SuspectEvent(LogEvent, tag="suspect", frozen=True):
 
 
 class RecoveredEvent(LogEvent, tag="recovered", frozen=True, kw_only=True):
-    """All ranks are back in the training function after a fault. The rank and slot are those of the root cause.
+    """All ranks are back in the training code after a fault. The rank and slot are those of the root cause.
 
     Action: If one node recurs, drain it.
     """

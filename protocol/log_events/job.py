@@ -94,7 +94,7 @@ class NoResumeEvent(LogEvent, tag="no_resume", frozen=True):
 
 
 class RunningEvent(LogEvent, tag="running", frozen=True, kw_only=True):
-    """All ranks have entered the training function, in a round that follows no fault."""
+    """All ranks have entered the training code, in a round that follows no fault."""
 
     world_size: int
     """The number of ranks."""
@@ -103,7 +103,7 @@ class RunningEvent(LogEvent, tag="running", frozen=True, kw_only=True):
 
 
 class CompleteEvent(LogEvent, tag="complete", frozen=True):
-    """All ranks have returned from the training function, or have stopped on request."""
+    """All ranks have finished the training, or have stopped on request."""
 
 
 class PlannedEvent(LogEvent, tag="planned", frozen=True):

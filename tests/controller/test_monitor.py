@@ -98,7 +98,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health()[1] == "waiting for the checkpoint inventory of n0 (17 s so far)"
     job.write(InventoryReceived("n0", "tcp://n0", ()))
     job.entered(0, 0, 2)
-    assert job.health()[1].startswith("waiting for rank 1 to enter the training function")
+    assert job.health()[1].startswith("waiting for rank 1 to enter the training code")
     job.entered(0, 1)
     assert job.health() == ("running", "the ranks have reported no step, so their progress is unknown")
     job.trained(0, range(1, 11), 0.5)
@@ -122,7 +122,7 @@ def test_health_follows_the_job_and_names_what_it_waits_for(watch):
     assert job.health()[0] == "healthy"
     job.failed(0, 1, step=20)
     job.gathered(0, 1)
-    assert job.health() == ("recovering", "waiting for ranks 0, 2 to leave the training function (0.0 s so far)")
+    assert job.health() == ("recovering", "waiting for ranks 0, 2 to leave the training code (0.0 s so far)")
     job.gathered(0, 0, 2)
     job.entered(1, 0, 1, 2)
     assert job.health()[1].startswith(f"{FIRST_STEP} after resuming from step 21")

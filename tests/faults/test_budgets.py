@@ -95,7 +95,7 @@ def test_alternating_failures_without_progress_end_the_job(launch: Callable[...,
         )  # a slow round counts towards the backoff
         waited_ms = line["phases"]["backoff_ms"]
         assert waited_ms > due_ms - 1 if apart_ms else waited_ms == 0, line
-        assert (f"backoff {waited_ms}" in line["text"]) == (waited_ms > 0)
+        assert (f"{waited_ms} ms of delay" in line["text"]) == (waited_ms > 0)
     assert sum(file.stat().st_size for file in job.run_dir.rglob("*") if file.is_file()) < 200_000
 
 

@@ -21,7 +21,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 CALLS = r"round\.(?:update|ping|pause)|\bping\b|should_stop|checkpointer\.|trust=True|\bsave\(\)"
 """The calls of a hand-written loop."""
-KEYS = r"__initial_v1__|__state_dict__|perdure_loop|perdure_changes|perdure\.random|(?:progress|trainer)\.value"
+KEYS = r"__\w+__|perdure_(?:loop|changes|epoch|variables)|perdure\.random|(?:progress|trainer)\.value|variables\["
+OTHER_WAYS = r"training function|resilient function|decorate|--framework loop|round\.(?:steps|epochs|resume)"
 JARGON = r"\b(?:DEPOT|RANK|STANDS|SLOT_GONE|SAVE_FAILED|durable|tier|incarnation|restart barrier|sys\.exit)\b"
 OWN_FILES = r"(?:worker_runtime|integrations|checkpoint_io)/[\w/]+\.py:\d"
 
@@ -51,20 +52,20 @@ data = torch.arange(640.0).view(160, 4) / 640
 """
 
 LOOP = """
-@perdure.resilient
-def main(round):
-    torch.distributed.init_process_group("gloo")
-    torch.manual_seed(round.rank)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
-    optimizer = torch.optim.AdamW(model.parameters())
-    loader = torch.utils.data.DataLoader(data, batch_size=2)
-    for step, batch in round.steps(16, model=model, optimizer=optimizer, loader=loader):
-        reach(step)
-        model(batch).square().mean().backward()
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.AdamW(model.parameters())
+loader = torch.utils.data.DataLoader(data[:16], batch_size=2)
+last_loss = 0.0
+for epoch, loader in perdure.epochs(2, model=model, optimizer=optimizer, loader=loader, last_loss=last_loss):
+    for index, batch in enumerate(loader, 1):
+        reach(epoch * 8 + index)
+        loss = model(batch + torch.rand(4)).square().mean()
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-
-main()
+        last_loss = loss.item()
 """
 
 LIGHTNING = """
@@ -105,7 +106,8 @@ trainer.train()
 def console_of(job):
     """Return the log lines in the job's output, and assert that they have no internal word."""
     lines = re.findall(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} .*", job.output())
-    assert [line for line in lines if re.search("|".join((CALLS, KEYS, JARGON, OWN_FILES)), line)] == []
+    internal = "|".join((CALLS, KEYS, OTHER_WAYS, JARGON, OWN_FILES))
+    assert [line for line in lines if re.search(internal, line)] == []
     return "\n".join(lines)
 
 
@@ -115,9 +117,7 @@ def console_of(job):
 def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way):
     script = tmp_path / "train.py"
     script.write_text(FAULTS + {"loop": LOOP, "lightning": LIGHTNING, "huggingface": HUGGINGFACE}[way])
-    command = [sys.executable, str(script)]
-    if way != "loop":
-        command = attached(way, command, os.environ)
+    command = attached(way, [sys.executable, str(script)], os.environ)
     settings = {"command": command, "torch": True, "env": OFFLINE, "save": tmp_path / "saved", "save_interval": 1}
     settings |= {"termination_grace_time": 60, "inexact_data": "resize"}
     job = launch("", nproc=2, rank_section_timeouts="stall=1", section_warmup_timeout=0, **settings)
@@ -133,7 +133,10 @@ def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way
 
     again = launch("", nproc=1, **settings)
     assert again.wait_end(DEADLINE_S) == 0
-    assert "resumes from step 1" in console_of(again)
+    console = console_of(again)
+    assert "resumes from step 1" in console
+    if way == "loop":
+        assert "the variables passed to the loop: not the same on all 2 ranks" in console
 
 
 @pytest.mark.fault
@@ -159,5 +162,5 @@ def test_the_controller_and_the_agent_name_no_call_of_a_hand_written_loop():
         nodes = list(ast.walk(ast.parse(file.read_text())))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-        found |= {file.name for text in texts if re.search(CALLS, text)}
-    assert found == {"requested_steps.py"}, "only a hand-written loop can leave `perdure checkpoint` unanswered"
+        found |= {file.name for text in texts if re.search(f"{CALLS}|training function", text)}
+    assert not found

@@ -123,7 +123,7 @@ def test_the_next_job_restores_what_each_rank_saved(launch: Callable[..., Job], 
     fourth = train(launch, folder)
     assert fourth.wait_end(LONG_S) == 97
     assert "'meter'" in fourth.reason()
-    assert "trust=True: round.checkpointer.restore(state, trust=True)" in fourth.reason()
+    assert "you trust its writer, pass trust=True" in fourth.reason()
     assert "perdure checkpoints copy" in fourth.reason()
     assert fourth.log("struck") == []
 

@@ -46,7 +46,7 @@ SPY_ATTEMPTS = 3
 ENDED = "has exited"
 NO_GIL = "did not reply (native code holds the GIL, or the node is overloaded)"
 IN_KERNEL = "did not reply (it is blocked in the kernel)"
-NO_THREAD = "cannot reply (it is starting, outside the resilient function, or not observed)"
+NO_THREAD = "cannot reply (it is starting, outside the training code, or not observed)"
 NO_SPY = "its stack needs `pip install py-spy`"
 SPY_FAILED = "py-spy could not read its stack"
 

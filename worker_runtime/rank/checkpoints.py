@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 STORE_LIMIT_S = 5.0
 """The timeout for a reply from the round's store."""
 NO_DIRECTORY = (
-    "round.checkpointer: the job has no checkpoint directory, so nothing is saved; "
+    "the job has no checkpoint directory, so nothing is saved; "
     "set save in perdure.toml, or --save of perdure run, to a directory that all nodes can access"
 )
 

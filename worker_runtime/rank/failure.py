@@ -35,15 +35,17 @@ def is_user_code(code: CodeType) -> bool:
 
 
 def user_place(frame: FrameType | None) -> str:
-    """Return the `file:line` of the innermost user frame, or of the innermost frame if none is user code."""
+    """Return the `file:line` of the innermost user frame, or else of a running finalizer, or of the innermost frame."""
     if frame is None:
         return ""
-    innermost = frame
+    fallback = frame
     while frame is not None:
         if is_user_code(frame.f_code):
             return name_of_frame(frame)
+        if frame.f_code.co_name == "__del__":
+            fallback = frame
         frame = frame.f_back
-    return name_of_frame(innermost)
+    return name_of_frame(fallback)
 
 
 def frame_in_collective(frame: FrameType | None) -> bool:

@@ -280,7 +280,7 @@ class Interrupter:
                 self._lost_signals.add(self._signal)
                 self._note(
                     "warning",
-                    f"signal {self._signal}, which perdure uses to interrupt the training function, now has the "
+                    f"signal {self._signal}, which perdure uses to interrupt the training code, now has the "
                     f"handler {handler!r}: this rank may be unable to leave round {call.index}",
                 )
 
@@ -298,6 +298,4 @@ class Interrupter:
             sleep(BREAK_AGAIN_S)
         if self._injected_fault is fault:
             self._injected_fault = None
-            self._note(
-                "warning", "fault injection skipped: the training function exited before a safe point was reached"
-            )
+            self._note("warning", "fault injection skipped: the training code exited before a safe point was reached")

@@ -507,6 +507,6 @@ def _refuse_optimizer_state_dicts(entries: Mapping[str, Any]) -> None:
     for name, entry in entries.items():
         if isinstance(entry, Mapping) and "param_groups" in entry:
             raise TypeError(
-                f"round.update: {name!r} is an optimizer's state dict, which would not show the update; pass the "
+                f"{name!r} is an optimizer's state dict, which would not show the update; pass the "
                 "optimizer itself, or a function that returns the state"
             )

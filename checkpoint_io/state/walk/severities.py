@@ -6,7 +6,7 @@ from .encoding import Obstacle, Purpose, Unencodable
 from .nodes import MISSING, Form, Node, Part, description
 from .record import Aspect, Loss, Severity
 
-REPEAT = "repeat the change before the restore if round.resume.step is past it"
+REPEAT = "repeat the change before the restore if the job resumes from a later step (see docs/state.md)"
 SAVE_IT = "give its owner state_dict and load_state_dict, and pass that owner as an entry of the state"
 RESTART_WORKERS = "make such a change only at the end of an epoch, and without persistent_workers"
 

@@ -341,7 +341,7 @@ def _fault_of_exit(state: SlotState, exit: ExitRecord) -> Fault:
         code = exit.code
         message = f"exited with code {code}"
         if not state.plain:
-            message += " inside the training function" if entered else " before it reached the training function"
+            message += " inside the training code" if entered else " before it reached the training code"
     return Fault(
         state.slot,
         state.generation,
@@ -464,7 +464,7 @@ def blame_exits(job: JobState, others: str) -> None:
     for rank in sorted(round.exited):
         record = round.assignments[rank]
         state = record.state
-        why = f"exited with code 0 inside the training function, but {others}"
+        why = f"exited with code 0 inside the training code, but {others}"
         fault = Fault(state.slot, state.generation, round.index, FaultKind.EXIT, why, step=state.step)
         _add_finding(job, round, record, fault)
 

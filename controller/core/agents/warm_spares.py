@@ -28,7 +28,7 @@ def record_report(job: JobState, record: SlotRecord) -> None:
         round.cold_node = _choose_cold_node(job)
         job.touch_all()
         if job.settings.restart_mode == "process" and round.index == job.budget.first_round:
-            why = "a warm spare runs the training function twice in one process, and restart_mode is process"
+            why = "a warm spare runs the training code twice in one process, and restart_mode is process"
             job.log(WarmUpEvent(f"the spares stay cold, because {why}", level="warning"))
     elif round.cold_node and _completes_warm_ups(job, record):
         for agent in job.roster.on_node(round.cold_node):

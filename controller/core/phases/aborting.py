@@ -30,7 +30,7 @@ def on_barrier_timeout(job: JobState) -> bool:
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
     late = round.to_settle.difference(round.rescue.offers)
-    intake.give_up(job, late, f"did not leave the training function {limit}")
+    intake.give_up(job, late, f"did not leave the training code {limit}")
     if round.to_settle:  # these have offered a rescue and waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)
         write_policy.answer_offers(job, may_wait=False)

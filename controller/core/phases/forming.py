@@ -3,7 +3,7 @@
 import math
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.frameworks import advice_on_lost_adapter
+from ....protocol.frameworks import advice_on_lost_adapter, way_in
 from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import InventoryLateEvent
 from ....protocol.log_events.job import FormingLateEvent
@@ -105,7 +105,7 @@ def _end_if_function_not_called(job: JobState) -> bool:
     slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
     if len(dead) == len(slots):
         return _end_without_function(job, slots)
-    why = "some ranks wait in the resilient function, but these exited with code 0 without calling it"
+    why = "some ranks wait to start the training, but these exited with code 0 without reaching it"
     return job.end(ExitCode.FAILED, f"{why}: {wording.missing(filter(_exited_with_zero, slots))}")
 
 
@@ -116,12 +116,12 @@ def _exited_with_zero(record: SlotRecord) -> bool:
 def _end_without_function(job: JobState, slots: list[SlotRecord]) -> bool:
     codes = [exit_status(record.state.exit) for record in slots if record.state.exit]
     worst = next((code for code in codes if code), 0)
-    why = "all processes exited without calling a resilient training function"
+    why = "all processes exited without reaching a training that perdure runs"
     if worst:
         return job.end(worst, why)
-    fix = "nothing was protected: decorate the training function with @perdure.resilient, or pass --plain"
+    fix = "nothing was protected: train with perdure.steps, perdure.epochs or @perdure.resilient, or pass --plain"
     if slots and (framework := slots[0].agent.framework):
-        fix = f"--framework {framework} has had no effect; {advice_on_lost_adapter(framework)}"
+        fix = f"{way_in(framework)} has had no effect; {advice_on_lost_adapter(framework)}"
     return job.end(worst, f"{why}, so {fix}", level="warning")
 
 

@@ -106,7 +106,7 @@ def why_over(job: JobState) -> str:
     """Return why the job's training is over, or an empty string."""
     if job.phase in ENDING or job.stop.request is not None:
         return "the job is already ending"
-    return "the training function is complete" if job.phase is JobPhase.RELEASED else ""
+    return "the training is complete" if job.phase is JobPhase.RELEASED else ""
 
 
 def why_no_round(job: JobState) -> str:
@@ -188,7 +188,7 @@ def _describe_loss(job: JobState) -> str:
 
 def cancel(job: JobState) -> None:
     """Cancel the planned restart, because the training function has completed and must not run again."""
-    job.log(PlannedEvent(f"{job.stop.planned}: restart cancelled, because the training function is complete"))
+    job.log(PlannedEvent(f"{job.stop.planned}: restart cancelled, because the training is complete"))
     tentative_restart.answer_operators(job)
     job.stop = StopState()
     job.timers.pop(Timer.GRACE, None)

@@ -120,7 +120,8 @@ def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRec
         if is_first:
             _warn_of_higher_step(job, plan)
     elif is_first and job.keeps_saves and not framework_resumes(job):
-        job.log(NoResumeEvent(f"{NO_CHECKPOINT}; the trainer may still load one of its own"))
+        outcome = "the training starts from the beginning unless the script loads one itself"
+        job.log(NoResumeEvent(f"{NO_CHECKPOINT}, so {outcome}"))
     log_unreachable_checkpoint(job, plan, first=is_first)
     return plan
 
@@ -162,7 +163,7 @@ def _failed_start_of_script(job: JobState) -> Fault | None:
         if state.fault is not None and state.fault.error == DEVICE_FAULT:
             continue
         if (everywhere and job.stop.planned) or script_errors.is_bug_at_start(exit.stderr, everywhere=everywhere):
-            text = f"exited with code {exit.code} before it reached the training function"
+            text = f"exited with code {exit.code} before it reached the training code"
             return Fault(state.slot, state.generation, state.round, FaultKind.EXIT, text, exit.stderr, exit.code)
     return None
 

@@ -205,8 +205,8 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
     if why := _refusal(job, pending):
         return _fail(job, pending, why)
     if ignores_due and (not is_set or request.values.keys() & INTERVALS):
-        fix = "save whenever one of them returns True"
-        return _fail(job, pending, f"the trainer calls neither `checkpointer.due` nor `round.must_save`: {fix}")
+        fix = "a hand-written loop must ask after every step; see docs/own-loop.md"
+        return _fail(job, pending, f"the training has not asked whether a checkpoint is due: {fix}")
 
     first = SaveId(max(answer.step for answer in answers) + 1, job.epoch, job.round.index)
     pending.wait(job.now, job.settings.save_timeout)
@@ -257,7 +257,7 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest) -> bool:
     if failed is not None and not may_still_succeed:
         return _fail(job, pending, f"the checkpoint of step {failed} has failed: {known.why}")
     if job.phase is JobPhase.RELEASED and pending.is_applied and _last_step(job) < first.step:
-        return _fail(job, pending, f"the training function has completed before step {first.step}")
+        return _fail(job, pending, f"the training has completed before step {first.step}")
     if job.phase is JobPhase.ENDED:
         return _fail(job, pending, "the job has ended before the checkpoint was stored")
     if not is_over and job.now < pending.until:

@@ -169,9 +169,9 @@ def _log_outcome(job: JobState) -> None:
     elif job.stop.request is not None and (round.is_unmodified_script or job.stop.own_handlers or have_exited):
         job.log(CompleteEvent(f"round {round.index} is over: {everyone} stopped on request"))
     elif have_exited:
-        job.log(CompleteEvent(f"round {round.index} is complete: {everyone} called sys.exit(0)"))
+        job.log(CompleteEvent(f"round {round.index} is complete: {everyone} exited with code 0"))
     else:
-        job.log(CompleteEvent(f"round {round.index} is complete: {everyone} returned"))
+        job.log(CompleteEvent(f"round {round.index} is complete: {everyone} finished"))
 
 
 def on_completion_timeout(job: JobState) -> bool:

@@ -34,7 +34,7 @@ def decide(job: JobState, lead_s: float) -> None:
     if stop.park_stage == DECIDED or not stop.parked or job.phase is not JobPhase.RUNNING:
         job.timers.pop(Timer.PARKED, None)
         if stop.park_stage != DECIDED and stop.parked and job.phase is JobPhase.COMPLETING:
-            _give_up(job, "some ranks have left the training function")
+            _give_up(job, "some ranks have left the training code")
     elif len(stop.parked) == round.size:
         stop.step -= 1
         _close(job)

@@ -16,7 +16,7 @@ from math import inf
 import msgspec
 
 from ....protocol.exit_codes import ExitCode
-from ....protocol.frameworks import advice_on_lost_adapter
+from ....protocol.frameworks import advice_on_lost_adapter, way_in
 from ....protocol.host.text import counted
 from ....protocol.log_events.job import FormingLateEvent, ProgramEvent
 from ....protocol.messages.controller_agent import Stage
@@ -96,8 +96,8 @@ def adopt_unmodified_script(job: JobState) -> bool:
         state = record.state
         record.take(msgspec.structs.replace(state, stage=Stage.GATE, plain=True, change=state.change + 1))
     job.unmodified_script = True
-    job.log(ProgramEvent("the script has opened its rendezvous outside a resilient function: it runs unmodified"))
+    job.log(ProgramEvent("the script has opened its rendezvous outside perdure's control: it runs unmodified"))
     if framework := job.preview.assignments[0].agent.framework:
-        text = f"--framework {framework} has no effect on a script that runs unmodified"
+        text = f"{way_in(framework)} has no effect on a script that runs unmodified"
         job.log(ProgramEvent(f"{text}; {advice_on_lost_adapter(framework)}", level="warning"))
     return True

@@ -229,10 +229,10 @@ def _unfinished_steps(job: JobState) -> set[int]:
 def _log_late_ranks(job: JobState) -> None:
     if job.phase is JobPhase.RELEASED:
         late = wording.missing(r for r in job.roster.slots() if r.standing in ALIVE)
-        what = f"left the training function, but did not exit within {_limit(job)}: {late}"
+        what = f"left the training code, but did not exit within {_limit(job)}: {late}"
         text = what if late else shard_replication.describe_late(job, _limit(job))
     else:
-        text = f"did not leave the training function within {_limit(job)}: {wording.ranks(job.round.to_return)}"
+        text = f"did not leave the training code within {_limit(job)}: {wording.ranks(job.round.to_return)}"
     job.log(StopLateEvent(text, level="warning"))
 
 

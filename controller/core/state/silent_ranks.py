@@ -16,7 +16,7 @@ from ....protocol.reports.position import STOPPED, Position
 from . import wording
 from .explanation import Explanation, explain
 
-RETURNED = "has returned from the function"
+RETURNED = "has finished its training code"
 """The `trouble` of a rank that has returned."""
 PLACES_LOGGED = 4
 """How many different places of suspects are logged, the rarest first."""

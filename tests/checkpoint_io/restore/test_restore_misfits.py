@@ -217,7 +217,7 @@ def test_a_later_job_of_the_same_user_reads_sealed_values(tmp_path: Path) -> Non
 
     path_of(tmp_path).rename(tmp_path / "kept")
     state = {"w": torch.zeros(3), "x": None}
-    with pytest.raises(Untrusted, match=r"'x' .*Mine.*does not exist.*restore\(state, trust=True\)") as caught:
+    with pytest.raises(Untrusted, match=r"'x' .*Mine.*does not exist.*pass trust=True") as caught:
         restore(state, unknown, ShardLocations(save=tmp_path))
     assert "\n" not in str(caught.value)
     assert bool((state["w"] == 0).all()), "nothing was changed"

@@ -16,6 +16,7 @@ from perdure.checkpoint_io.format.sidecar import decode_sidecar, packed
 from perdure.checkpoint_io.restore.restore import Restored, RestoreError, ShardLocations, StateMismatch, restore
 from perdure.checkpoint_io.saving import replicas
 from perdure.checkpoint_io.storage.commits.interface import CommitFailed
+from perdure.integrations.common.training import SavedProgress
 from perdure.protocol.checkpoints import Resume, SaveId
 
 from ..saving.test_saver import DEADLINE_S, Rank, ranks, two_ranks  # noqa: F401
@@ -110,6 +111,13 @@ def test_another_world_size_maps_ranks_and_logs_it(tmp_path: Path, pair: tuple[A
     alone = {**blank(0), "loader": {"offset": 0}}
     assert back(tmp_path, 4, 0, 1, alone).notes
     assert alone["loader"]["offset"] == 1000
+
+
+def test_a_resize_names_a_users_entry_but_not_an_adapters(tmp_path: Path, pair: tuple[Any, list[Rank]]) -> None:
+    _master, both = pair
+    save(both, 4, [{"progress": {"value": rank}, "trainer": SavedProgress(rank)} for rank in range(2)])
+    [note] = back(tmp_path, 4, 0, 1, {"progress": {"value": 0}, "trainer": SavedProgress()}).notes
+    assert note.startswith('"progress.value": not the same on all 2 ranks')
 
 
 def test_tensors_are_saved_per_rank_as_soon_as_they_diverge(tmp_path: Path, pair) -> None:

@@ -76,5 +76,5 @@ def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
     if state.exits:
         text = f"still exiting after {elapsed:.0f} of {limit_s:g} s (exit_timeout){where}"
         return [LogLingering(local.slot, local.generation, text, "warning")]
-    text = f"still running {elapsed:.0f} s after its resilient function returned{where}"
+    text = f"still running {elapsed:.0f} s after its training code returned{where}"
     return [LogLingering(local.slot, local.generation, text, "info")]

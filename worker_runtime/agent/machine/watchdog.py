@@ -66,7 +66,7 @@ class SlotWatchdog:
         limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"
         if local.is_warming_up:
             return warming.give_up(local, f"its warm-up has not ended {limit}")
-        return local.kill(f"did not reach the resilient function {limit}")
+        return local.kill(f"did not reach the training code {limit}")
 
     def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
         """Return the actions for a recovery step that has failed or is overdue."""

@@ -223,7 +223,7 @@ def test_a_rank_that_does_not_leave_is_logged_killed_and_excluded() -> None:
     core.fault("n0/0")
     core.gate("n0/0", "n1/0")
     core.wait()
-    assert "rank 1 (n0/1): did not leave the training function within 20 s (barrier_timeout)" in core.logged("fault")[1]
+    assert "rank 1 (n0/1): did not leave the training code within 20 s (barrier_timeout)" in core.logged("fault")[1]
     assert [(kill.slot, kill.generation) for kill in core.order("n0").kill] == [("n0/1", 1)]
     assert core.order("n0").generations == {"n0/1": 2}
     assert core.seats == ["n0/0", "n1/1", "n1/0"]

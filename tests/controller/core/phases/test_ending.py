@@ -243,7 +243,7 @@ def test_an_exit_before_check_in_is_logged_with_its_code_and_stderr() -> None:
     code, reason = core.ending
     first, *rest = reason.splitlines()
     assert code == 3
-    assert "n1/1: exited with code 3 before it reached the training function: KeyError: 'lr'; not retried" in first
+    assert "n1/1: exited with code 3 before it reached the training code: KeyError: 'lr'; not retried" in first
     assert rest == ["Traceback (most recent call last):", "  ...", "KeyError: 'lr'"]
 
 
@@ -268,7 +268,7 @@ def test_an_early_exit_with_code_0_is_a_fault() -> None:
     core.gone("n0/1", 0)
     core.settle()
     assert core.seats == ["n0/0", "n1/1", "n1/0"]
-    assert "exited with code 0 inside the training function" in core.logged("fault")[0]
+    assert "exited with code 0 inside the training code" in core.logged("fault")[0]
 
 
 def complete(core: CoreHarness) -> None:
@@ -460,7 +460,7 @@ def test_some_ranks_that_leave_without_calling_the_function_end_the_job() -> Non
     core.gate("n0/0")
     core.gone("n0/1", 0)
     assert core.ending[0] == 1
-    assert "exited with code 0 without calling it: n0/1 (gone)" in core.ending[1]
+    assert "exited with code 0 without reaching it: n0/1 (gone)" in core.ending[1]
 
 
 def test_a_stop_ends_all_processes_with_its_code() -> None:
@@ -508,7 +508,7 @@ def test_scripts_without_a_resilient_function_get_a_warning_with_the_fix() -> No
     core.gone("n0/1", 0)
     code, reason = core.ending
     assert code == 0
-    assert "decorate the training function with @perdure.resilient" in reason
+    assert "train with perdure.steps" in reason
     assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "ending"] == ["warning"]
 
 

@@ -123,7 +123,7 @@ def test_a_trainer_that_never_asks_whether_to_save_is_refused():
     core = OperatedHarness().open()
     core.ask(Action.CHECKPOINT)
     core.reply(-1, -1, ignores_due=True)
-    assert "calls neither `checkpointer.due` nor `round.must_save`" in core.outcome()
+    assert "has not asked whether a checkpoint is due" in core.outcome()
 
 
 def test_a_job_that_ends_answers_the_waiting_command():
@@ -138,7 +138,7 @@ def test_an_interval_that_the_trainer_would_ignore_is_refused():
     core = OperatedHarness().open()
     core.set(save_interval=7)
     core.reply(6, 6, ignores_due=True)
-    assert core.outcome().startswith("ERROR the trainer calls neither")
+    assert core.outcome().startswith("ERROR the training has not asked")
     assert core.state.settings == core.settings
 
 

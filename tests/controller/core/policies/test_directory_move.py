@@ -98,7 +98,7 @@ def test_a_later_function_cannot_leave_the_checkpoints_of_the_first_behind():
 def test_a_move_is_undone_if_the_first_function_has_no_checkpoint_there():
     core = moving()
     core.next_function()
-    assert "the training function has completed before step 8" in core.outcome()
+    assert "the training has completed before step 8" in core.outcome()
     core.published(9)
     assert (core.state.settings.save, core.inherited, core.orders("n0").moved_from) == ("/old", {}, ())
     assert not core.state.former_directory(core.save(9))

@@ -79,7 +79,7 @@ def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
     core.locate({0: WAITS, 1: WAITS, 2: WAITS})
     assert core.states["n0/3"].stage is Stage.RETURNED
     assert core.logged("hang") == [
-        "rank 3 (n0/3) never entered all_reduce 9 of group dp; it has returned from the function; ranks 0-2 wait"
+        "rank 3 (n0/3) never entered all_reduce 9 of group dp; it has finished its training code; ranks 0-2 wait"
     ]
 
 

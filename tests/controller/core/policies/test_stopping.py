@@ -171,9 +171,7 @@ def test_when_the_grace_has_passed_the_job_ends(answers: tuple[int, ...]) -> Non
     assert core.now - began == pytest.approx(LEAD_S, abs=0.01)
     assert core.ending == (143, "SIGTERM")
     late = "0-2" if len(answers) < 3 else "1-2"
-    assert core.logged("stop_late") == [
-        f"did not leave the training function within 18 s (preempt_time=20): ranks {late}"
-    ]
+    assert core.logged("stop_late") == [f"did not leave the training code within 18 s (preempt_time=20): ranks {late}"]
 
 
 def test_ranks_that_never_call_should_stop_are_not_waited_for() -> None:

@@ -427,7 +427,7 @@ def test_the_first_round_waits_for_all_inventories() -> None:
     assert core.phase is JobPhase.FORMING
     core.take_stock("n1")
     assert core.phase is JobPhase.RUNNING
-    assert core.logged("no_resume")[0].startswith("perdure has no complete checkpoint; the trainer may still load")
+    assert core.logged("no_resume")[0].startswith("perdure has no complete checkpoint, so the training starts")
 
 
 def test_the_wait_for_inventories_times_out() -> None:
