@@ -43,8 +43,11 @@ def test_a_finished_job_has_the_history_that_its_release_printed(release, capsys
     assert (code, err) == (0, "")
     printed = [json.loads(line) for line in (SAMPLES / release / "inspect.jsonl").read_text().splitlines()]
     rounds = [json.loads(line) for line in out.splitlines()]
-    for each in printed:
+    for each, present in zip(printed, rounds, strict=True):
         (each.get("incident") or {}).pop("action", None)  # advice is not history
+        if each.get("advice"):
+            assert present["advice"]
+            del each["advice"]
     assert list(differences(printed, rounds)) == []
     assert all("plan_ms" in each["phases"] and "life" in each["cause"] for each in rounds[:2])
     code, out, _ = inspect(capsys, SAMPLES / release, "--details")
