@@ -64,5 +64,6 @@ def test_the_job_continues_from_either_tier(job, tier):
     done = run_warm(command, cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
-    assert f"step 13 ({tier}" in output
+    assert "resumes from step 13" in output
+    assert ("step 13 (local tier)" in output) == (tier == "local")
     assert all(line in output for line in UNDISTURBED), output
