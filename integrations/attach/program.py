@@ -34,6 +34,7 @@ class Program:
         self._is_archive = not self._option and pkgutil.get_importer(self._name) is not None
         self._source: bytes | None = None
         self._loaded = set(sys.modules)
+        self._builtins = dict(vars(builtins))
         first = "" if self._option == "-c" else self._cwd if self._option else os.path.abspath(self._name)
         if not self._option and not self._is_archive:
             first = os.path.dirname(os.path.realpath(self._name))
@@ -119,6 +120,7 @@ class Program:
 
     def forget(self) -> None:
         """Prepare for another run. Functions that the last run has registered will see the next run's globals."""
+        self._restore_builtins()
         vars(self._main).clear()
         vars(self._main).update(vars(types.ModuleType("__main__")))
         os.chdir(self._cwd)
@@ -128,6 +130,15 @@ class Program:
         self._loaded |= new.keys() - own
         for name in [name for name in list(sys.modules) if name.partition(".")[0] in own]:
             del sys.modules[name]
+
+    def _restore_builtins(self) -> None:
+        """Remove the user's replacements, such as a `print` for rank 0, which the next run would wrap once more."""
+        for name, first in self._builtins.items():
+            present = vars(builtins).get(name)
+            if type(present) is types.FunctionType and present is not first:
+                home = present.__globals__
+                if home is vars(self._main) or self.is_users(home.get("__spec__")):
+                    setattr(builtins, name, first)
 
 
 def locate(name: str) -> ModuleSpec | None:

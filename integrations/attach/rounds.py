@@ -12,13 +12,14 @@ The program was not written for that, so these rules keep it from being worse of
 
 import enum
 import os
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast
 
 from ... import declare_own_checkpoints, forbid_restart
-from ...protocol.frameworks import FRAMEWORKS, LOOP, NOT_A_RANK
+from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
 from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
 from ..pytorch.runtime_notes import is_placeholder
@@ -149,6 +150,9 @@ class _Attachment:
         lend = cast("Any", training.round)._lend_to_loop  # a script may use perdure's loop under any `--framework`
         lend(training)
         training.patches.callback(lend, None)
+        if self._framework == LOOP:
+            training.check_loop = self._check_loop
+            training.patches.callback(setattr, training, "check_loop", str)
         if self._framework != LOOP:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)
@@ -157,6 +161,21 @@ class _Attachment:
         training.phases.watch_only_training()
         if not training.resumes:  # otherwise the program is known to train
             training.phases.suspend_timeouts()
+
+    def _check_loop(self) -> str:
+        """A script that has begun a second loop may skip its first one in a later job, as in a loop over folds."""
+        call = Call("", [])
+        if self.training.has_trained:
+            self._first.note(0, call)
+            self._first.note(1, call)
+            return ""
+        with suppress(OSError):  # a new process must be able to start during an outage of the storage
+            if not self._is_first(call):
+                return (
+                    "the checkpoints belong to the first of several loops of this script, and this loop may be a later "
+                    f"one: give each loop its own --save, or delete {FIRST_TRAINING} there if this is the first"
+                )
+        return ""
 
     def explain(self, error: Exception) -> None:
         """Name the fix for an error that a script with perdure's loop would raise again in every round."""

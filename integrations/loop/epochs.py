@@ -78,11 +78,14 @@ class _SizedLoaderView(LoaderView):
 class _Pass(Iterator[Any]):
     """One iteration over the loader that may be an epoch's batch loop."""
 
-    def __init__(self, take: Callable[["_Pass", FrameType | None], Any], batches: Iterator[Any] | None) -> None:
+    def __init__(
+        self, take: Callable[["_Pass", FrameType | None], Any], loader: Any, batches: Iterator[Any] | None
+    ) -> None:
         """take: a method of the loop, which is referenced weakly as in `LoaderView`.
         batches: None if a restore has to come first, and after the epoch.
         """
         self._take = WeakMethod(take)
+        self._sized = loader
         self.batches = batches
         self.taken = 0
         self.is_exhausted = False
@@ -92,6 +95,13 @@ class _Pass(Iterator[Any]):
         self.has_trained = False
         self.computations = 0
         """The observer's count when the latest batch was taken."""
+
+    def __len__(self) -> int:
+        """A DataLoader's iterator has the length of its loader."""
+        return len(self._sized)
+
+    def __bool__(self) -> bool:
+        return True
 
     def __next__(self) -> Any:
         if self.is_exhausted:
@@ -333,12 +343,12 @@ class EpochLoop(TrainingLoop):
             self._release_wrappers()
             epoch.passes += 1
         if epoch.resumed is None:
-            epoch.batch_loop = _Pass(self._take, iter(self._resumable))
+            epoch.batch_loop = _Pass(self._take, self._loader, iter(self._resumable))
         elif epoch.passes < epoch.resumed.earlier_passes:
             epoch.passes += 1
             return self._iterate_without_steps()
         else:
-            epoch.batch_loop = _Pass(self._take, None)
+            epoch.batch_loop = _Pass(self._take, self._loader, None)
         return epoch.batch_loop
 
     def _iterate_without_steps(self) -> Iterator[Any]:

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
+from types import GeneratorType
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -25,7 +26,7 @@ from ...protocol.patching.patches import Patches
 from ..common.backends import has_save_interval
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
-from ..pytorch.loader import ResumableLoader
+from ..pytorch.loader import ResumableGenerator, ResumableLoader
 from ..pytorch.variables import LoopVariables
 from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
@@ -104,6 +105,7 @@ class TrainingLoop:
             self._batches = StepBatches(self._wrapped(loader), 1 if is_one_shot(loader) else self._epochs)
         self._initial: InitialWeights = scope.kept.setdefault("weights", InitialWeights())
         self._training: FrameworkRound = scope.training or FrameworkRound(round, name, 0, self._initial, rescue=True)
+        self._generators: dict[str, ResumableGenerator[Any]] = {}
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
         self._progress = LoopProgress()
@@ -234,12 +236,25 @@ class TrainingLoop:
         if self.step == 0:
             for module in self._contents.modules.values():
                 self._initial.check(module)
+            self._refuse_own_resume()
         self._training.begin_steps(self._finished_steps)
         self._observe_body()
+
+    def _refuse_own_resume(self) -> None:
+        """Refuse to start from step 0 with an optimizer that the script has loaded from a later step of this job."""
+        has_state = any(optimizer.state for optimizer in self._contents.optimizers.values())
+        began_with_state = self._scope.kept.setdefault("began with state", has_state)
+        if has_state and not began_with_state and self._training.saves and self._scope.training is not None:
+            self._refuse(
+                f"the restarted script has loaded a checkpoint of its own, but {self._name} has none yet and would "
+                "start with step 1: remove the script's code that resumes"
+            )
 
     def _enter_scope(self) -> None:
         """Register this loop as the only one of the training function."""
         scope = self._scope
+        if problem := self._training.check_loop():
+            self._refuse(problem)
         if scope.has_loop or self._training.has_trained:
             self._refuse(f"a second loop begins with {self._name}, but {ONE_LOOP}")
         scope.on_loop()
@@ -275,8 +290,27 @@ class TrainingLoop:
                 f"{self._name} in the function that has the for statement"
             )
 
+    def _wrap_generators(self) -> None:
+        """Give the variables that hold a passed generator a stand-in, which counts the items that are taken."""
+        for keyword in self._variables.keywords.values():
+            entry: Any = self._entries.get(keyword)
+            if entry.__class__ is GeneratorType:
+                self._generators[keyword] = ResumableGenerator(entry)
+                self._entries[keyword] = self._generators[keyword].loader
+                self._variables.replace(keyword, self._generators[keyword])
+
+    def _refuse_bypassed_generators(self) -> None:
+        for keyword, generator in self._generators.items():
+            if not generator.was_used:
+                self._refuse(
+                    f"the first step has not called next({keyword}), so {self._name} cannot count the items of that "
+                    "generator: take them from the variable that you pass, or pass the generator as loader"
+                )
+
     def _build_state(self) -> None:
         self._variables.read()
+        if self._training.saves:
+            self._wrap_generators()
         entries = self._entries
         loader = None
         if self._batches is not None:
@@ -401,6 +435,8 @@ class TrainingLoop:
         """Pass the step boundary."""
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
+        if self.step == 1:
+            self._refuse_bypassed_generators()
         if self.step == self._resumed_step + 1:
             self._training.plan_steps(self._expected_last_step())
         if self._is_complete():

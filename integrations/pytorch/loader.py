@@ -334,11 +334,30 @@ class _UnwatchedHabits(PrefetchWatch):
 
 
 class EpochsLoader(ResumableLoader[T]):
-    """The loader of `perdure.epochs`, which finds out by itself whether a trainer inspects batches or reads ahead."""
+    """A loader that does not guess whether a trainer inspects batches or reads ahead, because a loop handles that."""
 
     def __init__(self, loader: Iterable[T]) -> None:
         super().__init__(loader)
         self._watch = _UnwatchedHabits(is_declared=True)
+
+
+class ResumableGenerator(Iterator[T]):
+    """Takes the place of a generator from which a script takes its data with `next`.
+
+    Attributes:
+        loader: The entry of the state that saves the position.
+    """
+
+    def __init__(self, generator: Iterator[T]) -> None:
+        self.loader = EpochsLoader(generator)
+        self.was_used = False
+        self._items: Iterator[T] | None = None
+
+    def __next__(self) -> T:
+        self.was_used = True
+        if self._items is None or self.loader._restored is not None:  # pyright: ignore[reportPrivateUsage]
+            self._items = iter(self.loader)
+        return next(self._items)
 
 
 class LoaderWorkers(HasWorkers):

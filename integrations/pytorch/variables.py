@@ -8,7 +8,7 @@ perdure only notices that a variable has got another object (`PassedVariables`).
 from collections.abc import Iterator, Mapping
 from inspect import CO_OPTIMIZED
 from numbers import Number
-from types import CodeType, FrameType
+from types import CodeType, FrameType, GeneratorType
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -50,7 +50,7 @@ class LoopVariables:
         self._globals = set[str]()
         self.keywords: dict[str, str] = {}
         self.values: dict[str, Any] = {}
-        candidates = {key: entry for key, entry in entries.items() if _is_data(entry) or _is_immutable(entry)}
+        candidates = {key: entry for key, entry in entries.items() if _may_be_assigned(entry)}
         if candidates:
             self._find(frame, candidates)
         self._first_values = dict(self.values)
@@ -77,6 +77,10 @@ class LoopVariables:
                     self._globals.add(name)
                 self.keywords[str(holder)] = keyword
                 self.values[str(holder)] = entry
+
+    def replace(self, keyword: str, value: object) -> None:
+        """Make the next `write` assign another object to the variables of an entry."""
+        self.values.update({label: value for label, own in self.keywords.items() if own == keyword})
 
     @property
     def names(self) -> set[str]:
@@ -190,8 +194,8 @@ def _is_data(entry: object) -> bool:
     return isinstance(entry, Tensor | np.ndarray | list | dict)
 
 
-def _is_immutable(entry: object) -> bool:
-    return is_leaf(entry) or isinstance(entry, tuple)
+def _may_be_assigned(entry: object) -> bool:
+    return is_leaf(entry) or isinstance(entry, tuple | GeneratorType) or _is_data(entry)
 
 
 def _visible(frame: FrameType) -> dict[str, Any]:

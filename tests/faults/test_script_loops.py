@@ -121,3 +121,40 @@ def test_ranks_that_the_script_spawns_end_the_job_at_once(launch, tmp_path):
     job = launch(source, head="", nproc=1, env={"SCRATCH": str(tmp_path)})
     assert job.wait_end() == 1
     assert "start no ranks of its own" in job.log("ended")[0]["text"]
+
+
+def test_a_script_that_resumes_by_itself_before_the_first_checkpoint_is_refused(launch, tmp_path):
+    source = """
+    import builtins
+
+    assert print.__module__ == "builtins"
+    builtins.print = lambda *words, original=print, **options: original(*words, **options)
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+    if os.path.exists("own.pt"):
+        optimizer.load_state_dict(torch.load("own.pt"))
+    for step, _ in perdure.steps(3, model=model, optimizer=optimizer):
+        model(DATA).sum().backward()
+        optimizer.step()
+        torch.save(optimizer.state_dict(), "own.pt")
+        fault("updated")
+    """
+    script = Script(launch, tmp_path, source)
+    script.run_job({"updated": "raise"}, code=1)
+    assert "remove the script's code that resumes" in script.job.output()
+    assert "AssertionError" not in script.job.output()
+
+
+def test_a_later_fold_does_not_get_the_checkpoint_of_the_first(launch, tmp_path):
+    source = """
+    for fold in range(2):
+        if not os.path.exists(f"fold {fold}"):
+            for epoch, loader in perdure.epochs(1, loader=DataLoader(DATA, 4)):
+                batches = iter(loader)
+                assert len(batches) == len(list(batches))
+            open(f"fold {fold}", "w").close()
+    """
+    script = Script(launch, tmp_path, source)
+    for message in ("a second loop begins", "give each loop its own --save"):
+        script.run_job({}, code=1)
+        assert message in script.job.output()
