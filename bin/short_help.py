@@ -11,8 +11,8 @@ class ShortHelp(NamedTuple):
 SHORT_HELP = {
     "run": ShortHelp(
         """\
-  # One node, with a checkpoint every 500 steps, of which the newest 3 are kept:
-  perdure run --nproc 8 --save ckpt --save-interval 500 --most-recent-k 3 -- python train.py
+  # Save a checkpoint every 500 steps, and keep the newest three:
+  perdure run --save ckpt --save-interval 500 --most-recent-k 3 train.py
   # Several nodes under Slurm, with one task per node:
   srun --kill-on-bad-exit=0 perdure run --nproc 8 -- python train.py
   # The command lines of torchrun and ft_launcher work unchanged:

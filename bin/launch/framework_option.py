@@ -15,8 +15,8 @@ from .peer_options import ignoring, refusal
 
 
 def add_argument(parser: argparse.ArgumentParser) -> None:
-    names = ", ".join(name for name in FRAMEWORKS if name != LOOP)
-    text = f"Protect an unedited script: {names}. Use {LOOP} if perdure does not find a call of perdure.steps."
+    names = ", ".join(FRAMEWORKS)
+    text = f"Protect an unedited script: {names}."
     parser.add_argument("--framework", choices=list(FRAMEWORKS), metavar="NAME", help=text)
 
 

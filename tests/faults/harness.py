@@ -28,6 +28,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from perdure.checkpoint_io.format.side_files import RUN_VALUES
+
 from ..cpu_sharing import ALONE_BELOW_S, reserve_cpu
 from ..warm import LightPopen, WarmPopen
 from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory
@@ -413,7 +415,8 @@ class Job:
         # tempfile tests a directory by writing a file with a random name, which a process that is killed then leaves.
         files = [each for each in Path(self._temporary).iterdir() if not re.fullmatch(r"[a-z0-9_]{8}", each.name)]
         assert files == [], files
-        hidden = [name for name in os.listdir(self.run_dir) if name.startswith(".") or name.endswith(".tmp")]
+        names = set(os.listdir(self.run_dir)) - {RUN_VALUES}  # a job without `save` stores those values here
+        hidden = [name for name in names if name.startswith(".") or name.endswith(".tmp")]
         assert hidden == [], f"temporary files are left in the run directory: {hidden}"
         marks = ("perdure", self.mark, *(f"_{pid}_" for pid, _ in seen))
         shared = [n for n in shared_memory() - self._shared_memory if any(mark in n for mark in marks)]

@@ -249,7 +249,7 @@ def test_preempted_jobs_are_requeued_and_resume(submit: Callable[..., SlurmJob])
     until(lambda: any("resumes from" in line["text"] for line in with_grace.log("running")), with_grace.story)
     reported = (with_grace.run_dir / "attempt-1" / "perdure.log").read_text()
     [step] = re.findall(r"all ranks stop after step (\d+)", reported)
-    assert f"resumes from step {step} " in with_grace.log("running")[0]["text"]
+    assert with_grace.log("running")[0]["text"].endswith(f"resumes from step {step}")
 
 
 def test_a_suspended_job_continues_and_ends_with_its_slurm_step(submit: Callable[..., SlurmJob]) -> None:

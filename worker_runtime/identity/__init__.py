@@ -15,8 +15,7 @@ from .record import RunRecord, set_current
 
 @contextmanager
 def same_run(enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
-    """Apply the training's identity to one round. `warn` logs a warning."""
-    _install()
+    """Apply the training's identity to one round. `warn` logs a warning. Call `install_patches` first."""
     record = RunRecord(enter, warn)
     set_current(record)
     try:
@@ -28,6 +27,7 @@ def same_run(enter: Enter, warn: Callable[[str], None]) -> Generator[None]:
 
 
 @functools.cache
-def _install() -> None:
+def install_patches() -> None:
+    """Call this before a round, which would take a patched global of the script for a change by its set-up."""
     for module in (hydra_runs, lightning_loggers, output_directory, trackers):
         module.install()

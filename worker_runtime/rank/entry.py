@@ -23,7 +23,7 @@ from ..collectives.health import HealthChecks
 from ..collectives.store import Port
 from ..collectives.teardown import await_released
 from ..collectives.timed_calls import Hook
-from ..identity import same_run
+from ..identity import install_patches, same_run
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import FIRST_PORT, size_variables
@@ -244,6 +244,7 @@ class _SupervisedCall:
         runtime = self._runtime
         runtime.torch.install()
         runtime.waits.install()
+        install_patches()
         runtime.caches.compiled.watch()
         runtime.stop_signal.take(Settings())
         self._link.open()
