@@ -15,12 +15,16 @@ class InitialWeights:
     def __init__(self) -> None:
         self._sums: Any = WeakIdKeyDictionary()
 
-    def check(self, model: torch.nn.Module) -> None:
+    def check(self, model: torch.nn.Module) -> list[str]:
         """Record the model's parameters, or compare them if an earlier round has started with the same objects.
+
+        Returns:
+            The checksums of the trainable parameters.
 
         Raises:
             ValueError: If a parameter has changed since then.
         """
+        checksums: list[str] = []
         for name, parameter in model.named_parameters():
             if not parameter.requires_grad or torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
                 continue
@@ -31,3 +35,5 @@ class InitialWeights:
                     f"the training starts again from step 0, but the parameter {name!r} still has the updates of an "
                     "earlier round: create or load the model inside the decorated function"
                 )
+            checksums.append(total)
+        return checksums

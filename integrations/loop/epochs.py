@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from operator import index
 from threading import current_thread, main_thread
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any, NamedTuple, SupportsIndex, cast
 from weakref import WeakMethod
 
@@ -205,6 +205,7 @@ class EpochLoop(TrainingLoop):
             self._variables.write()
             self._progress.epoch = start.epoch
             self._replay.wrap(torch, "save", self._save_unless_written)
+            self._replay.when_imported("safetensors.torch", self._keep_safetensors_files)
             return
         super()._restore_and_start()
         if position is None and self._resumable.running and not self._is_complete():
@@ -212,6 +213,11 @@ class EpochLoop(TrainingLoop):
                 f"another kind of loop has saved step {self.step} within an epoch, so {self._name} cannot know where "
                 "its batch loop continues: resume with the earlier loop, or use another save directory"
             )
+
+    def _keep_safetensors_files(self, module: ModuleType) -> None:
+        """`save_file`, which libraries import by name, and thus `save_pretrained` write through this function."""
+        if hasattr(module, "serialize_file"):
+            self._replay.wrap(module, "serialize_file", self._save_unless_written)
 
     def _save_unless_written(self, save: Callable[..., None], obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         """Keep a file that was written at the epoch's start, because the weights of that moment are gone."""

@@ -33,10 +33,12 @@ from .batches import StepBatches, is_one_shot
 from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
+from .first_start import has_resumed_by_itself
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
 from .state import ENTRY, LoopProgress, LoopState
+from .unset_variables import UnsetVariables
 
 LONG_ACCUMULATION = 1024
 """After this many steps without a boundary, a warning is logged."""
@@ -94,6 +96,8 @@ class TrainingLoop:
         self._scope = scope
         self._variables = LoopVariables(entries)
         self._entries = checked_entries(entries, self._variables.keywords.values(), name)
+        others = entries.keys() - self._variables.keywords.values()
+        self._unset = UnsetVariables([keyword for keyword in others if entries[keyword] is None])
         self._total = _count(name, "total", total, least=0)
         self._epochs = _count(name, "epochs", epochs, least=0)
         self._accumulate = _count(name, "accumulate", accumulate, least=1)
@@ -234,21 +238,28 @@ class TrainingLoop:
             self._accumulation.check(self._global_batch, has_length=self._uses_length)
         self._resume_after_break()
         if self.step == 0:
-            for module in self._contents.modules.values():
-                self._initial.check(module)
-            self._refuse_own_resume()
+            self._refuse_trained_state()
         self._training.begin_steps(self._finished_steps)
         self._observe_body()
 
-    def _refuse_own_resume(self) -> None:
-        """Refuse to start from step 0 with an optimizer that the script has loaded from a later step of this job."""
-        has_state = any(optimizer.state for optimizer in self._contents.optimizers.values())
-        began_with_state = self._scope.kept.setdefault("began with state", has_state)
-        if has_state and not began_with_state and self._training.saves and self._scope.training is not None:
+    def _refuse_trained_state(self) -> None:
+        """Refuse to begin step 1 with a state that an earlier round has trained."""
+        checksums: list[str] = []
+        for module in self._contents.modules.values():
+            checksums += self._initial.check(module)
+        is_script = self._scope.training is not None
+        if not is_script or not self._training.saves:
+            return
+        if has_resumed_by_itself(checksums, self._contents.optimizers.values(), self._round.world_size):
             self._refuse(
-                f"the restarted script has loaded a checkpoint of its own, but {self._name} has none yet and would "
-                "start with step 1: remove the script's code that resumes"
+                f"the restarted script seems to have loaded a checkpoint of its own, but {self._name} has none yet and "
+                "would start with step 1: remove the script's code that resumes, or seed what initializes the model"
             )
+
+    def _read_variables(self) -> None:
+        self._variables.read()
+        if self._training.saves and (problem := self._unset.problem()):
+            self._refuse(problem)
 
     def _enter_scope(self) -> None:
         """Register this loop as the only one of the training function."""
@@ -444,7 +455,7 @@ class TrainingLoop:
         elif self._observer.is_accumulating:
             self._postpone_boundary()
         else:
-            self._variables.read()
+            self._read_variables()
             self._training.end_step(self.step, self._state)
 
     def _end_step_without_boundary(self) -> None:
@@ -491,7 +502,7 @@ class TrainingLoop:
             self._training.phases.end_step()
             self._round.ping(self.step)  # until a ping, an earlier pause makes this rank count as working, not waiting
             confirm_last_step(self._round, self.step)
-        self._variables.read()
+        self._read_variables()
         self._training.end_last_step(self.step, self._state)
         self._stage = _Stage.ENDED
         if self._batches is not None:

@@ -2,10 +2,12 @@
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
+from ...worker_runtime.identity.record import current as current_run
 from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step
 
 __all__ = [
     "ResizingState",
+    "current_run",
     "is_placeholder",
     "note_training",
     "refusal_in",

@@ -157,6 +157,8 @@ def test_a_batch_loop_over_the_wrong_loader_is_refused(launch, tmp_path):
 
 
 WITH_METRICS = """
+    from safetensors.torch import load_file, save_file
+
     import collections
     from tqdm.auto import tqdm
 
@@ -197,10 +199,12 @@ WITH_METRICS = """
                 if epoch == 1:
                     continue
                 torch.save(self.model.state_dict(), f"start {epoch}")
+                save_file(self.model.state_dict(), f"start {epoch}.safetensors")
                 if isinstance(self.loader, DataLoader):
                     self.loader.sampler.set_epoch(epoch)
                 self.history.append(self.train_epoch(epoch))
             starts = [torch.load(f"start {epoch}")["0.bias"].tolist() for epoch in (0, 2, 3)]
+            starts += [load_file(f"start {epoch}.safetensors")["0.bias"].tolist() for epoch in (0, 2, 3)]
             report(self.model, self.history, self.scaler.get_scale(), starts)
 
     Trainer().fit()

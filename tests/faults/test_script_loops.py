@@ -123,8 +123,9 @@ def test_ranks_that_the_script_spawns_end_the_job_at_once(launch, tmp_path):
     assert "start no ranks of its own" in job.log("ended")[0]["text"]
 
 
-def test_a_script_that_resumes_by_itself_before_the_first_checkpoint_is_refused(launch, tmp_path):
-    source = """
+@pytest.mark.parametrize(("saved", "action"), [("optimizer", "raise"), ("model", "kill")])
+def test_a_script_that_resumes_by_itself_before_the_first_checkpoint_is_refused(launch, tmp_path, saved, action):
+    source = f"""
     import builtins
 
     assert print.__module__ == "builtins"
@@ -132,15 +133,15 @@ def test_a_script_that_resumes_by_itself_before_the_first_checkpoint_is_refused(
     model = nn.Linear(3, 3)
     optimizer = torch.optim.Adam(model.parameters())
     if os.path.exists("own.pt"):
-        optimizer.load_state_dict(torch.load("own.pt"))
+        {saved}.load_state_dict(torch.load("own.pt"))
     for step, _ in perdure.steps(3, model=model, optimizer=optimizer):
         model(DATA).sum().backward()
         optimizer.step()
-        torch.save(optimizer.state_dict(), "own.pt")
+        torch.save({saved}.state_dict(), "own.pt")
         fault("updated")
     """
     script = Script(launch, tmp_path, source)
-    script.run_job({"updated": "raise"}, code=1)
+    script.run_job({"updated": action}, code=1)
     assert "remove the script's code that resumes" in script.job.output()
     assert "AssertionError" not in script.job.output()
 

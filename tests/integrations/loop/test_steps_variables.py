@@ -86,3 +86,46 @@ def test_a_changed_variable_that_is_no_longer_passed_is_refused():
 
     with pytest.raises(StateMismatch, match=r"changed .?summed.?, but the script no longer passes"):
         Run(renamed, Run(summing).saved, 2)
+
+
+class WithDefault:
+    best = None
+
+
+def under_another_name(round):
+    best_loss = None
+    for step, _ in round.steps(4, best=best_loss):
+        best_loss = step
+
+
+def in_a_class(round):
+    trainer = WithDefault()
+    for step, _ in round.steps(4, best=trainer.best):
+        trainer.best = step
+
+
+def in_an_enclosing_function(round):
+    best = None
+
+    def train():
+        nonlocal best
+        for step, _ in round.steps(4, best=best):
+            best = step
+
+    train()
+
+
+@pytest.mark.parametrize("train", [under_another_name, in_a_class, in_an_enclosing_function])
+def test_a_none_that_could_not_be_restored_is_refused_once_it_changes(train):
+    with pytest.raises(RuntimeError, match=r"training has assigned to .*best"):
+        Run(train)
+
+
+def test_a_none_that_stays_may_have_any_name():
+    def train(round):
+        model_ema = loss = None
+        for step, _ in round.steps(4, ema=model_ema, scheduler=None):
+            loss = step
+        return loss
+
+    assert Run(train).result == 4
