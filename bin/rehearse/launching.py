@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from ...protocol.exit_codes import ExitCode
-from ...protocol.host.text import excerpt
+from ...protocol.host.text import counted, excerpt
 from ...protocol.run_files.verdict import JobEnd
 from ...worker_runtime.agent.processes import tree
 from ...worker_runtime.rehearsal import PLAN_VARIABLE
@@ -136,6 +136,7 @@ class _RunWatch:
         self._decoder = msgspec.json.Decoder(AnyRecord)
         self._began = self._shown = time.monotonic()
         self._place = "starting"
+        self._faults = 0
 
     def read(self) -> list[AnyRecord]:
         """Return the new records."""
@@ -147,6 +148,7 @@ class _RunWatch:
             self._offsets[path] += sum(map(len, lines))
             records += map(self._decoder.decode, lines)
         self.run.records += records
+        self._faults += sum(isinstance(each, FaultRecord) for each in records)
         if steps := [each.step for each in records if isinstance(each, StepRecord)]:
             self._place = f"step {max(steps)}"
         return records
@@ -156,7 +158,10 @@ class _RunWatch:
         is_terminal = sys.stderr.isatty()
         if is_last or now - self._shown >= (0.2 if is_terminal else PROGRESS_S):
             self._shown = now
-            text = f"{self._title}: {self._place}, {now - self._began:.0f} s"
+            place = self._place
+            if self._faults:  # steps are repeated after a fault, so they alone may not show any progress
+                place += f", {counted(self._faults, 'fault')} so far"
+            text = f"{self._title}: {place}, {now - self._began:.0f} s"
             end = "\n" if is_last or not is_terminal else ""
             with suppress(OSError):  # the terminal may have been closed
                 print(f"\r\x1b[K{text}" if is_terminal else text, end=end, file=sys.stderr, flush=True)

@@ -4,8 +4,9 @@ A function may split its data or create a frozen model with generators that the 
 process records them when the function is called, and sets them again for each later round.
 
 Another process may have other generators: the script is unseeded, seeds by the rank, or has run an earlier resilient
-function. So they are also stored for each rank in the checkpoint directory. A later launch uses that file only if the
-checkpoints include the generators. Otherwise an unseeded script would draw its first launch's numbers again.
+function. So they are also stored for each rank in `save`, or in the run directory if the job has only a local tier. A
+later launch uses that file only if the checkpoints include the generators. Otherwise an unseeded script would draw its
+first launch's numbers again.
 
 Each durable checkpoint has a copy of the file (`side_files.py`). That copy comes first, because the checkpoint may have
 been copied into a directory that has no such file, or that of another training.
@@ -16,6 +17,7 @@ This module imports neither torch nor NumPy, and the file holds no pickle.
 """
 
 import json
+import os
 import random
 import sys
 import zlib
@@ -35,6 +37,7 @@ from ...protocol.patching.patches import Patches
 from ..collectives.devices import devices_with_context
 
 FORMAT = 1
+IN_RUN_DIRECTORY = "initial-random"
 LARGEST_CHOSEN_SEED = 2**48
 """torch's own seeds are random 64-bit numbers, so a smaller one is from `manual_seed`, which also seeds the GPUs."""
 
@@ -226,9 +229,12 @@ def _seed_of(state: list[int]) -> int:
 
 def _path(enter: Enter) -> Location | None:
     save = enter.settings.save
-    if save is None:
+    if save is not None:
+        return rank_file(location_of(save), INITIAL_RANDOM, enter.function, enter.rank)
+    run_dir = os.environ.get("PERDURE_RUN_DIR")
+    if run_dir is None or enter.settings.non_persistent_local_ckpt_dir is None:
         return None
-    return rank_file(location_of(save), INITIAL_RANDOM, enter.function, enter.rank)
+    return rank_file(location_of(run_dir), IN_RUN_DIRECTORY, enter.function, enter.rank)
 
 
 def _archive(enter: Enter) -> Location | None:

@@ -19,7 +19,10 @@ _resets: list[Callable[[], object]] = []
 
 
 def current_round() -> Round | None:
-    """Return the `Round` of the resilient function that is running in this process, or None if there is none.
+    """Return the `Round` that is running in this process, or None if there is none.
+
+    A resilient function has one, and so has a script with perdure's loop or under `--framework`. Without `perdure run`,
+    such a script has one from the call of its loop on.
 
     Example:
         ```python

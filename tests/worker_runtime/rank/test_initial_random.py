@@ -55,6 +55,18 @@ def test_kept_generators_follow_the_rank(draws):
     assert draws(process(5), 1, epoch=1) != first, "a new training"
 
 
+def test_a_job_with_only_a_local_tier_keeps_them_in_its_run_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path))
+    settings = Settings(non_persistent_local_ckpt_dir=str(tmp_path / "local"))
+    drawn = set()
+    for round in range(2):
+        initial = process(round)
+        initial.begin(Enter(round, 0, 2, 0, 2, "", 0, "job", settings=settings))
+        drawn.add(torch.rand(()).item())
+        initial.keep()
+    assert len(drawn) == 1
+
+
 def test_a_later_function_shares_them_only_within_the_attempt_unless_they_are_kept(draws):
     first = draws(process(1), function=1)
     assert draws(process(2), 1, function=1) == first != draws(process(3), function=1, epoch=1, resume=RESUME)
