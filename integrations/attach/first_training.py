@@ -45,6 +45,10 @@ class Call(NamedTuple):
     loops: int = 0
 
 
+LOOP_CALL = Call("", [])
+"""Stands for a loop over `perdure.steps` or `perdure.epochs`."""
+
+
 def call_with(directory: object) -> Call:
     """Describe the running call, whose trainer has this output directory."""
     lines: list[int] = []
@@ -102,10 +106,7 @@ class FirstTraining:
                 f"trains {doubt}: use another save directory, or delete {self._path} if both are one training"
             )
         if self._has_script_ended:  # this job may train further
-            self._calls = []
-            self._has_script_ended = False
-            if self._writes:
-                remove_file(self._path)
+            self.forget()
         return True
 
     def _doubt(self, first: Call, call: Call) -> str:
@@ -123,6 +124,19 @@ class FirstTraining:
         if len(self._calls) == number:
             self._calls.append(call)
             self._write()
+
+    def note_second_loop(self) -> None:
+        """Record that a second loop begins. Every rank writes, because the first one to refuse it ends the job."""
+        self._calls = [LOOP_CALL, LOOP_CALL]
+        self._writes = True
+        self._write()
+
+    def forget(self) -> None:
+        """Remove the record of the first training."""
+        self._calls = []
+        self._has_script_ended = False
+        if self._writes:
+            remove_file(self._path)
 
     def end_script(self) -> None:
         if len(self._calls) == 1:

@@ -24,7 +24,7 @@ from ...protocol.patching.patches import PERMANENT
 from ..common.training import FrameworkRound, resilient_main
 from ..pytorch.runtime_notes import is_placeholder
 from .execs import Exec, ExecCarrier, refuse_in_round
-from .first_training import Call, FirstTraining, call_with
+from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .program import Program
 
 NAMES = {"huggingface": "transformers", "lightning": "Lightning", "torchtitan": "torchtitan", LOOP: "the loop"}
@@ -164,17 +164,18 @@ class _Attachment:
 
     def _check_loop(self) -> str:
         """A script that has begun a second loop may skip its first one in a later job, as in a loop over folds."""
-        call = Call("", [])
         if self.training.has_trained:
-            self._first.note(0, call)
-            self._first.note(1, call)
+            self._first.note_second_loop()
             return ""
         with suppress(OSError):  # a new process must be able to start during an outage of the storage
-            if not self._is_first(call):
+            if self._is_first(LOOP_CALL):
+                return ""
+            if self.training.resumes:
                 return (
                     "the checkpoints belong to the first of several loops of this script, and this loop may be a later "
                     f"one: give each loop its own --save, or delete {FIRST_TRAINING} there if this is the first"
                 )
+            self._first.forget()
         return ""
 
     def explain(self, error: Exception) -> None:

@@ -126,6 +126,7 @@ class _Epoch:
 
     tracking: None if the job saves nothing.
     first_computations: the observer's count when the epoch began.
+    first_reads: the number of items that had then been taken from the passed generators.
     resumed: where the checkpoint was saved, until the batch loop has been reached again.
     passes: the number of iterations over the loader before `batch_loop`.
     batch_loop: the first pass that has trained, or else the latest one.
@@ -134,6 +135,7 @@ class _Epoch:
 
     tracking: _Tracking | None
     first_computations: int
+    first_reads: int
     resumed: Place | None = None
     passes: int = 0
     batch_loop: _Pass | None = None
@@ -248,7 +250,7 @@ class EpochLoop(TrainingLoop):
             if self._entry is not None:
                 self._entry.begin_epoch(progress.epoch)
             self._begin_step()
-        self._epoch = _Epoch(self._new_tracking(), self._observer.computations, self._resumed)
+        self._epoch = _Epoch(self._new_tracking(), self._observer.computations, self._generators.reads, self._resumed)
         self._resumed = None
         self._outside_batches.enter_context(self._training.phases.evaluating())
         if isinstance(self._source, Sized):
@@ -406,6 +408,8 @@ class EpochLoop(TrainingLoop):
         batches.obstacle = wrappers.obstacle
         for path in entry.iterators():
             batches.obstacle = f"may also advance the iterator {path}"
+        if self._generators.reads != epoch.first_reads:
+            batches.obstacle = "follows code that reads a passed generator"
 
     def _continue_batches(self, tracking: _Tracking, place: Place, batches: _Pass) -> None:
         """Restore the checkpoint, now that the resumed epoch has reached its batch loop again."""

@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
-from types import GeneratorType
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -26,7 +25,7 @@ from ...protocol.patching.patches import Patches
 from ..common.backends import has_save_interval
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
-from ..pytorch.loader import ResumableGenerator, ResumableLoader
+from ..pytorch.loader import ResumableLoader
 from ..pytorch.variables import LoopVariables
 from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
@@ -34,6 +33,7 @@ from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from .first_start import has_resumed_by_itself
+from .generators import PassedGenerators
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
@@ -109,7 +109,7 @@ class TrainingLoop:
             self._batches = StepBatches(self._wrapped(loader), 1 if is_one_shot(loader) else self._epochs)
         self._initial: InitialWeights = scope.kept.setdefault("weights", InitialWeights())
         self._training: FrameworkRound = scope.training or FrameworkRound(round, name, 0, self._initial, rescue=True)
-        self._generators: dict[str, ResumableGenerator[Any]] = {}
+        self._generators = PassedGenerators(name)
         self._hooks = Patches()
         """Removed when the loop ends. The patches of `_training` last until the function exits."""
         self._progress = LoopProgress()
@@ -219,6 +219,7 @@ class TrainingLoop:
         self._uses_length = uses_length(statements)
         self._training.begin_loop()
         self._build_state()
+        self._advance_generators()
         self._restore_and_start()
 
     def _restore_and_start(self) -> None:
@@ -301,27 +302,11 @@ class TrainingLoop:
                 f"{self._name} in the function that has the for statement"
             )
 
-    def _wrap_generators(self) -> None:
-        """Give the variables that hold a passed generator a stand-in, which counts the items that are taken."""
-        for keyword in self._variables.keywords.values():
-            entry: Any = self._entries.get(keyword)
-            if entry.__class__ is GeneratorType:
-                self._generators[keyword] = ResumableGenerator(entry)
-                self._entries[keyword] = self._generators[keyword].loader
-                self._variables.replace(keyword, self._generators[keyword])
-
-    def _refuse_bypassed_generators(self) -> None:
-        for keyword, generator in self._generators.items():
-            if not generator.was_used:
-                self._refuse(
-                    f"the first step has not called next({keyword}), so {self._name} cannot count the items of that "
-                    "generator: take them from the variable that you pass, or pass the generator as loader"
-                )
-
     def _build_state(self) -> None:
         self._variables.read()
         if self._training.saves:
-            self._wrap_generators()
+            used = self._scope.kept.setdefault("generators", weakref.WeakSet[Any]())
+            self._generators.wrap(self._entries, self._variables, used, self._refuse)
         entries = self._entries
         loader = None
         if self._batches is not None:
@@ -334,6 +319,15 @@ class TrainingLoop:
         self._state = LoopState(
             entries, self._variables, self._progress, self._global_batch, carryover, self._forecast.work_after
         )
+
+    def _advance_generators(self) -> None:
+        """After the last step, a generator advances only if the code after the loop reads it."""
+        self._generators.refuse_saved_sources(self._is_saved, self._refuse)
+        if self._round.resume is not None and not self._is_complete():
+            self._generators.catch_up()
+
+    def _is_saved(self, value: object) -> bool:
+        return value is self._loader or value in self._contents
 
     def _warn_of_few_saves(self) -> None:
         if not self._round.supervised:
@@ -446,8 +440,7 @@ class TrainingLoop:
         """Pass the step boundary."""
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
-        if self.step == 1:
-            self._refuse_bypassed_generators()
+        self._generators.refuse_bypassed(self._refuse)
         if self.step == self._resumed_step + 1:
             self._training.plan_steps(self._expected_last_step())
         if self._is_complete():

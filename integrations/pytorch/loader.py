@@ -341,25 +341,6 @@ class EpochsLoader(ResumableLoader[T]):
         self._watch = _UnwatchedHabits(is_declared=True)
 
 
-class ResumableGenerator(Iterator[T]):
-    """Takes the place of a generator from which a script takes its data with `next`.
-
-    Attributes:
-        loader: The entry of the state that saves the position.
-    """
-
-    def __init__(self, generator: Iterator[T]) -> None:
-        self.loader = EpochsLoader(generator)
-        self.was_used = False
-        self._items: Iterator[T] | None = None
-
-    def __next__(self) -> T:
-        self.was_used = True
-        if self._items is None or self.loader._restored is not None:  # pyright: ignore[reportPrivateUsage]
-            self._items = iter(self.loader)
-        return next(self._items)
-
-
 class LoaderWorkers(HasWorkers):
     """Stands for a loader's workers among the objects of an adapter, which lists the loader's parts one by one."""
 

@@ -1,6 +1,7 @@
 """What the adapters pass to the runtime beyond the public API: facts that serve only warnings and a script's checks."""
 
 from ...checkpoint_io.state.kinds import ResizingState
+from ...checkpoint_io.state.walk.iterators import is_iterator
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
 from ...worker_runtime.identity.record import current as current_run
 from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step
@@ -8,6 +9,7 @@ from ...worker_runtime.trainers.job_requests import report_added_checkpoint, rep
 __all__ = [
     "ResizingState",
     "current_run",
+    "is_iterator",
     "is_placeholder",
     "note_training",
     "refusal_in",

@@ -2,6 +2,8 @@
 
 # ruff: noqa: E501
 
+import shutil
+
 import pytest
 
 from .loop_scripts import Script
@@ -159,3 +161,7 @@ def test_a_later_fold_does_not_get_the_checkpoint_of_the_first(launch, tmp_path)
     for message in ("a second loop begins", "give each loop its own --save"):
         script.run_job({}, code=1)
         assert message in script.job.output()
+    for checkpoint in (tmp_path / "saves").glob("[!.]*/"):
+        shutil.rmtree(checkpoint)
+    script.run_job({})
+    assert not (tmp_path / "saves" / "first-training.json").exists()

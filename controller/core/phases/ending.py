@@ -84,7 +84,7 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
         is_all_kept = kept >= max(step - 1, reached)
         why = "the ranks returned before the stop took effect, so the training may be complete"
         text = f"{why}; the exit code is that of the stop in any case; {text}"
-    elif 0 < step < kept:
+    elif 0 < step < kept and job.budget.reached <= kept:
         is_all_kept = True  # a step without an update cannot be saved, so the stop has moved to the next update
     elif 0 < step != kept:
         text = f"the ranks had agreed to stop after step {step}; {text}"

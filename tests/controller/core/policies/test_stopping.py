@@ -379,3 +379,16 @@ def test_ranks_that_return_before_the_stop_step_are_not_said_to_have_missed_it(s
     (line,) = (command for command in core.commands if isinstance(command, Log) and command.event == "stopped")
     assert line.text.startswith("the ranks returned before the stop took effect, so the training may be complete")
     assert line.level == level
+
+
+@pytest.mark.parametrize(("reached", "level"), [(12, "info"), (15, "warning")])
+def test_a_stop_that_moves_to_a_later_step_warns_only_of_lost_steps(reached: int, level: str) -> None:
+    core = SavingHarness((1, 1), msgspec.structs.replace(SETTINGS, save="/save")).open()
+    core.stop(75, "SIGUSR1")
+    for slot in core.seats:
+        core.passed(slot, 9)
+    core.published(12)
+    for slot in core.states:
+        core.report(slot, step=reached)
+        core.gone(slot, 75)
+    assert [said.level for said in core.commands if isinstance(said, Log) and said.event == "stopped"] == [level]
