@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--scratch", metavar="DIR", help="Put the temporary checkpoints and logs below DIR. (default: $TMPDIR)")
     add("--keep", action="store_true", help="Keep the temporary directory, which has the output of all runs.")
     add("--json", action="store_true", help="Print the result as one JSON object.")
-    add("--no-plain", action="store_true", help="Run COMMAND even if its source shows no resilient function.")
+    add("--no-plain", action="store_true", help="Run COMMAND even if its source shows no use of perdure.")
     add("-m", "--module", action="store_true", help="Run COMMAND as a Python module.")
     framework_option.add_argument(parser)
     configuration.add_arguments(parser)

@@ -44,12 +44,15 @@ def finish(job: JobState) -> None:
     The summary counts steps, so a checkpoint that a fault interrupted is not missing if a later round saved that step.
     """
     tallies = job.saves.tallies
+    has_returned = job.code in (ExitCode.COMPLETED, ExitCode.NOT_STORED)
     parts: list[str] = []
     for tier, where in ((Tier.DURABLE, "committed"), (Tier.LOCAL, "complete on the local tier")):
         tally = tallies[tier]
         if tally.tried_count:
             step = tally.missing_last_step if tally.saved_count else None
-            fix = "; last=True waits for a busy buffer" if step == outcomes.current(job).skipped[1] else ""
+            fix = ""
+            if has_returned and step == outcomes.current(job).skipped[1]:  # perdure's loop never skips its last save
+                fix = "; last=True waits for a busy buffer"
             missing = "" if step is None else f" (not the newest, step {step}{fix})"
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())

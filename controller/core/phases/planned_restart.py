@@ -37,7 +37,7 @@ def plan_restart(
     """
     out = _with_nodes(job, out)
     if job.round.is_unmodified_script and not why_over(job):
-        return "the script calls no resilient function, so its ranks cannot restart without losing work"
+        return "the script runs without perdure's loop or --framework, so its ranks cannot restart without losing work"
     if refusal := why_no_round(job) or _size_refusal(job, out):
         return refusal
     if tentative := tentative_restart.make_tentative(job):

@@ -35,7 +35,7 @@ CHECK_S = 120.0
 def checkpoint_refusal(job: JobState, *, keeps: bool) -> str:
     """Return why the job cannot save a checkpoint on request, or an empty string."""
     if job.round.is_unmodified_script:
-        return "the script calls no resilient function, so only the script itself can save its state"
+        return "the script runs without perdure's loop or --framework, so only the script itself can save its state"
     if why := job.command_limits.refusals.get("checkpoint"):
         return why
     saves_itself = job.command_limits.saves_itself or job.script.own_saves_round >= job.budget.first_round

@@ -118,7 +118,7 @@ def _refusal(job: JobState, faults: tuple[PlannedFault, ...]) -> str:
     if (kind := next(iter(sorted(kinds & CHECKPOINT_FAULTS)), None)) is not None and not job.keeps_saves:
         why.append(f"{kind.value}: the job has no checkpoint directory")
     if (inside := sorted(kinds & TRAINER_FAULTS)) and any(record.state.plain for record in job.roster.slots()):
-        why.append(f"{inside[0].value}: this fault needs a resilient function, and the job has none")
+        why.append(f"{inside[0].value}: this fault needs perdure's loop or --framework, and the job has neither")
     return "; ".join(why)
 
 
@@ -158,7 +158,7 @@ def _announce(job: JobState) -> None:
 def _why_not_injectable(rank: int, size: int, record: SlotRecord | None) -> str:
     if record is None:
         return f"there is no rank {rank} in a world of {size}"
-    return f"rank {rank} has no resilient function"
+    return f"rank {rank} runs an unmodified script"
 
 
 def _has_recovered(job: JobState, last: LastInjection) -> bool:

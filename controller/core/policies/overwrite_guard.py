@@ -31,8 +31,8 @@ def log_terms(job: JobState) -> None:
         text = "after a fault, this command is run again as it is, so it must resume from its own checkpoint by itself"
         job.log(StartedOverEvent(f"{text}; --max-restarts=0 ends the job instead"))
     if given := [KNOBS[name].flag for name in _CHECKPOINT_SETTINGS if getattr(job.settings, name)]:
-        text = f"{' and '.join(given)} {'has' if len(given) == 1 else 'have'} no effect unless the script calls a"
-        text = f"{text} resilient function, which it has not done so far: perdure saves and restores only there"
+        text = f"{' and '.join(given)} {'has' if len(given) == 1 else 'have'} no effect so far"
+        text += ": perdure saves only with --framework, or in a script that uses perdure.steps, epochs or resilient"
         job.log(SettingsEvent(text, level="warning"))
 
 

@@ -124,7 +124,7 @@ def test_an_impossible_plan_is_refused(each: PlannedFault, why: str) -> None:
 def test_faults_inside_the_trainer_are_refused_for_an_unmodified_script() -> None:
     core = CoreHarness((1,)).form()
     core.report("n0/0", plain=True)
-    assert plan(core, fault(kind=ChaosKind.EXCEPTION)).startswith("exception: this fault needs a resilient function")
+    assert plan(core, fault(kind=ChaosKind.EXCEPTION)).startswith("exception: this fault needs perdure's loop")
     assert plan(core, fault(kind=ChaosKind.SIGKILL), name="b") == ""
 
 
@@ -134,7 +134,7 @@ def test_a_plan_sent_before_the_ranks_joined_is_checked_at_injection() -> None:
     core.states["n0/0"] = msgspec.structs.replace(core.states["n0/0"], plain=True)
     core.form()
     assert struck(core) == []
-    assert core.logged("chaos") == ["fault injection: exception did not strike: rank 0 has no resilient function"]
+    assert core.logged("chaos") == ["fault injection: exception did not strike: rank 0 runs an unmodified script"]
 
 
 def test_a_node_loss_is_injected_into_all_agents_of_the_node() -> None:

@@ -52,7 +52,7 @@ def test_an_elastic_range_of_nodes_asks_for_restarts(min_agents, may_overwrite):
 
 def test_the_warning_about_save_allows_for_a_later_resilient_function():
     core = started(save_interval=5)
-    assert "--save-interval has no effect unless the script calls a resilient function" in core.logged("settings")[-1]
+    assert "--save-interval has no effect so far: perdure saves only with --framework" in core.logged("settings")[-1]
 
 
 def test_the_training_begins_when_the_last_rank_has_finished_its_setup():
