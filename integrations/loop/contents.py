@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
 from ..pytorch.engines import deepspeed_members
-from ..pytorch.loader import ResumableLoader
+from ..pytorch.loader import ResumableLoader, loader_behind
 from ..pytorch.variables import needs_assignment
 
 DEPTH = 6
@@ -39,6 +39,9 @@ def checked_entries(entries: Mapping[str, Any], variables: Collection[str], loop
                 )
         elif isinstance(entry, tuple):
             checked[name] = list(cast("tuple[Any, ...]", entry))
+        elif (loader := loader_behind(entry)) is not None:  # the script replaces its iterator after each epoch
+            if not any(loader is other for other in entries.values()):
+                checked[name] = loader
         elif entry is not None:  # None may be an optional scheduler
             checked[name] = entry
     return checked

@@ -20,8 +20,8 @@ from ..pytorch.runtime_notes import is_iterator
 from ..pytorch.variables import LoopVariables, attributes_in
 
 
-class _GeneratorLoader(EpochsLoader[Any]):
-    """The entry of the state that saves a generator's position."""
+class GeneratorLoader(EpochsLoader[Any]):
+    """The entry of the state that saves the position of a generator, also of one that is passed as `loader`."""
 
     def __init__(self, generator: Iterator[Any]) -> None:
         super().__init__(generator)
@@ -48,7 +48,7 @@ class ResumableGenerator(Iterator[Any]):
 
     def __init__(self, generator: "GeneratorType[Any, Any, Any]") -> None:
         self.generator = generator
-        self.loader = _GeneratorLoader(generator)
+        self.loader = GeneratorLoader(generator)
         self.reads = 0
         self._items: Iterator[Any] | None = None
 
@@ -88,8 +88,9 @@ class PassedGenerators:
                 used.add(entry)
             elif is_iterator(entry):
                 refuse(
-                    f"{self._loop} cannot continue the iterator {keyword}, a {type(entry).__name__}: pass its source "
-                    "as loader, or replace it by a generator with the body `while True: yield from source`"
+                    f"{self._loop} cannot continue the iterator {keyword}, a {type(entry).__name__}: wrap its source "
+                    "before the call of iter, as in `loader = perdure.ResumableLoader(loader)`. In place of "
+                    "itertools.cycle, write a generator with the body `while True: yield from loader`"
                 )
             if type(entry) is GeneratorType and keyword in variables.keywords.values():
                 stand_in = ResumableGenerator(entries[keyword])

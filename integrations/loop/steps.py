@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
+from types import GeneratorType
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -33,7 +34,7 @@ from .carryover import Carryover
 from .contents import StateContents, checked_entries
 from .control_flow import ForStatement, consumer, is_breaking, running_statements, skips_no_code, uses_length
 from .first_start import has_resumed_by_itself
-from .generators import PassedGenerators
+from .generators import GeneratorLoader, PassedGenerators
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
@@ -132,6 +133,8 @@ class TrainingLoop:
     def _wrapped(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
         if isinstance(loader, ResumableLoader):
             return loader
+        if isinstance(loader, GeneratorType):
+            return GeneratorLoader(loader)
         return self._resumable_form(loader)
 
     def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
@@ -323,8 +326,11 @@ class TrainingLoop:
     def _advance_generators(self) -> None:
         """After the last step, a generator advances only if the code after the loop reads it."""
         self._generators.refuse_saved_sources(self._is_saved, self._refuse)
-        if self._round.resume is not None and not self._is_complete():
-            self._generators.catch_up()
+        if not self._training.saves or self._round.resume is None or self._is_complete():
+            return
+        self._generators.catch_up()
+        if self._batches is not None and isinstance(self._batches.loader, GeneratorLoader):
+            self._batches.loader.catch_up("loader")
 
     def _is_saved(self, value: object) -> bool:
         return value is self._loader or value in self._contents

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ...checkpoint_io.random_state import Streams
 from ...checkpoint_io.state.walk.nodes import HasWorkers
@@ -79,9 +79,10 @@ class ResumableLoader(HasWorkers, Generic[T]):
     """Wraps a data loader, so that a restore continues with the next batch of the interrupted epoch.
 
     The order of the samples, and the random numbers that the dataset and the workers draw, are those of an undisturbed
-    run. In a world of another size, the rest of the epoch is dealt out again. If samples would be skipped or repeated,
-    the restore or the first iteration raises `StateMismatch`, unless `inexact_data` allows that. Other attributes, such
-    as `sampler`, are those of the wrapped loader.
+    run. An iterator that was created before the restore continues at the restored position too. In a world of another
+    size, the rest of the epoch is dealt out again. If samples would be skipped or repeated, the restore or the first
+    iteration raises `StateMismatch`, unless `inexact_data` allows that. Other attributes, such as `sampler`, are those
+    of the wrapped loader.
 
     Args:
         loader: A DataLoader, any other iterable, or a generator.
@@ -287,8 +288,17 @@ class ResumableLoader(HasWorkers, Generic[T]):
             self._current = None
             self._reinstate(iterator)
 
+    def _hand_restored_epoch_to(self, iterator: _EpochIterator[Any]) -> None:
+        """Let an iterator from before the restore continue at the restored position, as a new one would."""
+        iterator.suspended = {}
+        self._advance()
+        self._continues = False
+        self._current = weakref.ref(iterator)
+
     def _take(self, iterator: _EpochIterator[Any]) -> Any:
-        if iterator.suspended:
+        if self._restored is not None:
+            self._hand_restored_epoch_to(iterator)
+        elif iterator.suspended:
             self._reinstate(iterator)
         reader = self._reader
         if not self.running:
@@ -314,6 +324,13 @@ class ResumableLoader(HasWorkers, Generic[T]):
             result = operation()
         self._operations.append(_Operation(streams, before, is_read and result is not END))
         return result
+
+
+def loader_behind(value: object) -> ResumableLoader[Any] | None:
+    """Return the loader that saves the position of `value`, if that is an iterator over a `ResumableLoader`."""
+    if isinstance(value, _EpochIterator):
+        return cast("Any", value)._take.__self__
+    return None
 
 
 class FrameworkLoader(ResumableLoader[T]):

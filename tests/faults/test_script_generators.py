@@ -1,4 +1,4 @@
-"""Generators that a script passes to `perdure.steps` or `perdure.epochs` under their own names."""
+"""Generators that a script passes to `perdure.steps` or `perdure.epochs` under their own names, and iterators."""
 
 # ruff: noqa: E501
 
@@ -26,19 +26,26 @@ STEPS = """
     optimizer = torch.optim.Adam(model.parameters())
     batches = cycle(DataLoader(DATA, 8, shuffle=True))
     factors = scales()
+    given = {"targets": 0}
+
+    def targets():
+        while True:
+            given["targets"] += 1
+            yield torch.randn(3)
+
     validation = (torch.randn(4, 3) for _ in range(9))
     X, score = next(batches), 0.0
-    for step, _ in perdure.steps(12, model=model, optimizer=optimizer, batches=batches, factors=factors, validation=validation, X=X, score=score, epoch=epoch, rng=rng):  # was: for step in range(1, 13):
+    for step, target in perdure.steps(12, loader=targets(), given=given, model=model, optimizer=optimizer, batches=batches, factors=factors, validation=validation, X=X, score=score, epoch=epoch, rng=rng):  # was: for step, target in zip(range(1, 13), targets()):
         fault("step", step)
         optimizer.zero_grad()
-        (model(X).square().mean() * next(factors)).backward()
+        ((model(X) - target).square().mean() * next(factors)).backward()
         X = next(batches)
         optimizer.step()
         fault("updated", step)
         if step % 4 == 0:
             score += model(next(validation)).sum().item()
     batches.close()
-    report(model, score, epoch)
+    report(model, score, epoch, given)
     """
 
 EPOCHS = """
@@ -59,6 +66,51 @@ EPOCHS = """
             optimizer.step()
     report(model)
     """
+
+
+ITERATORS = """
+    class Endless:
+        def __init__(self):
+            self.loader = perdure.ResumableLoader(DataLoader(DATA, 3, shuffle=True))  # was: self.loader = DataLoader(DATA, 3, shuffle=True)
+            self.batches = iter(self.loader)
+
+        def next(self):
+            try:
+                return next(self.batches)
+            except StopIteration:
+                self.batches = iter(self.loader)
+                return next(self.batches)
+
+    model = nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2))
+    optimizer = torch.optim.Adam(model.parameters())
+    endless = Endless()
+    labeled = DataLoader(DATA, 5, sampler=DistributedSampler(DATA, 1, 0))
+    labeled = perdure.ResumableLoader(labeled)  # was: pass
+    labeled_iter, passes = iter(labeled), 0
+    for epoch, steps in perdure.epochs(3, loader=range(6), model=model, optimizer=optimizer, endless=endless, labeled_iter=labeled_iter, passes=passes):  # was: for epoch, steps in enumerate([range(6)] * 3):
+        for index in steps:
+            fault("step", 6 * epoch + index + 1)
+            try:
+                batch = next(labeled_iter)
+            except StopIteration:
+                passes += 1
+                labeled.sampler.set_epoch(passes)
+                labeled_iter = iter(labeled)
+                batch = next(labeled_iter)
+            optimizer.zero_grad()
+            model(torch.cat([batch, endless.next()])).square().mean().backward()
+            optimizer.step()
+    report(model, passes)
+    """
+
+
+def test_iterators_from_before_the_loop_continue_where_their_loaders_were_saved(launch, tmp_path):
+    script = Script(launch, tmp_path, ITERATORS)
+    expected = script.run_alone(is_edited=False)
+    faults = {f"step {step}": "raise" for step in (2, 5, 6, 7, 8, 10, 13)} | {"step 16": "kill"}
+    assert script.run_job(faults) == expected
+    script.assert_struck(faults)
+    assert "wait for the epoch's end" not in script.job.output()
 
 
 def test_generators_continue_although_they_change_the_state_or_are_rarely_read(launch, tmp_path):

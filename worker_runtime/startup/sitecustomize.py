@@ -149,8 +149,9 @@ class ImportWatch:
             return f"the script looked up more than {LIMIT} modules"
         hooks = (_defining_module(finder) for finder in sys.meta_path if finder not in self._finders)
         # An editable install of perdure is not in a library directory, but its hooks do not change what is imported.
-        if any(not module.startswith("perdure.") and not self.is_library(module) for module in hooks):
-            return "the script installed an import hook before an import"
+        for module in hooks:
+            if not module.startswith("perdure.") and not self.is_library(module):
+                return f"the script installed an import hook before an import, from the module {module}"
         if os.sched_getaffinity(0) != self._cpus:
             return "the script changed its CPU affinity before an import"
         if os.getcwd() != self._cwd:

@@ -61,6 +61,10 @@ class Run:
             load(state, saved)
         return self._step
 
+    @property
+    def restorer(self):
+        return SimpleNamespace(read=lambda state, **_: load(state, {key: self.saved[self._step][key] for key in state}))
+
     def check(self, state):
         self.checks += 1
 
