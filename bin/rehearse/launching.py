@@ -71,7 +71,7 @@ class ScriptLauncher:
             environment["PERDURE_NUM_IN_JOB_RESTARTS"] = "0"  # a run that has recovered is no reference
         elif self._reported < self.steps:
             environment |= job_environment(self.environ, self.chosen, checkpoints, self.nproc, self._reported)
-        watch = _RunWatch(title, directory)
+        watch = _RunWatch(title, directory, len(faults))
         try:
             if self._launch(directory / "launch-1", environment, watch):
                 (directory / "ended").unlink(missing_ok=True)
@@ -128,7 +128,7 @@ class ScriptLauncher:
 class _RunWatch:
     """Reads the records of a run as they are written, and shows its progress on stderr."""
 
-    def __init__(self, title: str, directory: Path) -> None:
+    def __init__(self, title: str, directory: Path, planned_faults: int) -> None:
         self.run = ScriptRun()
         self._title = title
         self._directory = directory
@@ -137,6 +137,7 @@ class _RunWatch:
         self._began = self._shown = time.monotonic()
         self._place = "starting"
         self._faults = 0
+        self._planned_faults = planned_faults
 
     def read(self) -> list[AnyRecord]:
         """Return the new records."""
@@ -159,8 +160,8 @@ class _RunWatch:
         if is_last or now - self._shown >= (0.2 if is_terminal else PROGRESS_S):
             self._shown = now
             place = self._place
-            if self._faults:  # steps are repeated after a fault, so they alone may not show any progress
-                place += f", {counted(self._faults, 'fault')} so far"
+            if self._planned_faults:  # steps are repeated after a fault, so they alone may not show any progress
+                place += f", {self._faults} of {counted(self._planned_faults, 'fault')}"
             text = f"{self._title}: {place}, {now - self._began:.0f} s"
             end = "\n" if is_last or not is_terminal else ""
             with suppress(OSError):  # the terminal may have been closed

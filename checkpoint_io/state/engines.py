@@ -230,7 +230,7 @@ def refuse_accumulating(state: Mapping[str, Any]) -> None:
         if is_engine(each) and _is_accumulating(each):
             raise UnsavableState(
                 f"{name!r} is a DeepSpeed engine that is accumulating gradients, which no checkpoint holds: count a "
-                "step only when engine.step() has updated the model, and save only then, or use round.steps"
+                "step only when engine.step() has updated the model, and save only then, or use perdure.steps"
             )
 
 

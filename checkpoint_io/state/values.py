@@ -232,7 +232,7 @@ def dump_each(values: Mapping[str, object]) -> tuple[dict[str, bytes], dict[str,
             kind = type(values[name]).__name__
             text = f"{name}, a {kind}, cannot be saved: {error}; values in the state must be picklable"
             if "generator" in str(error):
-                text += ": pass data as a loader or under the name of its variable, or create it from a counter"
+                text += ": pass a generator of data to the loop by itself, and wrap a DataLoader in ResumableLoader"
             raise UnsavableState(text) from error
         if found:
             foreign[name] = found
