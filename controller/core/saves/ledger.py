@@ -650,7 +650,7 @@ def _log_commit(job: JobState, record: CheckpointRecord, durable_s: float) -> No
         local_s = record.local.seconds
         times = f"local after {local_s:.2f} s, durable after {durable_s:.2f} s"
     if record.kind is CheckpointKind.PRECAUTION:
-        times += "; an extra one before an evaluation, a save or an epoch's end, kept until the next checkpoint"
+        times += "; a precaution before an evaluation, a save or an epoch's end, kept until the next checkpoint"
     amount = f"{counted(record.world_size, 'rank')}, {size(record.durable.nbytes)}"
     job.log(
         CheckpointEvent(
