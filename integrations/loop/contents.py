@@ -60,8 +60,8 @@ class StateContents:
     def refresh(self) -> None:
         """Search again, because the training or a restore may have replaced objects."""
         self._search()
-        self.modules = self._of_type(nn.Module)
-        self.optimizers = self._of_type(Optimizer)
+        self.modules = self.of_type(nn.Module)
+        self.optimizers = self.of_type(Optimizer)
 
     def __contains__(self, value: object) -> bool:
         if id(value) not in self._found:
@@ -70,7 +70,7 @@ class StateContents:
 
     def parameters(self) -> dict[str, Tensor]:
         """Return each parameter and other trained tensor once, under a name that is the same in every round."""
-        named = {id(each): (path, each) for path, each in self._of_type(Tensor).items() if each.requires_grad}
+        named = {id(each): (path, each) for path, each in self.of_type(Tensor).items() if each.requires_grad}
         for path, module in self.modules.items():
             named |= {id(each): (f"{path}/{name}", each) for name, each in module.named_parameters()}
         return {name: each for name, each in named.values() if each.is_leaf}
@@ -81,13 +81,13 @@ class StateContents:
         objects = (each for _, each in self._found.values() if not isinstance(each, nn.Module | LRScheduler))
         if any(hasattr(each, "state_dict") and not type(each).__module__.startswith("torch.") for each in objects):
             return None  # such an object can save anything
-        modules = self._of_type(nn.Module).values()
-        saved = [*self._of_type(Tensor).values(), *(t for m in modules for t in (*m.parameters(), *m.buffers()))]
+        modules = self.of_type(nn.Module).values()
+        saved = [*self.of_type(Tensor).values(), *(t for m in modules for t in (*m.parameters(), *m.buffers()))]
         storages = set(map(_storage, saved))
         trained = (each for each in parameters_of(optimizer) if each.grad is not None)
         return next((each for each in trained if _storage(each) not in storages and _storage(each)), None)
 
-    def _of_type(self, kind: type) -> dict[str, Any]:
+    def of_type(self, kind: type) -> dict[str, Any]:
         return {path: each for path, each in self._found.values() if isinstance(each, kind)}
 
     def _search(self) -> None:

@@ -280,6 +280,7 @@ class EpochLoop(TrainingLoop):
                 f"{self._name} saves only during an epoch's first pass over the loader, but a later pass trains too: "
                 "make each pass an epoch"
             )
+        del epoch  # its variables may hold iterators that the script has dropped
         self._end_epoch()
         self._end_step()
 
@@ -405,6 +406,11 @@ class EpochLoop(TrainingLoop):
         else:
             self._continue_batches(epoch.tracking, epoch.resumed, batches)
             epoch.resumed = None
+        for path in self._side_loaders.take_continued():
+            self._refuse(
+                f"the resumed epoch calls iter on {path}, and {self._name} cannot tell whether the saved run would "
+                f"have kept its iterator here: also create the iterator before {self._name}, and run the job again"
+            )
         batches.obstacle = wrappers.obstacle
         for path in entry.iterators():
             batches.obstacle = f"may also advance the iterator {path}"

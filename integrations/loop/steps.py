@@ -26,7 +26,7 @@ from ...protocol.patching.patches import Patches
 from ..common.backends import has_save_interval
 from ..common.reuse import InitialWeights
 from ..common.training import FrameworkRound
-from ..pytorch.loader import ResumableLoader
+from ..pytorch.loader import ResumableLoader, loader_behind
 from ..pytorch.variables import LoopVariables
 from .accumulation import Accumulation
 from .batches import StepBatches, is_one_shot
@@ -38,6 +38,7 @@ from .generators import GeneratorLoader, PassedGenerators
 from .last_step import confirm_last_step
 from .long_work import Evaluations, LoopForecast
 from .observer import StepObserver, uncompiled
+from .side_loaders import SideLoaders
 from .state import ENTRY, LoopProgress, LoopState
 from .unset_variables import UnsetVariables
 
@@ -97,6 +98,7 @@ class TrainingLoop:
         self._scope = scope
         self._variables = LoopVariables(entries)
         self._entries = checked_entries(entries, self._variables.keywords.values(), name)
+        self._iterated = [loader_behind(entry) for entry in entries.values()]
         others = entries.keys() - self._variables.keywords.values()
         self._unset = UnsetVariables([keyword for keyword in others if entries[keyword] is None])
         self._total = _count(name, "total", total, least=0)
@@ -231,7 +233,8 @@ class TrainingLoop:
         self._start()
 
     def _restore(self) -> None:
-        self._resumed_step = self._state.restore(self._round)
+        with self._side_loaders.restoring():
+            self._resumed_step = self._state.restore(self._round)
         self._variables.write()
         self.step = self._resumed_step
 
@@ -316,6 +319,7 @@ class TrainingLoop:
             loader = self._batches.loader
             entries = {**entries, "loader": loader}
         self._contents = StateContents(self._entries)
+        self._side_loaders = SideLoaders(self._contents, self._iterated, loader)
         self._observer = StepObserver(self._contents, self._name)
         self._global_batch = self._accumulation.global_batch(loader)
         carryover = Carryover(self._contents, self._observer)
@@ -447,6 +451,7 @@ class TrainingLoop:
         self._stage = _Stage.BETWEEN_STEPS
         self._is_updating_without_boundary = False
         self._generators.refuse_bypassed(self._refuse)
+        self._side_loaders.end_dropped_epochs()
         if self.step == self._resumed_step + 1:
             self._training.plan_steps(self._expected_last_step())
         if self._is_complete():

@@ -27,6 +27,7 @@ from .loader_parts import has_exact_length, samplers_of
 from .positions import Position, encoded
 from .prefetching import PrefetchWatch, ReadingHabits
 from .replay import END
+from .resizing import refuse_unless_allowed
 
 T = TypeVar("T")
 
@@ -47,6 +48,7 @@ class _EpochIterator(Iterator[T]):
 
     Attributes:
         suspended: The loader's attributes for this iterator's epoch, while another iterator is read.
+        has_begun: Whether the iterator has been read.
         is_training: Whether the iterator is known to serve more than the inspection of a first batch.
     """
 
@@ -55,12 +57,12 @@ class _EpochIterator(Iterator[T]):
         self._finish = finish
         self.is_training = is_training
         self.suspended: dict[str, Any] = {}
-        self._has_begun = self._has_ended = False
+        self.has_begun = self._has_ended = False
 
     def __next__(self) -> T:
         batch = END if self._has_ended else self._take(self)
-        self.is_training = self.is_training or self._has_begun
-        self._has_begun = True
+        self.is_training = self.is_training or self.has_begun
+        self.has_begun = True
         if batch is END:
             self.__del__()
             raise StopIteration
@@ -123,6 +125,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
         """Whether the next iterator continues the restored epoch."""
         self._loaded: Position | None = None
         self._current: _Reference | None = None
+        self._open_iterators = 0
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -152,6 +155,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
         iterator = _EpochIterator[T](
             self._take, partial(self._finish, outer, steps), is_training=continues or steps > 0
         )
+        self._open_iterators += 1
         self._current = weakref.ref(iterator)
         return iterator
 
@@ -280,6 +284,7 @@ class ResumableLoader(HasWorkers, Generic[T]):
 
     def _finish(self, outer: _Reference | None, steps: int, inner: _EpochIterator[Any]) -> None:
         """Return to the outer iterator's epoch at once, because the trainer may save before it reads from that."""
+        self._open_iterators -= 1
         iterator = outer() if outer else None
         is_current = self._current is not None and self._current() in (inner, None)
         if not (is_current and iterator and iterator.suspended and steps == self._watch.steps()):
@@ -290,6 +295,11 @@ class ResumableLoader(HasWorkers, Generic[T]):
 
     def _hand_restored_epoch_to(self, iterator: _EpochIterator[Any]) -> None:
         """Let an iterator from before the restore continue at the restored position, as a new one would."""
+        if iterator.has_begun and self._lookahead:
+            problem = "the trainer holds prefetched batches from before the restore"
+            fix = "take the first batch after the restore"
+            refuse_unless_allowed(problem, fix, "They are trained on", self._reader.at.shape.world_size)
+        self._watch.note_continued()
         iterator.suspended = {}
         self._advance()
         self._continues = False
@@ -331,6 +341,37 @@ def loader_behind(value: object) -> ResumableLoader[Any] | None:
     if isinstance(value, _EpochIterator):
         return cast("Any", value)._take.__self__
     return None
+
+
+class IteratorControl:
+    """Lets perdure's loop tell a loader what has become of the script's iterators."""
+
+    def __init__(self, loader: ResumableLoader[Any]) -> None:
+        self._loader: Any = loader
+
+    @property
+    def awaits_iterator(self) -> bool:
+        """Whether the next iterator would continue a restored epoch."""
+        return self._loader._continues
+
+    def iterator(self) -> Iterator[Any] | None:
+        """Return the iterator of the running epoch, if the script still has it."""
+        loader = self._loader
+        if loader.running and loader._current is not None:
+            return loader._current()
+        return None
+
+    def hand_over(self, iterator: Iterator[Any]) -> None:
+        """Continue the restored epoch with `iterator`, so that a new iterator begins the next epoch."""
+        if self._loader._restored is not None:
+            self._loader._hand_restored_epoch_to(iterator)
+
+    def end_dropped_epoch(self) -> None:
+        if not self._loader._open_iterators and not self.awaits_iterator:
+            self._loader.end_epoch()
+
+    def allow_reading_ahead(self) -> None:
+        self._loader._watch = _UnwatchedHabits(is_declared=True)
 
 
 class FrameworkLoader(ResumableLoader[T]):

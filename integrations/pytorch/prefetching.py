@@ -48,6 +48,7 @@ class PrefetchWatch:
         self._step: int | None = None
         self._steps = self._ordinary_steps = self._batches = self._previous = 0
         self._touches_end = self._is_resumed = False
+        self._before_restore: ReadingHabits | None = None
 
     def note_iterator(self, *, is_running: bool) -> bool:
         """Count a new iterator. Return whether the previous one only inspected a batch, as in the first run."""
@@ -81,6 +82,12 @@ class PrefetchWatch:
         if not self._steps:
             self.habits = self.habits._replace(inspections=max(self.habits.inspections - 1, 0), first=0)
 
+    def note_continued(self) -> None:
+        """Note that an iterator from before the restore continues, so the trainer may still hold its batch."""
+        if self._before_restore is not None:
+            self.habits = self._before_restore
+            self._before_restore = None
+
     def steps(self) -> int:
         """Return the number of new pings that this object has seen."""
         self._follow_pings()
@@ -97,6 +104,7 @@ class PrefetchWatch:
         self.saved = saved if is_in_epoch else ReadingHabits(saved.inspections)
         self._is_resumed = True
         if self._batches == 1:  # the trainer has inspected a batch before the restore
+            self._before_restore = self.habits
             self.habits = ReadingHabits(self.habits.inspections + 1)
             self._batches = 0
         if self.saved.in_thread:  # an exception in that thread might never reach the trainer

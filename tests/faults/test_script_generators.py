@@ -156,3 +156,34 @@ def test_data_that_a_resume_could_not_continue_is_refused(launch, tmp_path, setu
     script = Script(launch, tmp_path, source)
     script.run_job({"step 2": "raise"}, code=1)
     assert message in script.job.output()
+
+
+IN_EACH_EPOCH = """
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+    extra = DataLoader(DATA, 2, shuffle=True)
+    extra = perdure.ResumableLoader(extra)  # was: pass
+    BEFORE
+    for epoch, steps in perdure.epochs(3, loader=range(2), model=model, optimizer=optimizer, extra=extra):  # was: for epoch, steps in enumerate([range(2)] * 3):
+        fault("epoch", epoch)
+        batches = iter(extra)
+        for index in steps:
+            optimizer.zero_grad()
+            model(next(batches)).square().mean().backward()
+            optimizer.step()
+        AFTER
+    report(model)
+    """
+
+
+@pytest.mark.parametrize(("before", "after"), [("batches = iter(extra)", ""), ("", "del batches")])
+def test_an_iterator_of_each_epoch_begins_again_after_a_resume(launch, tmp_path, before, after):
+    script = Script(launch, tmp_path, IN_EACH_EPOCH.replace("BEFORE", before).replace("AFTER", after))
+    assert script.run_job({"epoch 1": "raise"}) == script.run_alone(is_edited=False)
+    script.assert_struck(["epoch 1"])
+
+
+def test_a_resume_is_refused_if_an_epochs_iterator_may_be_new_or_continue(launch, tmp_path):
+    script = Script(launch, tmp_path, IN_EACH_EPOCH.replace("BEFORE", "").replace("AFTER", ""))
+    script.run_job({"epoch 1": "raise"}, code=1)
+    assert "also create the iterator before" in script.job.output()
