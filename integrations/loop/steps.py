@@ -10,13 +10,13 @@ an exception from there, so it is kept, and raised when the training function ex
 
 import enum
 import weakref
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from operator import index
 from threading import current_thread, main_thread
 from time import monotonic
 from types import GeneratorType
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, cast
 
 import torch
 from torch.utils.data import dataloader
@@ -136,7 +136,7 @@ class TrainingLoop:
         if isinstance(loader, ResumableLoader):
             return loader
         if isinstance(loader, GeneratorType):
-            return GeneratorLoader(loader)
+            return GeneratorLoader(cast("Iterator[Any]", loader))
         return self._resumable_form(loader)
 
     def _resumable_form(self, loader: Iterable[Any]) -> ResumableLoader[Any]:
