@@ -344,7 +344,7 @@ def loader_behind(value: object) -> ResumableLoader[Any] | None:
 
 
 class IteratorControl:
-    """Lets perdure's loop tell a loader what has become of the script's iterators."""
+    """Lets perdure's loop report to a loader what has become of the script's iterators."""
 
     def __init__(self, loader: ResumableLoader[Any]) -> None:
         self._loader: Any = loader
