@@ -90,6 +90,8 @@ def test_a_node_local_error_is_reported_as_a_delay_during_retries(
 def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     left = tmp_path / saving_name(SaveId(100, 0xAB, 0))
     left.mkdir()
+    half_deleted = tmp_path / ".trash-1-iter_0000010"
+    half_deleted.mkdir()
 
     async def main() -> None:
         failing = FailingWork(monkeypatch, errno.ESTALE, str(tmp_path))
@@ -104,6 +106,7 @@ def test_finish_reports_failures_and_sweeps(monkeypatch: pytest.MonkeyPatch, tmp
 
     trio.run(main)
     assert not left.exists()
+    assert not half_deleted.exists()
 
 
 def test_old_checkpoints_are_listed_only_for_retention_or_ckpt_step(tmp_path):

@@ -39,10 +39,13 @@ def delete(root: Path, save: SaveId, guard: Guard) -> Deletion:
 def delete_unwanted(
     root: Path, save_of: Callable[[str], SaveId | None], is_unwanted: Callable[[SaveId], bool], guard: Guard
 ) -> None:
-    """Delete the unwanted checkpoints among the entries whose names `save_of` recognizes. Raises OSError."""
+    """Delete the unwanted checkpoints among the entries whose names `save_of` recognizes. Raises OSError.
+
+    This also finishes the deletions that an error has interrupted.
+    """
     for name in os.listdir(root):
         save = save_of(name)
-        if save is not None and is_unwanted(save):
+        if name.startswith(TRASH) or (save is not None and is_unwanted(save)):
             guard()
             delete_tree(root / name)
 
