@@ -76,7 +76,7 @@ def inexact_version(framework: str, version: str) -> str:
 
 
 def way_in(framework: str) -> str:
-    """Return what the user has written to attach `framework`, for a message. Nobody has to write `--framework loop`."""
+    """Return what the user has written to attach `framework`, for a message. The loop needs no `--framework`."""
     if framework == LOOP:
         return "perdure's loop"
     return f"--framework {framework}"

@@ -64,7 +64,7 @@ class SideFile(NamedTuple):
 SIDE_FILES = (
     SideFile(INITIAL_RANDOM, Scope.CHECKPOINT, "the generators with which each rank first entered the function"),
     SideFile(CHANGES, Scope.CHECKPOINT, "what a loop of your own has changed after a save"),
-    SideFile(RUN_VALUES, Scope.TRAINING, "the output directories and tracker IDs of the training"),
+    SideFile(RUN_VALUES, Scope.TRAINING, "the training's output directories, tracker IDs and first checksums"),
     SideFile(FIRST_TRAINING, Scope.TRAINING, "marks the end of a script's first training"),
     SideFile(RECORD.format("<function>"), Scope.DIRECTORY, "lists a framework's own checkpoints"),
     SideFile(".perdure-training.json", Scope.DIRECTORY, "the training's attempts and rollbacks"),

@@ -17,16 +17,15 @@ The place does not count once the script has run to its end, because it has then
 import ast
 import inspect
 import json
-import linecache
 import os
 import traceback
-import warnings
 from contextlib import nullcontext, suppress
 from types import FrameType
 from typing import NamedTuple
 
 from ... import Round, current_round
 from ...protocol.frameworks import FIRST_TRAINING
+from ..pytorch.runtime_notes import parsed_source
 from ..pytorch.small_files import read_file, remove_file, write_file
 
 FORMAT = 1
@@ -64,10 +63,8 @@ def call_with(directory: object) -> Call:
 
 
 def _is_in_loop(frame: FrameType, line: int) -> bool:
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except (SyntaxError, ValueError):  # the file has been edited since it was loaded
+    tree = parsed_source(frame)
+    if tree is None:
         return True
     positions = inspect.getframeinfo(frame, 0).positions
     column = (positions and positions.col_offset) or 0

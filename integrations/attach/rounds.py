@@ -151,8 +151,8 @@ class _Attachment:
         lend(training)
         training.patches.callback(lend, None)
         if self._framework == LOOP:
+            training.patches.callback(setattr, training, "check_loop", training.check_loop)
             training.check_loop = self._check_loop
-            training.patches.callback(setattr, training, "check_loop", str)
         if self._framework != LOOP:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)

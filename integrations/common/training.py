@@ -82,7 +82,7 @@ class FrameworkRound:
         self.native = NativeCheckpoints(round, call)
         self.framework_saved = False
         self.step = 0
-        self.check_loop: Callable[[], str] = str
+        self.check_loop: Callable[[], str] = lambda: ""
         """Is called when perdure's loop begins, and returns why the checkpoints may belong to another loop."""
         self.has_directory = round.settings.save is not None or round.settings.non_persistent_local_ckpt_dir is not None
         """Whether the job has a checkpoint directory."""

@@ -408,7 +408,7 @@ class EpochLoop(TrainingLoop):
             epoch.resumed = None
         for path in self._side_loaders.take_continued():
             self._refuse(
-                f"the resumed epoch calls iter on {path}, and {self._name} cannot tell whether the saved run would "
+                f"the resumed epoch calls iter on {path}, and {self._name} cannot know whether the saved run would "
                 f"have kept its iterator here: also create the iterator before {self._name}, and run the job again"
             )
         batches.obstacle = wrappers.obstacle

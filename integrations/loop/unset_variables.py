@@ -7,12 +7,11 @@ source decides nothing but a refusal, which follows when that variable is no lon
 
 import ast
 import inspect
-import linecache
-import warnings
 from collections.abc import Collection
 from types import FrameType
 
 from ..pytorch.frames import FrameId, locals_of, script_frames
+from ..pytorch.runtime_notes import parsed_source
 
 
 class UnsetVariables:
@@ -48,13 +47,11 @@ class UnsetVariables:
 def _keyword_arguments(frame: FrameType) -> list[ast.keyword]:
     """Return the keyword arguments of the call that `frame` is making, if its source is available."""
     place = inspect.getframeinfo(frame, context=0).positions
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except (SyntaxError, ValueError):  # the file has been edited since it was loaded
+    tree = parsed_source(frame)
+    if tree is None or place is None:
         return []
     for node in ast.walk(tree):
-        if not isinstance(node, ast.Call) or place is None:
+        if not isinstance(node, ast.Call):
             continue
         if (node.end_lineno, node.end_col_offset) == (place.end_lineno, place.end_col_offset):
             return node.keywords

@@ -48,7 +48,6 @@ class _EpochIterator(Iterator[T]):
 
     Attributes:
         suspended: The loader's attributes for this iterator's epoch, while another iterator is read.
-        has_begun: Whether the iterator has been read.
         is_training: Whether the iterator is known to serve more than the inspection of a first batch.
     """
 
@@ -57,12 +56,17 @@ class _EpochIterator(Iterator[T]):
         self._finish = finish
         self.is_training = is_training
         self.suspended: dict[str, Any] = {}
-        self.has_begun = self._has_ended = False
+        self._has_begun = self._has_ended = False
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the iterator has been read. Checkpoints of an object that holds it store the attribute's name."""
+        return self._has_begun
 
     def __next__(self) -> T:
         batch = END if self._has_ended else self._take(self)
-        self.is_training = self.is_training or self.has_begun
-        self.has_begun = True
+        self.is_training = self.is_training or self._has_begun
+        self._has_begun = True
         if batch is END:
             self.__del__()
             raise StopIteration

@@ -2,6 +2,7 @@
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.walk.iterators import is_iterator
+from ...protocol.host.source import parsed_source
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
 from ...worker_runtime.identity.record import current as current_run
 from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step
@@ -12,6 +13,7 @@ __all__ = [
     "is_iterator",
     "is_placeholder",
     "note_training",
+    "parsed_source",
     "refusal_in",
     "report_added_checkpoint",
     "report_last_step",

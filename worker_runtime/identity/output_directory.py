@@ -14,15 +14,14 @@ These rules apply only to a directory in which this run has begun to train (`not
 
 import ast
 import inspect
-import linecache
 import os
 import traceback
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from ...protocol.host.source import parsed_source
 from .record import RunRecord, current, intercept
 
 PLACEHOLDER = "checkpoint-of-perdure"
@@ -135,11 +134,7 @@ def _value_of(node: ast.AST | None, frame: FrameType) -> object:
 
 
 def _source_of(frame: FrameType) -> ast.AST:
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            return ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except (SyntaxError, ValueError):  # the file has been edited since it was loaded
-        return ast.parse("")
+    return parsed_source(frame) or ast.parse("")
 
 
 def _guarded_errors(tree: ast.AST) -> Iterator[tuple[ast.expr, ast.stmt]]:
