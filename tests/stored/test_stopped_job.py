@@ -1,4 +1,4 @@
-"""A job that release 3a87bab stopped halfway shows the same history, and continues to that release's final weights."""
+"""A job that a release stopped halfway shows the same history, and continues to that release's final weights."""
 
 import json
 import os
@@ -15,18 +15,28 @@ from ..faults.harness import PERDURE
 from ..warm import run_warm
 from .test_histories import differences
 
-SAMPLE = Path(__file__).parent / "job-3a87bab"
-UNDISTURBED = ("rank 0 ends with 3590326b02444254", "rank 1 ends with 650333fa19968bcd")
+UNDISTURBED = {
+    "job-3a87bab": ("rank 0 ends with 3590326b02444254", "rank 1 ends with 650333fa19968bcd"),
+    "job-056f9a7": ("rank 0 ends with 59813975c8137011", "rank 1 ends with cef6d65b148111c2"),
+}
+"""What the script of each sample prints in a run without a stop."""
+SIGNING_KEY = "00112233445566778899aabbccddeeff" * 2
+"""The made-up key with which job-056f9a7 has signed an object of its script's own class."""
 VARYING = (".time", ".since_progress_s", ".age_s", ".action", ".folders.0")
 
 
+@pytest.fixture(params=UNDISTURBED)
+def sample(request):
+    return Path(__file__).parent / request.param
+
+
 @pytest.fixture
-def job(tmp_path, monkeypatch):
+def job(sample, tmp_path, monkeypatch):
     """Unpack the sample into the working directory."""
-    with tarfile.open(SAMPLE / "stored.tar.xz") as archive:
+    with tarfile.open(sample / "stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     for name in ("train.py", "perdure.toml"):
-        shutil.copy(SAMPLE / name, tmp_path)
+        shutil.copy(sample / name, tmp_path)
     (tmp_path / "run").chmod(0o700)
     monkeypatch.chdir(tmp_path)
     return tmp_path
@@ -48,22 +58,24 @@ def documents(text):
         (["checkpoints", "verify"], "verify.json"),
     ],
 )
-def test_the_commands_print_what_the_release_printed(job, capsys, command, printed):
+def test_the_commands_print_what_the_release_printed(sample, job, capsys, command, printed):
     assert main([*command, "--json"]) == 0
-    changed = differences(documents((SAMPLE / printed).read_text()), documents(capsys.readouterr().out))
+    changed = differences(documents((sample / printed).read_text()), documents(capsys.readouterr().out))
     assert [path for path, old, new in changed if not path.endswith(VARYING) and new != pytest.approx(old)] == []
 
 
 @pytest.mark.fault
 @pytest.mark.parametrize("tier", ["local", "durable"])
-def test_the_job_continues_from_either_tier(job, tier):
+def test_the_job_continues_from_either_tier(sample, job, tier):
     if tier == "durable":
         shutil.rmtree(job / "local")
     command = [PERDURE, "run", "--job=sample", "--run-dir=run", "--nproc=2", "--", sys.executable, "train.py"]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PERDURE_", "SLURM"))}
+    if sample.name == "job-056f9a7":
+        env["PERDURE_SIGNING_KEY"] = SIGNING_KEY
     done = run_warm(command, cwd=job, env=env | {"PERDURE_NODE": "node0", "GLOO_SOCKET_IFNAME": "lo"})
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     assert "resumes from step 13" in output
     assert ("step 13 (local tier)" in output) == (tier == "local")
-    assert all(line in output for line in UNDISTURBED), output
+    assert all(line in output for line in UNDISTURBED[sample.name]), output
