@@ -32,11 +32,13 @@ from perdure.protocol.settings import KNOBS
 
 from .suites import in_release
 from .surface import FRAMEWORKS
+from .tree import ROOT, tracked, tracked_in
 from .warm import WarmPopen, run_warm
 
-ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
+PAGES = [*tracked_in(ROOT, ".md"), *tracked_in(DOCS, ".md")]
+PATHS = {path for file in tracked() for path in (file, *file.parents)}
+"""The project's files and directories."""
 PERDURE = Path(sys.executable).with_name("perdure")
 TRAINER = (DOCS / "resilient.md").read_text()
 
@@ -305,16 +307,16 @@ def test_links_anchors_and_paths_exist(page: Path) -> None:
     for link in re.findall(r"\]\(([^)]+)\)", text):
         file, _, anchor = link.partition("#")
         target = page.parent / file if file else page
-        if "://" not in link and not (target.exists() and (not anchor or anchor in anchors(target))):
+        if "://" not in link and not (target.resolve() in PATHS and (not anchor or anchor in anchors(target))):
             missing.append(link)
     paths = [word for word in code(text) if re.fullmatch(r"[\w./-]+/[\w.-]+\.py|[\w-]+/[\w/-]*/?", word)]
-    known = [path for path in paths if path.split("/")[0] in {each.name for each in ROOT.iterdir()}]
-    assert missing + [path for path in known if not (ROOT / path).exists()] == []
+    known = [path for path in paths if ROOT / path.split("/")[0] in PATHS]
+    assert missing + [path for path in known if ROOT / path not in PATHS] == []
 
 
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
-    assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
+    assert [page.name for page in tracked_in(DOCS, ".md") if f"(docs/{page.name})" not in readme] == []
 
 
 @pytest.mark.fault

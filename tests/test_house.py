@@ -17,7 +17,8 @@ import perdure
 from perdure import checkpoint_io
 from perdure.protocol.messages import agent_daemon, agent_rank, controller_agent
 
-ROOT = Path(__file__).resolve().parent.parent
+from .tree import ROOT, tracked, tracked_in
+
 PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 CODE_FOLDERS = (*PACKAGE_FOLDERS, "tests", "examples", "benchmarks")
 
@@ -72,7 +73,7 @@ APART = (ast.expr, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def files_of(*folders: str) -> list[Path]:
-    return sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))
+    return tracked(*folders, suffix=".py")
 
 
 def name_of(path: Path) -> str:
@@ -375,7 +376,7 @@ def test_test_files_mirror_the_package_layout() -> None:
         folder = ROOT / path.relative_to(ROOT / "tests").parent
         about = path.stem.removeprefix("test_").split("_")
         names = {"_".join(about[:end]) for end in range(1, len(about) + 1)}
-        if path.stem.startswith("test_") and not names & {module.stem for module in folder.glob("*.py")}:
+        if path.stem.startswith("test_") and not names & {module.stem for module in tracked_in(folder, ".py")}:
             strange.append(name_of(path))
     assert strange == []
 
@@ -446,25 +447,16 @@ FORBIDDEN = re.compile(
 )
 
 
-def tracked_files() -> list[Path]:
-    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
-    try:
-        listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("not a git checkout")
-    return [path for name in listed.split("\0") if name and (path := ROOT / name).is_file()]
-
-
 def test_no_file_contains_machine_paths_or_work_markers() -> None:
     """grep searches the text files, because Python's `re` takes seconds for this pattern."""
-    command = ["grep", "-InoP", FORBIDDEN.pattern, "--", *map(name_of, tracked_files())]
+    command = ["grep", "-InoP", FORBIDDEN.pattern, "--", *map(name_of, tracked())]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
     assert (done.stdout, done.stderr, done.returncode) == ("", "", 1)
 
 
 def test_file_names_are_portable() -> None:
     """This also finds what a test has written to a path made from a mock."""
-    assert [name for path in tracked_files() if re.search(r"[\s<>:|?*'\"]", name := name_of(path))] == []
+    assert [name for path in tracked() if re.search(r"[\s<>:|?*'\"]", name := name_of(path))] == []
 
 
 def test_constraints_pin_every_direct_dependency() -> None:

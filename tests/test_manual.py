@@ -5,16 +5,14 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from perdure.protocol.settings import KNOBS
 
 from .suites import in_release
+from .tree import ROOT, copy_tracked, tracked_in
 from .warm import run_warm
-
-ROOT = Path(__file__).resolve().parent.parent
 
 
 def build_site(root, site):
@@ -24,7 +22,8 @@ def build_site(root, site):
 
 def test_the_site_builds_with_search_and_without_external_assets(tmp_path):
     site = tmp_path / "site"
-    done = build_site(ROOT, site)
+    copy_tracked(tmp_path / "source")
+    done = build_site(tmp_path / "source", site)
     assert done.returncode == 0, done.stderr
     index = json.loads((site / "search" / "search_index.json").read_text())
     assert "runbook.html#perdurejobstalled" in {entry["location"] for entry in index["docs"]}
@@ -41,7 +40,7 @@ def test_the_site_builds_with_search_and_without_external_assets(tmp_path):
 def test_broken_links_and_anchors_fail_the_build(tmp_path):
     shutil.copytree(ROOT / "docs" / "site", tmp_path / "docs" / "site")
     shutil.copy(ROOT / "mkdocs.yml", tmp_path)
-    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")):
+    for page in (*tracked_in(ROOT, ".md"), *tracked_in("docs", ".md")):
         (tmp_path / page.relative_to(ROOT)).write_text("# Title\n")
     (tmp_path / "docs" / "trainer.md").write_text("[a](../README.md#absent) [b](../absent.py) [c](../README.md#title)")
     done = build_site(tmp_path, tmp_path / "site")

@@ -9,6 +9,7 @@ import pytest
 import perdure
 
 from .surface import RELEASED
+from .tree import tracked
 from .warm import run_warm
 
 HERE = Path(__file__).parent
@@ -44,6 +45,6 @@ def test_every_released_interface_still_exists(surface, release):
 
 
 def test_every_change_is_pinned(surface):
-    assert {path.stem for path in PINNED.iterdir()} == {*RELEASED, perdure.__version__}
+    assert {path.stem for path in tracked("tests/stored/surface")} == {*RELEASED, perdure.__version__}
     changed = sorted(surface ^ pinned(perdure.__version__))
     assert changed == [], "if these are meant to be public, run: python -P tests/surface.py --pin"

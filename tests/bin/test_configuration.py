@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-import perdure
 from perdure.bin.configuration import RESERVED, Configuration, add_arguments, load
 from perdure.bin.options import Parser
 from perdure.protocol.config.knobs import show
 from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.settings import KNOBS, OFF, Settings
+
+from ..tree import tracked
 
 
 def read(folder: Path, toml: str = "", environ: dict[str, str] | None = None, words: str = "") -> Configuration:
@@ -254,9 +255,7 @@ def test_help_lists_every_setting_with_its_default_in_its_group(monkeypatch: pyt
 
 def test_every_perdure_variable_in_the_source_is_known() -> None:
     """A variable that the code uses but RESERVED lacks would be refused as a misspelled setting."""
-    root = Path(str(perdure.__file__)).parent
-    folders = ("bin", "checkpoint_io", "controller", "protocol", "worker_runtime")
-    sources = [path for folder in folders for path in (root / folder).rglob("*.py")]
+    sources = tracked("bin", "checkpoint_io", "controller", "protocol", "worker_runtime", suffix=".py")
     used = {name for path in sources for name in re.findall(r"\bPERDURE_[A-Z0-9_]*[A-Z0-9]\b", path.read_text())}
     known = {knob.variable for knob in KNOBS.values()} | RESERVED
     assert used - known == set()

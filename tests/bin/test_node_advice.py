@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -15,8 +14,7 @@ from perdure.controller.journal.run_directory import RunDirectory
 from perdure.protocol.settings import Settings
 
 from ..controller.synthetic_history import Past, running
-
-ROOT = Path(__file__).parents[2]
+from ..tree import tracked
 
 
 def paste(command):
@@ -89,5 +87,5 @@ def test_the_commands_in_the_log_name_their_job(tmp_path, monkeypatch, capsys, a
 
 def test_no_message_of_the_core_recommends_a_command_without_its_job():
     message = re.compile(r'^[^"#]*"(?!"")[^"]*`perdure (stop|drain|reload|grow|status|inspect|report|checkpoints)')
-    lines = (line for path in (ROOT / "controller" / "core").rglob("*.py") for line in path.read_text().splitlines())
+    lines = (line for path in tracked("controller/core", suffix=".py") for line in path.read_text().splitlines())
     assert [line for line in lines if message.match(line)] == []

@@ -5,7 +5,6 @@ import os
 import re
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -13,11 +12,10 @@ from perdure.bin.launch.framework_option import attached
 from perdure.protocol.exit_codes import ExitCode
 
 from ..suites import in_release
+from ..tree import ROOT, tracked
 from .framework_scripts import DEADLINE_S, OFFLINE
 from .harness import SCRIPT
 from .test_integrations import _preload  # noqa: F401
-
-ROOT = Path(__file__).resolve().parents[2]
 
 CALLS = r"round\.(?:update|ping|pause)|\bping\b|should_stop|checkpointer\.|trust=True|\bsave\(\)"
 """The calls of a hand-written loop."""
@@ -156,7 +154,7 @@ def test_an_unmodified_script_with_faults(launch):
 
 
 def test_the_controller_and_the_agent_name_no_call_of_a_hand_written_loop():
-    files = [*ROOT.glob("controller/core/**/*.py"), *ROOT.glob("worker_runtime/agent/**/*.py")]
+    files = tracked("controller/core", "worker_runtime/agent", suffix=".py")
     found = set()
     for file in [*files, ROOT / "protocol/config/timeout_advice.py"]:
         nodes = list(ast.walk(ast.parse(file.read_text())))

@@ -2,7 +2,6 @@
 
 import ast
 import math
-from pathlib import Path
 from typing import get_args
 
 import msgspec
@@ -12,7 +11,8 @@ from perdure.protocol.config.knobs import KnobKind, Unusable, limits_of, parse, 
 from perdure.protocol.config.rules import ConfigurationError, size_violations, violations
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
-ROOT = Path(__file__).resolve().parents[2]
+from ..tree import ROOT, tracked
+
 FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "worker_runtime")
 
 NODES_OWN = {"non_persistent_local_ckpt_dir": "/local", "non_persistent_save_interval": 10}
@@ -24,7 +24,7 @@ def test_every_setting_has_a_knob_and_every_knob_a_setting() -> None:
 
 def test_every_setting_is_used() -> None:
     """Declaring a setting, or copying it for a rank, does not count as using it."""
-    files = {path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")}
+    files = set(tracked(*FOLDERS, suffix=".py"))
     texts = [path.read_text() for path in files - {ROOT / "checkpoint_io" / "settings.py"}]
     trees = (ast.parse(text) for text in texts if "settings." in text)
     attributes = (node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Attribute))

@@ -4,11 +4,11 @@ Those named `calls_*` use `restore`, `ping` and `save`, and the others `round.st
 instead of the trainer.
 """
 
-from pathlib import Path
-
 import pytest
 
-TRAINERS = sorted(Path(__file__).with_name("trainers").glob("*.py"))
+from ..tree import tracked_in
+
+TRAINERS = tracked_in("tests/rehearsals/trainers", ".py")
 RANKS = {"imagenet": 3, "calls_unwrapped_model": 3, "small_gpt": 2, "fsdp2": 2, "zero": 2, "calls_powersgd": 2}
 IN_EVERY_RUN = ("calls_evaluation_last", "imagenet")
 """One trainer for each kind of loop, and one of them with several ranks. The others run before a release."""

@@ -7,10 +7,11 @@ import pytest
 
 from perdure.controller.log.lines import LogRecord, readable
 
+from ..tree import tracked_in
 from .player import ScenarioPlayer
 
 FOLDER = Path(__file__).resolve().parent
-SCENARIOS = sorted(path.stem for path in FOLDER.glob("*.txt"))
+SCENARIOS = sorted(path.stem for path in tracked_in("tests/scenarios", ".txt"))
 
 
 def split(text: str) -> tuple[str, list[tuple[str, str]]]:

@@ -2,11 +2,11 @@
 
 import ast
 import re
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
+from ...tree import ROOT, tracked
+
 CHECKED = ("bin", "checkpoint_io", "integrations", "worker_runtime")
 """The directories that may import `checkpoint_io`. The others can only parse a setting's text."""
 FRAMEWORK_PATHS = ("integrations/common/files.py", "worker_runtime/identity/lightning_loggers.py")
@@ -41,7 +41,7 @@ def test_each_form_of_the_question_is_found(question):
 def test_no_module_outside_storage_asks_whether_a_location_is_a_path_or_a_url():
     """Add the operation that differs to `storage/interface.py` or `storage/commits/interface.py` instead."""
     wrong = []
-    for path in sorted(path for directory in CHECKED for path in (ROOT / directory).rglob("*.py")):
+    for path in tracked(*CHECKED, suffix=".py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith("checkpoint_io/storage/") or name in FRAMEWORK_PATHS:
             continue

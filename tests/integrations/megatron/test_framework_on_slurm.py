@@ -13,8 +13,9 @@ from contextlib import contextmanager
 import pytest
 
 from ...gpu.machines import PYTHON
-from ...slurm.harness import ROOT, SlurmJob, heal, kill_node, node_daemon, slurm, until
+from ...slurm.harness import SlurmJob, heal, kill_node, node_daemon, slurm, until
 from ...suites import in_release
+from ...tree import copy_tracked
 from .conftest import HERE
 from .jobs import reports, resumed_from, tracked_step, weights
 
@@ -56,7 +57,7 @@ WITHIN_S = 600
 def install_wheel(directory):
     """Create a virtual environment with Bridge and a wheel of perdure, and return its directory of programs."""
     source, venv = directory / "source", directory / "venv"
-    shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*", "build", "tests", "__pycache__", "*.egg-info"))
+    copy_tracked(source)
     offline = "-q", "--no-deps", "--no-index", "--no-cache-dir", "--disable-pip-version-check"
     slurm(str(PYTHON), "-m", "pip", "wheel", *offline, "--no-build-isolation", "-w", str(directory), str(source))
     shutil.rmtree(source)

@@ -2,7 +2,6 @@
 
 import re
 from collections import Counter
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -13,9 +12,10 @@ from perdure.protocol.log_events.catalog import DECLARED
 from perdure.protocol.log_events.checkpoints import UncopiedEvent
 from perdure.protocol.messages.log_line import LogLine
 
-ROOT = Path(__file__).resolve().parents[3]
+from ...tree import tracked
+
 LAYERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
-SOURCE = "".join(path.read_text() for layer in LAYERS for path in (ROOT / layer).rglob("*.py"))
+SOURCE = "".join(path.read_text() for path in tracked(*LAYERS, suffix=".py"))
 
 
 def test_each_event_is_declared_once_and_used():

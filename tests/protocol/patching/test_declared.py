@@ -3,13 +3,13 @@
 import ast
 import re
 import sys
-from pathlib import Path
 
 import pytest
 
 from perdure.protocol.patching import declared
 
-ROOT = Path(__file__).parents[3]
+from ...tree import ROOT, tracked
+
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 NOT_OF_FRAMEWORKS = {
     # The standard library and numpy.
@@ -78,7 +78,7 @@ def declarations(trees):
 
 def test_every_private_name_is_declared():
     directories = ("checkpoint_io", "integrations", "launchers", "protocol/patching", "worker_runtime")
-    trees = {path: ast.parse(path.read_text()) for each in directories for path in (ROOT / each).rglob("*.py")}
+    trees = {path: ast.parse(path.read_text()) for path in tracked(*directories, suffix=".py")}
     known = declarations(trees.values())
     undeclared = [f"{path.relative_to(ROOT)}: {name}" for path, tree in trees.items() for name in used(tree) - known]
     assert not undeclared, "declare these as protocol/patching/declared.py describes:\n" + "\n".join(sorted(undeclared))

@@ -3,7 +3,6 @@
 import ast
 import sys
 from importlib import import_module
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +11,7 @@ from perdure.protocol.patching import internals
 from perdure.protocol.patching.internals import UnsupportedVersion
 from perdure.protocol.patching.patches import Patches, ignored
 
-ROOT = Path(__file__).parents[3]
+from ...tree import tracked
 
 
 def plus_one(original, state):
@@ -110,5 +109,5 @@ def test_an_assignment_to_a_method_is_found():
 
 @pytest.mark.parametrize("directory", ["checkpoint_io", "integrations", "protocol", "worker_runtime"])
 def test_no_class_of_a_trainers_process_replaces_its_own_methods(directory):
-    sources = (path.read_text() for path in (ROOT / directory).rglob("*.py"))
+    sources = (path.read_text() for path in tracked(directory, suffix=".py"))
     assert [method for source in sources for method in replaced_methods(source)] == []
