@@ -114,7 +114,7 @@ _MODULES = {
     "resilient": "worker_runtime",
     "steps": "worker_runtime.trainers.script_loops",
     "update_rms": "worker_runtime",
-    "warming_up": "protocol.warm_up",
+    "warming_up": "worker_runtime.rank.process_hooks",
 }
 
 if TYPE_CHECKING:
@@ -133,7 +133,6 @@ if TYPE_CHECKING:
     from perdure.protocol.config.rules import ConfigurationError
     from perdure.protocol.errors import PerdureError
     from perdure.protocol.patching.internals import UnsupportedVersion
-    from perdure.protocol.warm_up import warming_up
     from perdure.worker_runtime import (
         NotSupervised,
         Round,
@@ -145,7 +144,7 @@ if TYPE_CHECKING:
         update_rms,
     )
     from perdure.worker_runtime.rank.chaos import InjectedFault
-    from perdure.worker_runtime.rank.process_hooks import current_round, register_reset
+    from perdure.worker_runtime.rank.process_hooks import current_round, register_reset, warming_up
     from perdure.worker_runtime.rank.progress import MonitorStatus, ProgressMonitor
     from perdure.worker_runtime.rank.round import UnknownSection
     from perdure.worker_runtime.rank.steps import Steps

@@ -27,7 +27,7 @@ nav:
   - Write a trainer: [trainer.md, checkpoints.md, state.md, object-stores.md, data.md, rescue.md, results.md, gpus.md, resilient.md, own-loop.md]
   - Use a framework:
       [frameworks.md, runs.md, huggingface.md, lightning.md, deepspeed.md, torchtitan.md, megatron.md, megatron-checkpoints.md]
-  - Launch: [scripts.md, nvrx.md, nodes.md, warm-spares.md, slurm.md, kubernetes.md, security.md]
+  - Launch: [scripts.md, nvrx.md, nodes.md, slurm.md, kubernetes.md, security.md]
   - Operate: [monitoring.md, runbook.md, operating.md, faults.md, stopping.md, stragglers.md, long-jobs.md]
   - Look up: [configuration.md, timeouts.md, commands.md, api.md, checkpoint-reference.md, log.md, exit-codes.md, glossary.md]
   - Understand: [design.md, performance.md, changelog.md, contributing.md]

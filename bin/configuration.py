@@ -68,7 +68,6 @@ RESERVED = frozenset(
         "PERDURE_SPARE",
         "PERDURE_STORE_SECRET",
         "PERDURE_TOKEN",
-        "PERDURE_WARMING_UP",
     }
 )
 """Environment variables of perdure that are not settings."""

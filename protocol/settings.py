@@ -49,11 +49,7 @@ class Settings(msgspec.Struct, frozen=True):
         int | None, Knob("Train on N ranks and keep the others as hot spares.", off="all ranks train")
     ] = None
     warm_spares: Annotated[
-        bool,
-        Knob(
-            "Let each hot spare run the training function alone up to its first update, to load and compile ahead.",
-            needs={"respawn": "a spare whose warm-up fails is replaced by a new process"},
-        ),
+        bool, Knob("Accepted and ignored: every hot spare prepares itself, and none runs training code ahead.")
     ] = False
     min_world_size: Annotated[int, Knob("End the job if fewer than N ranks are left.")] = 1
     replacement_timeout: Annotated[

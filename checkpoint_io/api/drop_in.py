@@ -24,7 +24,6 @@ from torch.distributed.checkpoint.metadata import Metadata
 
 from ...protocol.checkpoints import CommitOrder, SaveId
 from ...protocol.rehearsal import active_redirect
-from ...protocol.warm_up import warming_up
 from ..drop_in_reports import await_drop_ins, awaiting, note_progress, report, track
 from ..format.names import DCP_METADATA, MANIFEST
 from ..format.sidecar import Manifest
@@ -186,8 +185,6 @@ def async_save(
         state = None
     if state_dict is None or state is not None:
         raise TypeError("async_save() needs exactly one of state_dict and state, which are two names for one argument")
-    if warming_up():
-        raise PermissionError("a warm-up must not save a checkpoint; skip that if perdure.warming_up()")
     final, replaces = directory_to_save(checkpoint_id, storage_writer)
     redirect = active_redirect()
     if redirect is not None:
@@ -334,8 +331,6 @@ def load(path: Any = None, state: Any = None, *, state_dict: Any = None, **optio
         step = perdure.checkpoint_io.load("/shared/run", {"model": model})
         perdure.checkpoint_io.load({"model": model}, checkpoint_id="/shared/run/step_100")
     """
-    if warming_up():  # the state's values do not matter
-        return None if state is None else 0
     if state is None and isinstance(cast("object", path), Mapping):
         path, state_dict = None, path
     if state_dict is not None:

@@ -134,8 +134,6 @@ class NativeCheckpoints:
             FileNotFoundError: On rank 0, if all committed checkpoints are gone.
             ValueError: On rank 0, if the request is abandoned, and either has changed or has no replacement.
         """
-        if self._round.warming_up:
-            return None
         load = Load(requested)
         listed: list[Committed] = []
         if self._record is not None and (self._round.rank == 0 or not self._has_group()):

@@ -187,8 +187,6 @@ class FrameworkRound:
         if self._backend.needs_new_processes:
             return  # an earlier call has selected it
         round = self.round
-        if round.warming_up:
-            raise RuntimeError(f"this setup of {self._framework} may keep state in its process, because {reason}")
         resume = round.resume if self.resumes else None
         if resume is not None and not can_restore:
             self.refuse(

@@ -25,11 +25,6 @@ WHOLE_BLOCKS = {"ft": "enable_ft_package", "nvrx_straggler": "enabled", "inproce
 """The blocks that perdure serves completely, each with the field that enables it."""
 
 LOCAL_FIELDS = ("non_persistent_local_ckpt_dir", "non_persistent_save_interval", "non_persistent_local_ckpt_algo")
-WITHOUT_CHECKPOINTS = {
-    **dict.fromkeys(("load", "save", "ckpt_step", "non_persistent_ckpt_type", "non_persistent_save_interval")),
-    **dict.fromkeys(("async_save", "exit_on_missing_checkpoint"), False),
-    "most_recent_k": -1,
-}
 HEARTBEAT_S = 30.0
 """The default of `heartbeat_interval`."""
 HEARTBEATS_PER_REPORT = 4
@@ -114,15 +109,6 @@ def adopt_job_settings(blocks: Blocks, round: Round) -> None:
         checkpoint.non_persistent_ckpt_type = checkpoint.non_persistent_save_interval = None
     if round.rank == 0 and settings.calc_ft_timeouts and settings.ft_state_dir is not None:
         os.makedirs(settings.ft_state_dir, exist_ok=True)
-    if round.warming_up:
-        _turn_checkpoints_off(checkpoint)
-
-
-def _turn_checkpoints_off(checkpoint: Any) -> None:
-    """Keep Megatron from loading or saving a checkpoint of the training. Pretrained weights are part of its set-up."""
-    for name, value in WITHOUT_CHECKPOINTS.items():
-        if hasattr(checkpoint, name):
-            setattr(checkpoint, name, value)
 
 
 def missing_for_local_checkpoints(checkpoint: Any) -> str:

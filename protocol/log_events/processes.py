@@ -150,10 +150,7 @@ class RankEvent(LogEvent, tag="rank", frozen=True):
 
 
 class WarmUpEvent(LogEvent, tag="warm_up", frozen=True):
-    """A hot spare has [warmed up](warm-spares.md), or stays cold.
-
-    Action: After a warning, the message gives the reason. Training is not affected, but a recovery takes longer.
-    """
+    """`warm_spares` has no effect, because each [hot spare](faults.md#what-a-hot-spare-prepares) prepares itself."""
 
 
 class HistoryEvent(LogEvent, tag="history", frozen=True):

@@ -155,15 +155,6 @@ class Recovering(msgspec.Struct, frozen=True, tag="recovering", omit_defaults=Tr
     failed: bool = False
 
 
-class WarmUpEnded(msgspec.Struct, frozen=True, tag="warm_up_ended"):
-    """A hot spare has left the function of its warm-up. `Ready` follows, unless the process must be replaced.
-
-    failure: Why the process must be replaced; empty if it is cleaning up.
-    """
-
-    failure: str = ""
-
-
 class Exiting(msgspec.Struct, frozen=True, tag="exiting"):
     """A rank's Python interpreter has begun to exit, with exit code `code` as far as it is known."""
 
@@ -238,8 +229,6 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     overrides: Variables that replace the usual ones of the round, such as ROLE_NAME.
     store_secret: Signs perdure's values in the rendezvous store; empty if the job has no keys.
     first_round, first_epoch, interval_is_off: See `Directive`.
-    warms_up: The process is a hot spare, and only pretends to have `rank`, to warm up.
-    shares_gpu: The agent has fewer GPUs than processes. Valid with `warms_up`.
     """
 
     round: int
@@ -267,8 +256,6 @@ class Enter(msgspec.Struct, frozen=True, tag="enter", omit_defaults=True):
     first_round: int = 0
     first_epoch: int = 0
     interval_is_off: bool = False
-    warms_up: bool = False
-    shares_gpu: bool = False
 
     @property
     def attempt_id(self) -> int:
@@ -387,7 +374,6 @@ FromRank = (
     | DumpedStacks
     | Leaving
     | Recovering
-    | WarmUpEnded
     | Exiting
     | StillRunning
     | SaveReports

@@ -141,8 +141,6 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
-    trains: The process has rank 0, and has begun to train in `round`. Reported only with `warm_spares`.
-    has_warmed_up: The process has begun a warm-up. Its stage is STARTING until that ends.
     """
 
     slot: Slot
@@ -177,8 +175,6 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: bool = False
     answer: StepAnswer | None = None
     rescuable: int | None = None
-    trains: bool = False
-    has_warmed_up: bool = False
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -486,8 +482,6 @@ class Directive(msgspec.Struct, frozen=True, tag="directive", omit_defaults=True
     """See `ScriptState.last_worlds`."""
     training_fields: str = ""
     """The job's value of `TRAINING_FIELDS`; empty if the script has sent none."""
-    warms_spares: bool = False
-    """The agent's hot spares are to warm up, because `round` trains."""
 
 
 class InjectFault(msgspec.Struct, frozen=True, tag="harm"):

@@ -17,7 +17,7 @@ from .harness import Job
 SET: dict[str, Any] = {
     "granularity": "rank",
     "active_world_size": 2,
-    "warm_spares": False,
+    "warm_spares": True,
     "min_world_size": 2,
     "world_size_multiple_of": 2,
     "world_size_divisor_of": 12,
@@ -115,7 +115,6 @@ depend on them.
 """
 
 LEFT_AT_DEFAULT = {
-    "warm_spares",
     "ckpt_step",
     "rollback_id",
     "restart_mode",

@@ -1,4 +1,4 @@
-"""A script with `perdure.steps` on GPUs: a warm spare takes over its variables, and another world size gets them."""
+"""A script with `perdure.steps` on GPUs: a hot spare takes over its variables, and another world size gets them."""
 
 from functools import partial
 
@@ -48,11 +48,10 @@ def results(job):
     return {each.rank: each.more["values"] for each in job.events("result")}
 
 
-def test_a_warm_spare_takes_over_with_the_same_bits(start, tmp_path):
+def test_a_hot_spare_takes_over_with_the_same_bits(start, tmp_path):
     expected = results(start())
-    options = {"nproc": 3, "active_world_size": 2, "warm_spares": True, "recovery_timeout": 60}
+    options = {"nproc": 3, "active_world_size": 2, "recovery_timeout": 60}
     job = start(env={"HOLD": "1"}, save=tmp_path / "saves", save_interval=2, **options)
-    assert "the spare is warm after" in job.wait_log("warm_up")["text"], job.output()
     job.wait_log("checkpoint", "step 2 ")
     job.kill(job.wait_event("holding", rank=0))
     assert results(job) == expected

@@ -238,8 +238,6 @@ class RankSupervisor:
 
     def _begin_log(self, process: RankProcess, enter: Enter) -> None:
         """Move the process's log on to the round of `enter`."""
-        if enter.warms_up:
-            return
         process.stderr.begin_round(enter.round)
         if enter.rank != RESERVE:
             log = self._logs[process.slot, process.generation]
@@ -256,9 +254,6 @@ class RankSupervisor:
         overrides = self.environment.of_rank(enter.local_rank, log.error_file)
         if fields := self._machine.job.directive.training_fields:
             overrides = {**overrides, TRAINING_FIELDS: fields}
-        if enter.warms_up:
-            options = self._context.options
-            enter = msgspec.structs.replace(enter, shares_gpu=0 < options.gpus < options.slots)
         secret = store_secret(self._context.link.keys)
         return msgspec.structs.replace(enter, environ=missing, overrides=overrides, store_secret=secret)
 

@@ -123,7 +123,7 @@ class AgentLink(Generic[RunT]):
 
     def __init__(self, supervised: Supervision, listener: LinkListener[RunT]) -> None:
         self.orders: queue.SimpleQueue[RunT | Enter | Interrupt | Finish] = queue.SimpleQueue()
-        """For the main thread: a round to run, a hot spare's assignment or warm-up, or the end of a round or job."""
+        """For the main thread: a round to run, a hot spare's assignment, or the end of a round or job."""
         self.interrupter = Interrupter(self.wake, self.note)
         self._supervised = supervised
         self._listener = listener
@@ -269,7 +269,7 @@ class AgentLink(Generic[RunT]):
     def _obey(self, order: ToRank) -> None:
         """Handle a message. Those that begin or end a round or the job also go to the main thread."""
         match order:
-            case Enter() if order.rank == RESERVE or order.warms_up:
+            case Enter() if order.rank == RESERVE:
                 self.orders.put(order)
             case Enter():
                 self.orders.put(self._begin_round(order))

@@ -15,7 +15,6 @@ import msgspec
 
 from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
-from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS
 from ...protocol.reports.checked_step import CheckedStep
 from ...protocol.settings import Settings
@@ -39,7 +38,6 @@ from .round import Round, end_round, scope_of
 from .round_run import Hooks, RankRuntime, RoundRun, is_unfit
 from .supervision import NotSupervised, Supervision, refuse_thread, report_early_exit, supervision
 from .training_function import TrainingFunction
-from .warm_up.broadcasts import record_broadcasts
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -212,7 +210,6 @@ class _SupervisedCall:
         observer.stop()
         self._exit_watch = supervised.exit_watch
         self._runtime = RankRuntime(supervised, hooks, inputs)
-        self._inputs = inputs
         self._page = self._runtime.page
         self._link = self._runtime.link
         self._port: Port | None = None
@@ -273,7 +270,7 @@ class _SupervisedCall:
     def _run_rounds(self, function: Callable[[Round], Any]) -> Any:
         ready = self._runtime.first_ready()
         self._exit_if_unfit(ready)
-        order = self._wait_at_barrier(ready, function)
+        order = self._wait_at_barrier(ready)
         while isinstance(order, RoundRun):
             round_run = order
             round_run.run(functools.partial(self._call, function, round_run.enter), self._port)
@@ -288,7 +285,7 @@ class _SupervisedCall:
             ready = round_run.clean_up(rescues=next_order is None)
             self._exit_if_unfit(ready)
             if next_order is None:
-                order = self._wait_at_barrier(ready, function)
+                order = self._wait_at_barrier(ready)
             else:  # a planned round follows without the barrier
                 order = next_order
         if order.exits:
@@ -314,8 +311,6 @@ class _SupervisedCall:
         setup = self._runtime.setup
         with scope_of(round) as scope:
             scope.enter_context(same_run(enter, self._link.warn_once))
-            if enter.settings.warm_spares:
-                scope.enter_context(record_broadcasts(enter.rank, enter.world_size))
             scope.callback(self._random.end)
             self._random.begin(enter)
             scope.kept = self._kept
@@ -331,7 +326,7 @@ class _SupervisedCall:
         self._runtime.setup.note_seed()
         self._random.keep()
 
-    def _wait_at_barrier(self, ready: Ready, function: Callable[[Round], Any]) -> RoundRun | Finish:
+    def _wait_at_barrier(self, ready: Ready) -> RoundRun | Finish:
         """Report that this process is at the restart barrier, and wait for a rank assignment or the end of the job."""
         self._close_port()
         self._port = Port(int(os.environ.pop(FIRST_PORT, 0)), os.environ.get(LISTEN_ADDRESS, ""))
@@ -342,18 +337,7 @@ class _SupervisedCall:
             if isinstance(order, RoundRun | Finish):
                 self._preparation.end()
                 return order
-            if isinstance(order, Enter) and order.warms_up:
-                self._warm_up(order, function, ready)
             # Ignore a late interrupt for a finished round, and an assignment as hot spare.
-
-    def _warm_up(self, enter: Enter, function: Callable[[Round], Any], ready: Ready) -> None:
-        """Warm this hot spare up, and report that it is back at the restart barrier."""
-        from .warm_up.run import WarmUp  # most processes never need it
-
-        outcome = WarmUp(enter, self._runtime, self._inputs).run(function)
-        self._random.put_back()
-        self._link.send(ready)
-        self._link.send(LogLine.of(outcome))
 
     def _wait_after_return(self, round_run: RoundRun) -> RoundRun | Finish | None:
         """Report the function's return and wait for the other ranks. Returns None if a fault ends the round first."""

@@ -84,11 +84,6 @@ class InitialRandom:
         self._enter = enter
         self._has_run = True
 
-    def put_back(self) -> None:
-        """Undo what a warm-up has done to the generators."""
-        self._has_run = True
-        _set_generators(self._own)
-
     def end(self) -> None:
         self._patches.close()
 

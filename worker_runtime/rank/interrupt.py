@@ -91,7 +91,7 @@ class Abortable(Protocol):
 
 
 class NoAbort:
-    """The abort of a call that has no peers to be freed from: a round without an agent, or a warm-up."""
+    """The abort of a call that has no peers to be freed from: a round without an agent."""
 
     quick = True
     has_ended_waits = False

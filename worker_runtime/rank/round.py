@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeVar
 from ...protocol.checkpoints import Resume
 from ...protocol.config.knobs import limits_of
 from ...protocol.settings import Settings
-from ...protocol.warm_up import warming_up
 from ..shared.beat_page import (
     PAGE_BYTES,
     STEP_MAX,
@@ -127,7 +126,7 @@ class Round:
         resume: The checkpoint that the controller chose for all ranks to resume from, or None if there is none.
             `resume.step` is its step.
         supervised: Whether the process was started by `perdure run`.
-        warming_up: Whether this call only warms a hot spare up; see `perdure.warming_up`.
+        warming_up: Always False; see `perdure.warming_up`.
 
     Example:
         ```python
@@ -185,7 +184,7 @@ class Round:
         """For perdure's own use. `sections` lists the section names in the order of the heartbeat page `words`."""
         self._orders = orders or StepOrders(call, settings or Settings())
         self.supervised = settings is not None
-        self.warming_up = warming_up()
+        self.warming_up = False
         self._note = note
         self.index = call.index
         self.rank = rank

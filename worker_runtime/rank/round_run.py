@@ -163,8 +163,6 @@ class RankRuntime:
         self._network = NetworkErrorWatch(self.faults, self.link.send)
         self.first_uses = FirstUsesReporter()
         self._latest_run: RoundRun | None = None
-        self.poll_warm_up: Callable[[], None] | None = None
-        """Replaces the periodic checks during a warm-up."""
 
     def _make_torch_hooks(self) -> TorchHooks:
         watchers = {
@@ -244,9 +242,6 @@ class RankRuntime:
 
     def poll(self) -> None:
         self.stop_signal.watch()
-        if (poll_warm_up := self.poll_warm_up) is not None:
-            poll_warm_up()
-            return
         self._probe.probe()
         self._network.poll(self.link.interrupter.call, self.pinged_step())
         self.hooks.health.note_progress(self.pinged_step(), monotonic())

@@ -23,7 +23,6 @@ from ...protocol.control.script_requests import (
 from ...protocol.host.files import free_space
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
 from ...protocol.messages.codec import encode_rank
-from ...protocol.warm_up import warming_up
 from ..rank.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -192,8 +191,6 @@ def limit_commands(
 def _send(message: _Request) -> None:
     """Send one packet to the agent. Packets are atomic, so the runtime may be using the same socket."""
     descriptor = supervision().socket_fd
-    if warming_up():
-        return
     waiter = select.poll()
     waiter.register(descriptor, select.POLLOUT)
     if not waiter.poll(SEND_LIMIT_S * 1000):

@@ -30,7 +30,6 @@ from ..state.job_state import JobState
 from ..state.phase import ENDING, JobPhase
 from ..state.roster import AgentRecord
 from ..state.round import RoundState
-from . import warm_spares
 
 _PHASES: dict[JobPhase, Phase] = {
     JobPhase.FORMING: Phase.HOLD,
@@ -59,7 +58,6 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END
     tables = _tables(job)
     is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
-    warms_spares = warm_spares.are_allowed(job)
 
     commands: list[SendDirective] = []
     for name, agent in job.touched.items():
@@ -68,8 +66,6 @@ def changed_directives(job: JobState) -> list[SendDirective]:
         directive = shared
         if assigns_ranks and name in round.assignments_of:
             directive = _with_ranks(directive, round, agent)
-        if warms_spares and agent.node != round.cold_node and len(directive.assignments) < len(agent.slots):
-            directive = replace(directive, warms_spares=True)
         if agent.has_slot_orders or job.round.hang.shown:
             directive = _with_slot_orders(directive, job.round, agent)
         if may_have_daemon_orders or agent.node in tables:

@@ -23,7 +23,7 @@ from ..state.job_state import Death, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
 from ..state.roster import AgentRecord, SlotRecord, SlotStatus
 from ..state.round import RoundState
-from . import results, warm_spares
+from . import results
 
 NEVER_BEGAN = frozenset({2, 126, 127})
 """The exit codes of a script with bad arguments and of a command that cannot be run."""
@@ -68,7 +68,6 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             # or it has other news.
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
-            or (state.trains and not round.trains)
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
@@ -117,7 +116,6 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.awaits_repeat >= 0:
         _record_repeated_save(job, record)
     _record_rescue(job, record)
-    warm_spares.record_report(job, record)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:
@@ -432,7 +430,7 @@ def _note_death(job: JobState, record: SlotRecord, fault: Fault, *, by_itself: b
     ready_s = 0.0
     if record.ready_since is not None:
         ready_s = job.now - record.ready_since
-    given_up = bool(record.condemned) or record.is_warm_spare  # its successor does not warm up, and counts as usual
+    given_up = bool(record.condemned)
     job.deaths.append(Death(record, fault, record.rank, by_itself, given_up=given_up, ready_s=ready_s))
 
 

@@ -66,8 +66,6 @@ def expect_growth(job: JobState) -> None:
         return
     if job.phase is JobPhase.RUNNING and job.round.size < min(slots, most or slots):
         at = job.now if most is not None and slots >= most else job.now + wait_s
-        if job.round.trains and Timer.GROW not in job.timers:
-            job.touch_all()  # the growth must not wait for warm-ups
         job.timers[Timer.GROW] = min(at, job.timers.get(Timer.GROW, at))
 
 

@@ -33,7 +33,6 @@ def decide(job: JobState) -> bool:
     if round.times.entered is None or Timer.ATTACH in job.timers or job.evictions or _is_any_starting(job):
         job.arm(Timer.GROW, RETRY_S)
         return False
-    job.touch_all()  # hot spares may warm up now
     idle = [record for record in job.roster.candidates(job.completed, settings.granularity) if _is_free(record)]
     rules = job.script.size_rules(settings)
     size = world_size(round.size + len(idle), sizing.largest(job), 1, *rules) if idle else 0

@@ -140,7 +140,7 @@ def _plan_growth(job: JobState, why: str) -> str:
 def _grow(job: JobState, why: str) -> str:
     if job.phase not in IN_THE_FUNCTION:
         return _plan_growth(job, why)
-    coming = [record for record in job.roster.slots() if record.standing in COMING and not record.is_warming_up]
+    coming = [record for record in job.roster.slots() if record.standing in COMING]
     try:
         if planned_restart.size_without(job, coming) > job.round.size:
             return _plan_growth(job, why)

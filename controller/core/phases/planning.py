@@ -1,7 +1,5 @@
 """The PLANNING phase: chooses the next round's world size, rank assignment and checkpoint."""
 
-from collections import Counter
-
 from msgspec.structs import replace
 
 from ....protocol.exit_codes import ExitCode
@@ -10,6 +8,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import OlderBranchEvent
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
+from ....protocol.log_events.processes import WarmUpEvent
 from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies import learned_limits, node_replacement, process_replacement, resizing
@@ -82,8 +81,6 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         size = world_size(len(ready), target, job.settings.min_world_size, *job.script.size_rules(job.settings))
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, len(ready)))
-    if job.settings.warm_spares:
-        ready = _prefer_warm(job, ready, size)
     assignments = place(ready, job.round.assignments, size)
     if write_policy.begin_wait_for_write(job, assignments):
         return False
@@ -94,18 +91,6 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     write_policy.keep_writes_for(job, plan)
     _open_round(job, index, assignments, plan)
     return True
-
-
-def _prefer_warm(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
-    """Leave out the processes that have never run the function, such as a quick respawn, if the others suffice."""
-    warm = [record for record in ready if record.has_run_function]
-    if job.settings.granularity == "node":
-        needed = dict(Counter(record.node for record in ready)) | job.round.ranks_on
-        found = Counter(record.node for record in warm)
-        warm = [record for record in warm if found[record.node] >= needed[record.node]]
-    if len(warm) < size:
-        return ready
-    return warm
 
 
 def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRecord]) -> ResumePlan | None:
@@ -223,14 +208,9 @@ def _charge_late_failures(job: JobState) -> str:
     return job.budget.spend_more(late_count, job.settings)
 
 
-def warm_up_allowance_s(job: JobState) -> float:
-    """Return how much longer a round waits for processes, so that it is not smaller because spares have warmed up."""
-    return job.settings.startup_timeout if job.roster.returning_spares() else 0.0
-
-
 def await_ranks(job: JobState) -> None:
     """Set the deadline for processes to become ready, and the backoff after rounds without progress."""
-    job.arm(Timer.RESPAWN, job.settings.barrier_timeout + warm_up_allowance_s(job))
+    job.arm(Timer.RESPAWN, job.settings.barrier_timeout)
     if job.closed is None:
         return
     backoff_s = job.budget.backoff_s(job.settings, job.closed.times.ran_s)
@@ -244,6 +224,9 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     previous = job.round
     if index == 0:  # even if the clock was set back, this job must be newer than all existing checkpoints
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
+    if index == 0 and job.settings.warm_spares:
+        why = "every hot spare is warm once it has its imports, its writer and its CUDA context"
+        job.log(WarmUpEvent(f"warm_spares has no effect: {why}, and none runs training code ahead"))
     moved, generations = _assign_ranks(previous, assignments)
     if job.has_automatic_interval:
         fault_rate.note_round(job)
@@ -260,7 +243,6 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         before=previous,
         moved=moved,
     )
-    job.roster.nodes_with_ranks = job.round.ranks_on
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     sizing.warn_if_smaller(job, previous.size)
     resizing.allow_if_elastic(job)

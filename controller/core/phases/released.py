@@ -9,7 +9,6 @@ from ..state import wording
 from ..state.job_state import JobState
 from ..state.phase import JobPhase, Timer
 from ..state.roster import ALIVE, SlotRecord, SlotStatus
-from . import planning
 
 _ABSENT = frozenset(SlotStatus) - ALIVE - {SlotStatus.DYING}
 
@@ -72,19 +71,9 @@ def start_next_function(job: JobState) -> bool:
     directory_move.undo(job)
     job.timers.pop(Timer.COMMIT, None)
     job.timers.pop(Timer.REGATHER, None)
-    _respawn_warming_spares(job)
-    job.arm(Timer.RESPAWN, planning.warm_up_allowance_s(job))
+    job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
     return True
-
-
-def _respawn_warming_spares(job: JobState) -> None:
-    """Replace the spares that have ended in a warm-up since the last function, when no process is respawned."""
-    dead = job.roster.census.warming & job.roster.census.of[SlotStatus.DEAD]
-    for record in job.roster.slots():  # not in the order of a set, which a replay of the journal would not repeat
-        if record in dead and record.is_warm_spare and not record.dismissed:
-            record.await_generation(record.state.generation + 1)
-            job.touch(record.agent)
 
 
 def await_next_function(job: JobState) -> bool:

@@ -135,8 +135,7 @@ def complete_when_all_returned(job: JobState) -> bool:
 def _complete_function(job: JobState) -> None:
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
-    spares = (record for record in job.roster.slots() if record.standing is SlotStatus.STARTING)
-    starting = [record.slot for record in spares if not record.is_warming_up]
+    starting = [record.slot for record in job.roster.slots() if record.standing is SlotStatus.STARTING]
     if starting:
         text = f"waiting for hot spares that are still starting (startup_timeout): {wording.listing(starting)}"
         job.log(WaitingEvent(text))

@@ -248,9 +248,8 @@ class JobState:
 
     @property
     def reserves(self) -> list[SlotRecord]:
-        """The hot spares: slots that have no rank in the current round, and wait at the restart barrier or warm up."""
-        returning = self.roster.returning_spares()
-        return [r for r in self.roster.slots() if r.rank is None and (r.standing is SlotStatus.READY or r in returning)]
+        """The hot spares: slots that have no rank in the current round, and wait at the restart barrier."""
+        return [record for record in self.roster.slots() if record.rank is None and record.standing is SlotStatus.READY]
 
     @property
     def keeps_saves(self) -> bool:

@@ -5,7 +5,7 @@ discarded and new ones are created, so that a report about an old process cannot
 """
 
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cached_property
 
@@ -110,8 +110,6 @@ class Census:
         usual = (SlotStatus.READY, SlotStatus.INSIDE)
         self.of = {standing: set["SlotRecord"]() for standing in SlotStatus if standing not in usual}
         """The slots with each standing, except READY and INSIDE, between which all ranks move in every round."""
-        self.warming = set["SlotRecord"]()
-        """The hot spares that warm up, or whose process has ended in a warm-up and has no ready successor yet."""
 
     def has_any(self, standings: Iterable[SlotStatus]) -> bool:
         return any(self.of[standing] for standing in standings)
@@ -122,10 +120,6 @@ class Census:
             self.of[was].discard(record)
         if now in self.of:
             self.of[now].add(record)
-        if record.is_warming_up:
-            self.warming.add(record)
-        elif now in _INTACT or now is SlotStatus.LOST:
-            self.warming.discard(record)
 
 
 class AgentRecord:
@@ -249,7 +243,7 @@ class SlotRecord:
             condemned=bool(self.condemned),
             unfit=state.fault is not None and state.fault.kind is FaultKind.HEALTH_CHECK,
         )
-        if self.standing is not was or state.has_warmed_up:  # a new process may begin its warm-up between two reports
+        if self.standing is not was:
             self._census.move(self, was, self.standing)
         if self.outside or self.standing not in ALIVE:
             self.left_round = EVERY_ROUND
@@ -263,17 +257,8 @@ class SlotRecord:
 
     @property
     def has_run_function(self) -> bool:
-        """Whether the process has had a rank or has begun a warm-up."""
-        return self.state.has_warmed_up or self.served == self.state.generation
-
-    @property
-    def is_warm_spare(self) -> bool:
-        """Whether the process has begun a warm-up, and has never had a rank."""
-        return self.state.has_warmed_up and self.served != self.state.generation
-
-    @property
-    def is_warming_up(self) -> bool:
-        return self.state.has_warmed_up and self.standing is SlotStatus.STARTING
+        """Whether the process has had a rank."""
+        return self.served == self.state.generation
 
     @property
     def usable_if_needed(self) -> bool:
@@ -332,8 +317,6 @@ class Roster:
         self.wants_preview = False
         """Whether an agent waits for a preview of the first round before it starts its processes."""
         self.census = Census()
-        self.nodes_with_ranks: Container[str] = ()
-        """The nodes of the latest round."""
         self.attached: set[AgentRecord] = set()
         self.away: set[AgentRecord] = set()
         """Agents that are disconnected but not yet declared lost."""
@@ -369,10 +352,6 @@ class Roster:
         """Return the number of slots whose agents are not lost."""
         return self.size - len(self.census.of[SlotStatus.LOST])
 
-    def returning_spares(self) -> set[SlotRecord]:
-        """Return the hot spares that only a warm-up keeps from the restart barrier."""
-        return {record for record in self.census.warming if record.standing is not SlotStatus.DEAD}
-
     def waiting(self, function: int) -> list[SlotRecord]:
         """Return the slots that wait at the restart barrier of `function`."""
         return [record for record in self.slots() if record.waits_for(function)]
@@ -400,8 +379,7 @@ class Roster:
     def broken_nodes(self) -> set[str]:
         """Return the nodes that have lost a rank or were never complete. A dead hot spare does not break its node."""
         dead = [record for standing, all_ in self.census.of.items() if standing not in _INTACT for record in all_]
-        beside_ranks = {record for record in self.census.warming if record.node in self.nodes_with_ranks}
-        broken = {record.node for record in dead if record.served and record not in beside_ranks}
+        broken = {record.node for record in dead if record.served}
         if doubtful := {record.node for record in dead} - broken:
             broken |= doubtful - {record.node for record in self.slots() if record.served}
         return broken

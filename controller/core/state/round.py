@@ -70,11 +70,6 @@ class RoundState:
     exited: set[int] = field(default_factory=set[int])
     """Ranks that left the training function with an exit code; see `SlotState.exit_code`."""
 
-    trains: bool = False
-    """Whether the training has begun; see `SlotState.trains`."""
-    cold_node: str = ""
-    """The node whose hot spares do not warm up yet, so that they can take ranks at once; empty if there is none."""
-
     faults: RoundFaults = field(default_factory=RoundFaults)
     hang: RoundHang = field(init=False)
     stall: RoundStall = field(default_factory=RoundStall)

@@ -24,7 +24,7 @@ def round_with(resume=None, **settings):
     resume = resume and MagicMock(step=resume)
     settings = Settings(**{"save": "s"} | settings)
     place = {"rank": 0, "local_rank": 0, "world_size": 1}
-    return MagicMock(**place, attempt_id=1, resume=resume, settings=settings, warming_up=False)
+    return MagicMock(**place, attempt_id=1, resume=resume, settings=settings)
 
 
 def opened(directory="out", call=0, **settings):

@@ -11,7 +11,6 @@ from perdure.protocol.settings import Settings
 
 def training_with(**options):
     round = MagicMock(resume=None, rank=0, **{"should_stop.return_value": False, "must_save.return_value": True})
-    round.warming_up = False
     round.checkpointer.check.side_effect = UnsavableState("'odd' is sparse")
     round.settings = Settings(save="/checkpoints")
     training = FrameworkRound(round, "Trainer", 0, MagicMock(), rescue=False, **options)

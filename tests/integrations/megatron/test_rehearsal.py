@@ -33,6 +33,6 @@ def test_only_initial_weights_come_from_a_real_directory(load, finetune, loaded)
     checkpoint.non_persistent_ckpt_type = None
     checkpoint.non_persistent_local_ckpt_dir = None
     blocks = {"checkpoint": checkpoint, "train": SimpleNamespace(), "rerun_state_machine": SimpleNamespace()}
-    adopt_job_settings(blocks, MagicMock(settings=Settings(save=SAVE), warming_up=False))
+    adopt_job_settings(blocks, MagicMock(settings=Settings(save=SAVE)))
     assert (checkpoint.save, checkpoint.load) == (SAVE, loaded)
     assert checkpoint.dataloader_save == "/scratch/real/data"

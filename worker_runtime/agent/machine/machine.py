@@ -24,13 +24,13 @@ from ....protocol.host.signals import WARNINGS
 from ....protocol.log_events.faults import UnkillableEvent
 from ....protocol.log_events.job import NoticeEvent
 from ....protocol.log_events.processes import FrozenEvent, LinkEvent, StaleEvent
-from ....protocol.messages.agent_rank import Entered, Exiting, Ready, Recovering, StillRunning, WarmUpEnded
+from ....protocol.messages.agent_rank import Entered, Exiting, Ready, Recovering, StillRunning
 from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase, SlotState, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.position import Position
 from ....protocol.settings import Settings
-from . import held_gil, long_work, unmodified, warming
+from . import held_gil, long_work, unmodified
 from .actions import Action, StartFailover
 from .desired_state import DesiredState
 from .failover import ControllerWatch
@@ -48,7 +48,7 @@ from .watchdog import SlotWatchdog
 LAG_LIMIT_S = 2.0
 """An agent that misses a deadline by more than this was suspended (SIGSTOP, `scontrol suspend`, a paused VM)."""
 
-MachineMessage = LiveMessage | Exiting | StillRunning | Recovering | WarmUpEnded | SaveReports
+MachineMessage = LiveMessage | Exiting | StillRunning | Recovering | SaveReports
 """The messages of a rank that the state machine handles."""
 
 
@@ -142,8 +142,6 @@ class AgentMachine:
         if isinstance(message, Recovering):
             record_step(local, message, now)
             return self._watchdog.check_recovery(local, now)
-        if isinstance(message, WarmUpEnded):
-            return warming.record_end(local, message, self.job.terms, now)
         return self._handle_live_message(local, message, step, now)
 
     def _handle_live_message(self, local: LocalSlot, message: LiveMessage, step: int, now: float) -> list[Action]:
@@ -155,7 +153,6 @@ class AgentMachine:
             if local.is_unmodified:
                 self.table.mark_resilient(local, now)
                 return self._outbox.flush()
-            warming.record_ready(local)
         self._outbox.add(*apply_message(local, message, step, self._first_check_at(now)))
         self.table.reconcile(local, now)
         if may_wait(message, local, self.slots.values(), self.job.directive):
@@ -185,7 +182,7 @@ class AgentMachine:
         local.check_at = None
         if local.is_unmodified:
             return self._outbox.flush()
-        is_expected = local.stage is Stage.OUTSIDE or bool(local.killing) or local.is_warming_up
+        is_expected = local.stage is Stage.OUTSIDE or bool(local.killing)
         local.change(stage=Stage.DYING, step=step)
         if local.state.fault is None and not is_expected:
             local.change(fault=local.new_fault(FaultKind.SIGNAL, DYING))
@@ -201,7 +198,6 @@ class AgentMachine:
         if local.is_unmodified:
             self._outbox.add(*unmodified.exited(local, record, self.job.directive))
         else:
-            self._outbox.add(*warming.record_exit(local, record))
             local.change(stage=Stage.GONE, step=step, exit=local.exit_record(record))
             self._outbox.report(local)
         self.table.reconcile(local, now)
@@ -380,8 +376,6 @@ class AgentMachine:
         connected = self._controller.is_connected
         actions = long_work.sample(self.slots.values(), pages, job.directive, job.limits, now, connected=connected)
         self._outbox.add(*actions)
-        if job.settings.warm_spares:
-            self._outbox.add(*warming.report_training(self.slots.values(), pages, job.directive, now))
         if self._outbox.is_empty:
             return []
         return self._outbox.flush()

@@ -150,7 +150,6 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
     local.is_inspected = False
     local.covered = False
     local.returned_at = 0.0
-    local.sampled_since = 0.0
     # Overwrite the step, because another resilient function may count its steps from the start.
     local.change(
         stage=Stage.RUNNING,
@@ -165,7 +164,6 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         awaits_repeat=-1,
         answer=None,
         rescuable=None,
-        trains=False,
         can_rescue=False,
     )
     return [Report((local.state,))]

@@ -1,7 +1,6 @@
 """The agent's state for one slot, including the parts that are not reported to the controller."""
 
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import Any
 
 import msgspec
@@ -13,18 +12,6 @@ from ....protocol.messages.agent_rank import HoldSteps, Recovering, SaveVerdict,
 from ....protocol.messages.controller_agent import ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND, Slot
 from .actions import Action, KillProcess
-
-
-class WarmUpStage(Enum):
-    """How far a process has come with its warm-up; see `warming.py`."""
-
-    DUE = auto()
-    """The process warms up if it is a hot spare in a job with `warm_spares`."""
-    RUNNING = auto()
-    CLEANING_UP = auto()
-    INTERRUPTED = auto()
-    OVER = auto()
-    """The process is warm, or stays cold."""
 
 
 @dataclass(slots=True)
@@ -55,7 +42,7 @@ class LocalSlot:
 
     # The process
     spawned: float = 0.0
-    """When the process was started, or began its warm-up."""
+    """When the process was started."""
     rounds: int = 0
     """How many rounds the process has entered."""
     entering: int | None = None
@@ -111,15 +98,6 @@ class LocalSlot:
     is_inspected: bool = False
     """Whether that request is unanswered."""
 
-    # The warm-up of hot spares
-    warm_up: WarmUpStage = WarmUpStage.DUE
-    warm_up_round: int = NO_ROUND
-    """The round number that the warm-up pretends."""
-    warm_up_until: float = 0.0
-    """The deadline of a warm-up for which the job may be waiting."""
-    sampled_since: float = 0.0
-    """When rank 0 was first seen in its round; 0 before that."""
-
     # An unmodified script
     stopped: int = NO_ROUND
     """The last round in which the script was sent SIGTERM for an orderly stop."""
@@ -152,10 +130,6 @@ class LocalSlot:
     @property
     def alive(self) -> bool:
         return self.state.stage not in (Stage.DYING, Stage.GONE)
-
-    @property
-    def is_warming_up(self) -> bool:
-        return self.warm_up not in (WarmUpStage.DUE, WarmUpStage.OVER)
 
     @property
     def is_in_round(self) -> bool:

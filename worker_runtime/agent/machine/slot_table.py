@@ -8,7 +8,7 @@ from ....protocol.log_events.job import ProgramEvent
 from ....protocol.messages.controller_agent import ExitRecord, Phase, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND, AgentName, Slot, slot_name
-from . import unmodified, warming
+from . import unmodified
 from .actions import HoldPort, KillProcess, Spawn
 from .desired_state import DesiredState
 from .early_variables import EarlyVariables
@@ -106,8 +106,6 @@ class SlotTable:
             self._outbox.add(*position_actions(local, directive))
             reconcile_process = unmodified.reconcile_slot if local.is_unmodified else reconcile_slot
             self._outbox.add(*reconcile_process(local, directive, job.terms))
-            if not local.is_unmodified:
-                self._outbox.add(*warming.reconcile(local, directive, job.terms, now))
             if local.interrupted != interrupted:
                 local.interrupted_at = now
             track_lingering(local, now)
@@ -155,7 +153,6 @@ class SlotTable:
         new = self.slots[local.slot] = LocalSlot.new(
             local.slot, local.state.index, generation, now, is_unmodified=self.is_unmodified
         )
-        new.warm_up = warming.first_stage(local)
         self._fill(new, spare=True)
         self._outbox.report(new)
 

@@ -11,7 +11,7 @@ from ....protocol.messages.controller_agent import Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
 from ....protocol.settings import OFF
-from . import held_gil, warming
+from . import held_gil
 from .actions import Action
 from .desired_state import DesiredState
 from .gathering import Outbox
@@ -47,7 +47,6 @@ class SlotWatchdog:
             yield self._startup_deadline(local) if self._table.begun else None
             yield deadline(local, settings.exit_timeout) if local.alive else None
             yield step_deadline(local, step_s)
-            yield warming.deadline(local, self._job.directive)
 
     def check(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         settings = self._job.settings
@@ -58,14 +57,10 @@ class SlotWatchdog:
             self._outbox.add(*check_lingering(local, now, settings.exit_timeout, observe_only=settings.observe_only))
 
     def _check_start(self, local: LocalSlot, now: float) -> list[Action]:
-        """Kill a process whose start or warm-up is overdue."""
-        if (due := warming.deadline(local, self._job.directive)) is not None and now >= due:
-            return warming.give_up(local, "its interrupted warm-up has not ended in time; a new process tries again")
+        """Kill a process whose start is overdue."""
         if (due := self._startup_deadline(local)) is None or now < due:
             return []
         limit = f"within {self._job.settings.startup_timeout:g} s (startup_timeout)"
-        if local.is_warming_up:
-            return warming.give_up(local, f"its warm-up has not ended {limit}")
         return local.kill(f"did not reach the training code {limit}")
 
     def check_recovery(self, local: LocalSlot, now: float) -> list[Action]:
