@@ -191,12 +191,11 @@ class JobMonitor:
         self._stopped = {agent: each for agent, each in self._stopped.items() if at - each[0] < ACTIVITY_S}
         counts_time = job.phase in IN_THE_FUNCTION and not waiting and job.budget.counts_time(job.round, job.settings)
         worked_s = at - self._round_seen[1] if counts_time else 0.0
-        spares = job.roster.census.ready + len(job.roster.returning_spares())
         return LiveStatus(
             at=at,
             controller=self._process,
             phase=job.phase.value,
-            spares=spares if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
+            spares=job.roster.census.ready if job.phase in IN_THE_FUNCTION and not job.round.to_enter else None,
             agents=job.roster.agents_not_lost(),
             disconnected_agents=len(job.links),
             restarts=job.budget.restarts_at(
