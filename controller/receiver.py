@@ -177,7 +177,7 @@ class MessageReceiver:
                 events += self._events_of(member, beat, now)
         return events
 
-    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:  # noqa: C901 - a case per message
+    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
         """Return the events for `message`.
 
         Every event is journaled. Heartbeats and model hashes arrive by the thousand, so they are analysed here, and

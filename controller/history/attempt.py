@@ -151,7 +151,7 @@ class AttemptHistory:
         self._assignments = round, assignments
         return assignments
 
-    def add(self, record: HistoryRecord) -> None:  # noqa: C901 - one case per type of record
+    def add(self, record: HistoryRecord) -> None:
         """Apply the next record."""
         match record:
             case LoggedLine():

@@ -188,7 +188,7 @@ def off_value(knob: Knob) -> Value:
     raise Unusable(f"{knob.name} cannot be off: {why}", example=example_of(knob, ""))
 
 
-def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Value:  # noqa: C901  # one case per kind
+def value_of(knob: Knob, given: object, word: str, context: PathContext) -> Value:
     """Convert `given`, which is `word` in lower case, to the type of `knob`. Return None if that is impossible."""
     choice = next((choice for choice in knob.choices if choice.lower() == word.replace("-", "_")), None)
     match knob.kind:
