@@ -371,13 +371,18 @@ class Settings(msgspec.Struct, frozen=True):
     ] = None
 
     respawn: Annotated[
-        bool, Knob("Replace a dead process with a new one, which joins as a hot spare.", group="rank processes")
+        bool,
+        Knob(
+            "Replace a process that has died or was killed for a hang. The new one joins as a hot spare. A healthy "
+            "process that a restart ends is always replaced.",
+            group="rank processes",
+        ),
     ] = True
     restart_mode: Annotated[
         Literal["auto", "process"],
         Knob(
-            "Choose how ranks restart: auto reuses healthy processes until that fails repeatedly, and process "
-            "replaces all processes at every restart.",
+            "Choose how the ranks of a resilient function restart: auto reuses healthy processes until that fails "
+            "repeatedly, and process replaces all processes at every restart. Other scripts always get new processes.",
         ),
     ] = "auto"
     recovery_timeout: Annotated[

@@ -117,6 +117,7 @@ HANDLERS: dict[type[Event], Callable[..., None]] = {
     framework.OwnCheckpointsDeclared: framework.on_declared,
     framework.CommandLimits: framework.on_limits,
     framework.PlannedSteps: framework.on_planned_steps,
+    framework.TrainingStage: framework.on_training_stage,
     StallReport: stalls.on_report,
     StallPositions: stalls.on_positions,
     TrainingSpan: overwrite_guard.on_span,
@@ -169,6 +170,8 @@ _IN_EVERY_PHASE = (
     Rule(stopping.agree, when=lambda job: job.stop.request or job.stop.planned),
 )
 
+_REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.spent)
+
 _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FORMING: (
         Rule(links.log_newcomers, on_timer=Timer.NEWCOMERS),
@@ -182,6 +185,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
         Rule(script_requests.end_if_restart_is_forbidden),
         Rule(evictions.release_nodes),
         Rule(process_replacement.replace_processes),
+        _REPLACE_SPENT,
         Rule(operator_rollback.await_ranks),
         Rule(node_replacement.on_timeout, on_timer=Timer.REPLACEMENT),
         Rule(planning.start_next_round),
@@ -189,6 +193,7 @@ _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.RUNNING: (
         Rule(hangs.on_locate_timeout, on_timer=Timer.LOCATE),
         Rule(running.abort_on_fault),
+        _REPLACE_SPENT,  # a process that has left its round too late to get a rank in this one
         Rule(running.note_all_entered),
         Rule(running.on_entry_timeout, on_timer=Timer.ENTRY),
         Rule(running.start_completing),

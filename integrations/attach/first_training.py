@@ -19,7 +19,7 @@ import inspect
 import json
 import os
 import traceback
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from types import FrameType
 from typing import NamedTuple
 
@@ -134,6 +134,7 @@ class FirstTraining:
         self._has_script_ended = False
         if self._writes:
             remove_file(self._path)
+            remove_file(_copy_path())
 
     def end_script(self) -> None:
         if len(self._calls) == 1:
@@ -142,23 +143,36 @@ class FirstTraining:
 
     def _read(self, round: Round) -> None:
         path = _path_of(round)
-        with suppress(OSError) if self._path else nullcontext():  # a restart must work during an outage of the storage
-            stored = json.loads(read_file(path) or "{}")
-            if stored.get("format", FORMAT) != FORMAT:
-                raise ValueError(f"{path} has format {stored['format']}, not {FORMAT}: upgrade perdure")
-            self._calls = [Call(*fields) for fields in stored.get("calls", ())]  # `loops` was a list at first
-            self._has_script_ended = stored.get("script_ended", False)
+        try:
+            content = read_file(path)
+        except OSError:
+            if round.index == 0:
+                raise
+            content = read_file(_copy_path())  # a restart must work during an outage of the storage
+        stored = json.loads(content or "{}")
+        if stored.get("format", FORMAT) != FORMAT:
+            raise ValueError(f"{path} has format {stored['format']}, not {FORMAT}: upgrade perdure")
+        self._calls = [Call(*fields) for fields in stored.get("calls", ())]  # `loops` was a list at first
+        self._has_script_ended = stored.get("script_ended", False)
         self._path = path
         self._writes = round.rank == 0
 
     def _write(self) -> None:
         if (round := current_round()) is not None:
             self._path = _path_of(round)  # an operator may have changed `save`
-        if self._writes:
+        if not self._writes:
+            return
+        stored = {"format": FORMAT, "calls": self._calls, "script_ended": self._has_script_ended}
+        for path in {self._path, _copy_path()}:
             with suppress(OSError):  # the job's own saves report that the storage fails
-                stored = {"format": FORMAT, "calls": self._calls, "script_ended": self._has_script_ended}
-                write_file(self._path, json.dumps(stored).encode())
+                write_file(path, json.dumps(stored).encode())
 
 
 def _path_of(round: Round) -> str:
-    return f"{round.settings.save or os.environ.get('PERDURE_RUN_DIR', '.')}/{FIRST_TRAINING}"
+    if round.settings.save is None:
+        return _copy_path()
+    return f"{round.settings.save}/{FIRST_TRAINING}"
+
+
+def _copy_path() -> str:
+    return f"{os.environ.get('PERDURE_RUN_DIR', '.')}/{FIRST_TRAINING}"

@@ -1,8 +1,4 @@
-"""Runs a script, a module or a source string as `__main__` in the way of the interpreter, and can do that repeatedly.
-
-Before a repetition, `forget` removes the script's globals and unloads the user's modules. Their top-level code then
-runs again as in a new process, which matters if it seeds a generator or parses arguments. Libraries stay loaded.
-"""
+"""Runs a script, a module or a source string as `__main__`, in the way of the interpreter."""
 
 import ast
 import builtins
@@ -30,11 +26,7 @@ class Program:
         self._option = arguments[0] if arguments[0] in ("-m", "-c") else ""
         self._name, *self._arguments = arguments[bool(self._option) :]
         self._cwd = os.getcwd()
-        self._main = types.ModuleType("__main__")
         self._is_archive = not self._option and pkgutil.get_importer(self._name) is not None
-        self._source: bytes | None = None
-        self._loaded = set(sys.modules)
-        self._builtins = dict(vars(builtins))
         first = "" if self._option == "-c" else self._cwd if self._option else os.path.abspath(self._name)
         if not self._option and not self._is_archive:
             first = os.path.dirname(os.path.realpath(self._name))
@@ -61,9 +53,8 @@ class Program:
         if self._option or self._is_archive:
             name = "__main__" if self._is_archive else self._name
             return source_of(locate(f"{name}.__main__") or locate(name))
-        if self._source is None:  # an edit during the job must not reach only the later rounds
-            self._source = Path(self._cwd, self._name).read_bytes()
-        return self._source
+        # Read again when the round begins, so that an old hot spare runs the same version as the other ranks.
+        return Path(self._cwd, self._name).read_bytes()
 
     def is_users(self, spec: ModuleSpec | None) -> bool:
         """Whether a module is the user's own source code, and not a part of a library."""
@@ -85,13 +76,13 @@ class Program:
 
         library: a module whose classes are patched. If the program is that module, it uses those classes.
         """
-        main = self._main
+        main = types.ModuleType("__main__")
         sys.argv = [self._option or self._name, *self._arguments]
         sys.modules["__main__"] = main
         if "__mp_main__" in sys.modules:  # multiprocessing's alias, for the objects that spawned workers send back
             sys.modules["__mp_main__"] = main
         names, code = self._compile()
-        blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(types.ModuleType("__main__"))}
+        blank: dict[str, Any] = {"__builtins__": builtins, "__annotations__": {}, **vars(main)}
         patched = getattr(sys.modules.get(library), "__file__", None)
         if patched and os.path.realpath(patched) == os.path.realpath(code.co_filename):
             body = [each for each in ast.parse(Path(patched).read_bytes()).body if is_main_block(each)]
@@ -117,28 +108,6 @@ class Program:
             sys.argv[0] = spec.origin
         names = {"__spec__": spec, "__file__": spec.origin, "__cached__": spec.cached, "__loader__": spec.loader}
         return names | {"__package__": spec.parent}, spec.loader.get_code(spec.name)
-
-    def forget(self) -> None:
-        """Prepare for another run. Functions that the last run has registered will see the next run's globals."""
-        self._restore_builtins()
-        vars(self._main).clear()
-        vars(self._main).update(vars(types.ModuleType("__main__")))
-        os.chdir(self._cwd)
-        new = {name: each for name, each in list(sys.modules.items()) if name not in self._loaded and "." not in name}
-        specs = {name: vars(each).get("__spec__") for name, each in new.items() if type(each) is types.ModuleType}
-        own = {name for name, spec in specs.items() if name != "__mp_main__" and self.is_users(spec)}
-        self._loaded |= new.keys() - own
-        for name in [name for name in list(sys.modules) if name.partition(".")[0] in own]:
-            del sys.modules[name]
-
-    def _restore_builtins(self) -> None:
-        """Remove the user's replacements, such as a `print` for rank 0, which the next run would wrap once more."""
-        for name, first in self._builtins.items():
-            present = vars(builtins).get(name)
-            if type(present) is types.FunctionType and present is not first:
-                home = present.__globals__
-                if home is vars(self._main) or self.is_users(home.get("__spec__")):
-                    setattr(builtins, name, first)
 
 
 def locate(name: str) -> ModuleSpec | None:

@@ -1,13 +1,11 @@
-"""Runs a whole program as the function that a framework's `resilient` would decorate.
+"""Runs a whole program as one round, with a framework's adapter. Each round has a new process.
 
-The program was not written for that, so these rules keep it from being worse off than without perdure:
+The program was not written for perdure, so these rules keep it from being worse off than without it:
 
 1. The adapter is attached when the program imports the framework, which may read the program's environment then.
 2. Outside of its training, the program has no timeout, unless the user has set `setup`.
 3. Only the first training is protected (`first_training.py`). The framework runs later ones unchanged.
-4. Registrations that a process may make only once can be repeated in a later round. If a repetition
-   still fails before it trains, the next round has new processes.
-5. A call of `os.exec*` after the training ends the round, and is made once all ranks have finished.
+4. A call of `os.exec*` after the training ends the round, and is made once all ranks have finished.
 """
 
 import enum
@@ -18,11 +16,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast
 
-from ... import declare_own_checkpoints, forbid_restart
+from ... import Round, forbid_restart
 from ...protocol.frameworks import FIRST_TRAINING, FRAMEWORKS, LOOP, NOT_A_RANK
-from ...protocol.patching.patches import PERMANENT
-from ..common.training import FrameworkRound, resilient_main
-from ..pytorch.runtime_notes import is_placeholder
+from ..common.reuse import InitialWeights
+from ..common.training import FrameworkRound, running
+from ..pytorch.runtime_notes import is_placeholder, restartable
 from .execs import Exec, ExecCarrier, refuse_in_round
 from .first_training import LOOP_CALL, Call, FirstTraining, call_with
 from .program import Program
@@ -53,41 +51,40 @@ _FIT = _TrainingMethod("fit", "ckpt_path", 4)
 _TRAIN = _TrainingMethod("train", "resume_from_checkpoint", 0)
 
 
-def run_in_rounds(framework: str, program: Program, carrier: ExecCarrier) -> None:
+def run_as_round(framework: str, program: Program, carrier: ExecCarrier) -> None:
     os.environ.setdefault("HYDRA_FULL_ERROR", "1")  # Hydra would turn each exception into an exit of the process
-    rounds = _Rounds(framework, program)
-    carrier.in_round = rounds.defer_exec
+    script = _Script(framework, program)
+    carrier.in_round = script.defer_exec
     try:
-        resilient_main(rounds.script, {"finalize": [rounds.forget]}, NAMES[framework], rounds.attach)()
+        restartable(script.run)()
     except SystemExit as exit:
-        if exit.code or rounds.last_exec is None:
+        if exit.code or script.last_exec is None:
             raise
-        carrier.replace_process(rounds.last_exec)
+        carrier.replace_process(script.last_exec)
 
 
-class _Rounds:
-    """The runs of one program in this process."""
+class _Script:
+    """The run of the program in this process."""
 
     def __init__(self, framework: str, program: Program) -> None:
         self._framework = framework
         self._program = program
-        self._first = FirstTraining()
         self._attachment: _Attachment | None = None
-        """None between rounds, and without `perdure run`."""
-        self._has_run = False
+        """None before the round, and without `perdure run`."""
         self.last_exec: Exec | None = None
-        """The call with which the latest run has ended."""
+        """The call with which the run has ended."""
 
-    def attach(self, training: FrameworkRound) -> None:
-        self._attachment = _Attachment(self._framework, training, self._first)
-        self._attachment.attach()
-
-    def script(self) -> None:
-        attachment = self._attachment
-        self.last_exec = None
-        if attachment is None:
+    def run(self, round: Round) -> None:
+        if not round.supervised:
             self._program.run(FRAMEWORKS["torchtitan"][0])
             return
+        training = FrameworkRound(round, NAMES[self._framework], 0, InitialWeights(), rescue=True, can_fall_back=True)
+        with running(training):
+            self._attachment = _Attachment(self._framework, training)
+            self._attachment.attach()
+            self._run_attached(self._attachment)
+
+    def _run_attached(self, attachment: "_Attachment") -> None:
         try:
             self._program.run(FRAMEWORKS["torchtitan"][0])
         except SystemExit as exit:
@@ -96,11 +93,8 @@ class _Rounds:
             raise
         except Exception as error:
             attachment.explain(error)
-            if self._has_run and not attachment.training.has_trained:
-                declare_own_checkpoints(new_processes=True)  # the script may be unable to run twice in a process
             raise
         finally:
-            self._attachment = None
             attachment.training.phases.resume_timeouts()
         attachment.end_script()
 
@@ -110,13 +104,6 @@ class _Rounds:
             refuse_in_round(call)
         self.last_exec = call
         raise SystemExit(0)
-
-    def forget(self) -> None:
-        self._program.forget()
-        if not self._has_run:
-            self._has_run = True
-            PERMANENT.when_imported("multiprocessing", _allow_start_method)
-            PERMANENT.when_imported("omegaconf", _allow_resolvers)
 
 
 class _Stage(enum.Enum):
@@ -129,12 +116,12 @@ class _Stage(enum.Enum):
 
 
 class _Attachment:
-    """Attaches a framework's adapter to one run of the program, and removes it before any training but the first."""
+    """Attaches a framework's adapter to the program, and removes it before any training but the first."""
 
-    def __init__(self, framework: str, training: FrameworkRound, first: FirstTraining) -> None:
+    def __init__(self, framework: str, training: FrameworkRound) -> None:
         self.training = training
         self._framework = framework
-        self._first = first
+        self._first = FirstTraining()
         self._stage = _Stage.OUTSIDE_TRAINING
         self._first_call = Call("", [])
         self._guarded: set[type] = set()
@@ -261,6 +248,7 @@ class _Attachment:
     def _detach(self, reason: str) -> None:
         training = self.training
         self._stage = _Stage.DETACHED
+        training.report_stage(has_ended=True)
         training.patches.close()
         training.phases.suspend_timeouts()
         if training.round.rank == 0:
@@ -297,19 +285,3 @@ def _has_own_setup_timeout(settings: Any) -> bool:
 
 def _setup_timeout(settings: Any) -> list[str]:
     return [pair for pair in settings.rank_section_timeouts.split(",") if pair.startswith("setup=")]
-
-
-def _allow_start_method(module: Any) -> None:
-    def set_start_method(original: Any, method: Any, force: bool = False) -> None:
-        original(method, force or method == module.get_start_method(allow_none=True))
-
-    PERMANENT.wrap(module, "set_start_method", set_start_method, also_in=("torch",))
-
-
-def _allow_resolvers(module: Any) -> None:
-    def register(original: Any, *args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs | {"replace": True})
-
-    if hasattr(module.OmegaConf, "register_new_resolver"):
-        original = module.OmegaConf.register_new_resolver
-        PERMANENT.replace(module.OmegaConf, "register_new_resolver", staticmethod(partial(register, original)))

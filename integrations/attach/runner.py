@@ -36,6 +36,6 @@ def run(framework: str, arguments: list[str], command: str) -> None:
         run_as_launcher(program, arguments, carrier)
         return
     EarlyImports(program).run(FRAMEWORKS[framework])
-    from .rounds import run_in_rounds  # imports torch
+    from .rounds import run_as_round  # imports torch
 
-    run_in_rounds(framework, program, carrier)
+    run_as_round(framework, program, carrier)

@@ -13,7 +13,8 @@ import enum
 import functools
 import inspect
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from typing import Any, NoReturn, cast
 
 import torch
@@ -22,7 +23,7 @@ import torch.distributed as dist
 from ... import Round, UnsavableState, declare_own_checkpoints, forbid_restart, resilient
 from ...protocol.patching.patches import Patches
 from ..pytorch.random_state import preserved_random
-from ..pytorch.runtime_notes import ResizingState, note_training, refusal_in, report_last_step
+from ..pytorch.runtime_notes import ResizingState, note_training, refusal_in, report_last_step, report_training_stage
 from .backends import CheckpointBackend, ExactBackend, FallbackBackend, StepSource, has_save_interval
 from .fallback import NativeCheckpoints
 from .files import FrameworkSaves, is_url
@@ -249,10 +250,16 @@ class FrameworkRound:
         self._stored_step = self.step
         self.native.begin_steps(self.step, is_restored=self.resumes)
         self.round.resumed_after(self.step)
+        self.report_stage(has_ended=False)
         if model is not None and self.step == 0:
             self._initial.check(model)
         report_early = functools.partial(self._report_early, finished_steps)
         self.patches.enter_context(self.phases.announcing_long_work(report_early))
+
+    def report_stage(self, *, has_ended: bool) -> None:
+        """Report the training's beginning or end. Until its end, a round that skips the training is a failure."""
+        if self.round.rank == 0:
+            report_training_stage(has_ended=has_ended)
 
     def plan_steps(self, last_step: float | None) -> None:
         """Note the step at which the training will end, if that is known, for the warning of a full disk."""
@@ -314,6 +321,7 @@ class FrameworkRound:
             self._stored_step = step
             self._backend.save_last(step, source, framework_saved=self.framework_saved)
         self.native.note_ended(step)
+        self.report_stage(has_ended=True)
         self.phases.end_training()
 
     def _reach_boundary(self, step: int) -> None:
@@ -354,6 +362,19 @@ class SavedProgress(SavedValue, ResizingState):
             raise ValueError(f"the training's progress has format {version}, not {self.FORMAT}: upgrade perdure")
 
 
+@contextmanager
+def running(training: FrameworkRound) -> Generator[None]:
+    """Run the script's code of one round. Undo the adapter's patches afterwards."""
+    with training.patches:
+        training.patches.callback(training.phases.end_step)
+        try:
+            yield
+        except Exception as error:
+            if reason := refusal_in(error):
+                forbid_restart(reason)
+            raise
+
+
 def resilient_main(
     function: Callable[..., Any] | None,
     hooks: Mapping[str, Any],
@@ -371,23 +392,15 @@ def resilient_main(
         number = next(_calls)
         initial = InitialWeights()
 
-        def call(round: Round) -> Any:
-            return _bound(function, round, args, kwargs)()
-
         def attempt(round: Round, inputs: object) -> Any:
             """`inputs` is an argument so that perdure finds the variables of the script's function."""
+            call = _bound(function, round, args, kwargs)
             if not round.supervised:
-                return call(round)
+                return call()
             training = FrameworkRound(round, framework, number, initial, rescue=rescue, can_fall_back=True)
-            with training.patches:
-                training.patches.callback(training.phases.end_step)
+            with running(training):
                 attach(training)
-                try:
-                    return call(round)
-                except Exception as error:
-                    if reason := refusal_in(error):
-                        forbid_restart(reason)
-                    raise
+                return call()
 
         attempt.__qualname__ = getattr(function, "__qualname__", "main")
         return resilient(**hooks)(attempt)(_bound(function, None, args, kwargs))

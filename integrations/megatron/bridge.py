@@ -16,7 +16,7 @@ from importlib import import_module
 from inspect import signature
 from typing import Any
 
-from ... import Round, configure, resilient
+from ... import Round, configure
 from ...protocol.patching.internals import Internals, members
 from ...protocol.patching.patches import PERMANENT, Patches, ignored
 from .autograd_graphs import RoundGraphs
@@ -27,7 +27,7 @@ from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_siz
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
-from .settings import adopt_job_settings, is_enabled, script_settings, warn_once
+from .settings import adopt_job_settings, in_rounds, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -103,10 +103,8 @@ def _warn_of_overruled_variables(config: Any, round: Round) -> None:
     """Bridge lets the environment win over `env_vars`, and that includes the NCCL variables which perdure has set."""
     for name, value in _variables(config).items():
         if (name == NVLS or name.startswith("TORCH_NCCL_")) and (used := os.environ.get(name, value)) != value:
-            needs_process = name == NVLS and used == "0" and round.settings.restart_mode != "process"
-            fix = f"export {name}={value}" + (" and pass --restart-mode process" if needs_process else "")
             text = f"the script's env_vars has {name}={value}, but the job's environment has {used}, which wins"
-            warn_once(round, f"{text}; to use the script's value, {fix}")
+            warn_once(round, f"{text}; to use the script's value, export {name}={value}")
 
 
 def _run_resiliently(
@@ -134,7 +132,6 @@ def _run_resiliently(
         latest = state
         snapshot.restore()
 
-    @resilient(finalize=[forget_round, RoundGraphs().release])
     def pretrain(round: Round) -> None:
         nonlocal latest
         fields.check(round)
@@ -159,7 +156,7 @@ def _run_resiliently(
             original(**given | {"state": latest, "callback_manager": callbacks})
 
     try:
-        pretrain()
+        in_rounds(pretrain, blocks, [forget_round, RoundGraphs().release])
     finally:
         kill_workers(getattr(latest, "async_calls_queue", None))
 

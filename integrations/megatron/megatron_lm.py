@@ -17,7 +17,7 @@ from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 
-from ... import Round, configure, resilient
+from ... import Round, configure
 from ...protocol.patching.internals import Internals
 from ...protocol.patching.patches import PERMANENT, Call, Patches, argument, fields_of, ignored
 from .autograd_graphs import RoundGraphs
@@ -30,7 +30,7 @@ from .lm_options import TRAINING, as_bridge_config, global_variable, lasting_fea
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .settings import Blocks, adopt_job_settings, is_enabled, script_settings, warn_once
+from .settings import Blocks, adopt_job_settings, in_rounds, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot, GlobalsSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -90,12 +90,11 @@ def _run_resiliently(original: Callable[..., None], *args: Any, **kwargs: Any) -
     call = _Pretraining(original, signature(original).bind(*args, **kwargs).arguments)
     configure(call.settings)
 
-    @resilient(finalize=[call.forget_round, RoundGraphs().release])
     def pretrain(round: Round) -> None:
         call.run(round)
 
     try:
-        pretrain()
+        in_rounds(pretrain, call.blocks, [call.forget_round, RoundGraphs().release])
     finally:
         _forget_saves()
 
@@ -105,6 +104,7 @@ class _Pretraining:
 
     Attributes:
         settings: The argument for `perdure.configure`.
+        blocks: The script's configuration.
     """
 
     def __init__(self, original: Callable[..., None], given: dict[str, Any]) -> None:
@@ -122,7 +122,7 @@ class _Pretraining:
         arguments = self._parsed or _module("arguments").parse_args(ignore_unknown_args=True)
         config = as_bridge_config(arguments, self._container)
         blocks = _blocks(arguments, config)
-        self._uses_sections = is_enabled(blocks, "ft")
+        self.blocks = blocks
         self._first_size = first_world_size()
         self._fields = TrainingFields({name: getattr(config, name) for name in FIELDS}, config.checkpoint.save)
         self.settings = script_settings(blocks) | self._fields.settings() | self._size_settings(arguments)
@@ -154,7 +154,7 @@ class _Pretraining:
         callbacks = None
         if self._callbacks is not None:
             callbacks = given["callbacks"] = _callbacks_before(self._callbacks)
-        progress = LoopProgress(round, _finished_steps, uses_sections=self._uses_sections)
+        progress = LoopProgress(round, _finished_steps, uses_sections=is_enabled(self.blocks, "ft"))
         with progress, Patches() as patches:
             if self._parsed is None:
                 patches.wrap(_module("global_vars"), "set_global_variables", set_global_variables, also_in=EVERYWHERE)

@@ -8,13 +8,14 @@ A *block* is an object with the fields of one of Bridge's configuration classes,
 
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ... import Round
+from ... import Round, resilient
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
 from ..common.files import is_url
+from ..pytorch.runtime_notes import restartable
 from .checkpoint_option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 
@@ -35,6 +36,14 @@ _warned: set[str] = set()
 
 def is_enabled(blocks: Blocks, name: str) -> bool:
     return bool(getattr(blocks[name], WHOLE_BLOCKS[name], False))
+
+
+def in_rounds(function: Callable[[Round], None], blocks: Blocks, finalize: Sequence[Callable[[], None]]) -> None:
+    """Run the rounds of `pretrain()`, in the same processes only if Megatron's own configuration asks for that."""
+    if is_enabled(blocks, "inprocess_restart"):
+        resilient(finalize=finalize)(function)()
+    else:
+        restartable(function, finalize=finalize)()
 
 
 def script_settings(blocks: Blocks) -> dict[str, Any]:

@@ -1,11 +1,12 @@
-"""What the adapters pass to the runtime beyond the public API: facts that serve only warnings and a script's checks."""
+"""What the adapters use of the runtime beyond the public API: facts for warnings and checks, and `restartable`."""
 
 from ...checkpoint_io.state.kinds import ResizingState
 from ...checkpoint_io.state.walk.iterators import is_iterator
 from ...protocol.host.source import parsed_source
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
 from ...worker_runtime.identity.record import current as current_run
-from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step
+from ...worker_runtime.rank.entry import restartable
+from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step, report_training_stage
 
 __all__ = [
     "ResizingState",
@@ -17,4 +18,6 @@ __all__ = [
     "refusal_in",
     "report_added_checkpoint",
     "report_last_step",
+    "report_training_stage",
+    "restartable",
 ]

@@ -177,13 +177,7 @@ def other_violations(settings: Settings) -> Iterator[Violation]:
     if settings.save_interval in KNOBS["save_interval"].choices and settings.most_recent_k is None:
         rule = f"save_interval = {settings.save_interval} needs most_recent_k: frequent checkpoints would fill the disk"
         yield Violation(("save_interval", "most_recent_k"), rule, "set most_recent_k, to 5 for example")
-    # These are not `needs` rules, because explicitly setting the default, or `off`, is no conflict.
-    if not settings.respawn and settings.preload not in (None, KNOBS["preload"].default):
-        rule = "preload needs respawn: only replacement processes use preloaded modules"
-        yield Violation(("preload", "respawn"), rule, "leave out preload, or set respawn to true")
-    if not settings.respawn and settings.restart_mode == "process":
-        rule = "restart_mode = process needs respawn: every restart starts new processes"
-        yield Violation(("restart_mode", "respawn"), rule, "set restart_mode to auto, or set respawn to true")
+    # This is no `needs` rule, because only an explicit `disabled` is a conflict.
     if settings.replay_every is not None and settings.rerun_mode == "disabled":
         rule = "replay_every needs a rerun_mode: no step is rerun while rerun_mode is disabled"
         yield Violation(("replay_every", "rerun_mode"), rule, "leave out replay_every, or rerun_mode")

@@ -82,3 +82,10 @@ class PlannedSteps(msgspec.Struct, frozen=True, tag="planned_steps"):
 
     round: int = -1
     last_step: int = 0
+
+
+class TrainingStage(msgspec.Struct, frozen=True, tag="training_stage"):
+    """perdure's loop or a framework has begun to train in `round`, or has ended its training."""
+
+    round: int = -1
+    has_ended: bool = True

@@ -16,6 +16,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TrainingStage,
 )
 from ..faults import Fault
 from ..names import NO_ROUND
@@ -24,6 +25,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
 from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from ..reports.reuse import Reuse
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
 from .log_line import LogLine
@@ -53,6 +55,7 @@ class Ready(msgspec.Struct, frozen=True, tag="ready", omit_defaults=True):
     in_collective: bool = False
     swallowed: tuple[str, ...] = ()
     timings: dict[str, float] = {}
+    reuse: Reuse = Reuse.REUSABLE
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
@@ -388,6 +391,7 @@ FromRank = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | TrainingStage
     | CanRescue
     | Rescuable
     | RescueOffer

@@ -38,6 +38,7 @@ from ..control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TrainingStage,
 )
 from ..faults import Fault
 from ..host.process_id import ProcessId
@@ -47,6 +48,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
+from ..reports.reuse import Reuse
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
 from ..reports.step_times import StepTimes
@@ -141,6 +143,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: See `Fault.before_restore`; valid with a fault or an exit.
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
+    reuse: As of the process's latest arrival at the restart barrier.
     """
 
     slot: Slot
@@ -175,6 +178,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     before_restore: bool = False
     answer: StepAnswer | None = None
     rescuable: int | None = None
+    reuse: Reuse = Reuse.REUSABLE
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------
@@ -553,6 +557,7 @@ Delivered = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | TrainingStage
     | NcclTimeout
     | Observation
 )

@@ -1,9 +1,9 @@
 """The environment variables that an agent gives to its ranks. `shared/environment_rules.py` has the rules.
 
 Processes start with `base`, which is fixed once the first one has started, because the fork server can only replace a
-process with the same environment. A resilient function may need more than that: the program was taken for an unmodified
-script, or a later controller has other settings. The rank then gets the rest with its rank assignment, which is early
-enough because torch reads the NCCL variables when it creates a process group.
+process with the same environment. A resilient function may need more than that: its process will be reused, the program
+was taken for an unmodified script, or a later controller has other settings. The rank then gets the rest with its rank
+assignment, which is early enough because the NCCL variables are read when a process group is created.
 """
 
 from ...protocol.control.script_requests import SCRIPT_SAVE
@@ -36,11 +36,14 @@ class RankEnvironment:
     def settle(self, settings: Settings) -> list[LogLine]:
         """Compute the ranks' common environment, `base`, before the first process starts. Return the lines to log."""
         options = self._options
-        self.base = {**(TORCHRUN_DEFAULTS if options.is_unmodified else self._defaults(settings)), **self._common}
+        defaults = TORCHRUN_DEFAULTS
+        if not options.is_unmodified:
+            defaults = nccl_defaults(options.environ, options.stack, settings)
+        self.base = {**defaults, **self._common}
         self.base.pop(HEALTH_CHECK, None)
         if not settings.gpu_health_check:
             self.base[HEALTH_CHECK] = "false"
-        lines = [] if options.is_unmodified else self.announce(settings)
+        lines: list[LogLine] = []
         if "OMP_NUM_THREADS" in self.base.keys() - options.environ.keys():
             text = "setting OMP_NUM_THREADS=1 for each rank; set this variable yourself to use more CPU threads"
             lines.append(LogLine.of(ThreadsEvent(text), once=True))
@@ -58,17 +61,12 @@ class RankEnvironment:
             variables |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device}
         return variables | ({SCRIPT_SAVE: "1"} if self.is_scripts_save else {})
 
-    def missing(self, settings: Settings) -> dict[str, str]:
-        """Return the environment variables that a resilient function needs and the ranks' common environment lacks."""
-        return {name: value for name, value in self._defaults(settings).items() if self.base.get(name) != value}
-
-    def announce(self, settings: Settings) -> list[LogLine]:
-        """Return the log line that lists the variables that perdure sets, unless it was returned before."""
-        defaults = self._defaults(settings)
+    def for_round(self, settings: Settings, *, is_reusable: bool) -> tuple[dict[str, str], list[LogLine]]:
+        """Return the variables that a round needs beyond `base`, and a line that lists all defaults if they are new."""
+        options = self._options
+        defaults = nccl_defaults(options.environ, options.stack, settings, is_reusable=is_reusable)
+        missing = {name: value for name, value in defaults.items() if self.base.get(name) != value}
         if not defaults or defaults == self._announced:
-            return []
+            return missing, []
         self._announced = defaults
-        return [LogLine.of(EnvironmentEvent(describe_defaults(defaults, self._options.environ)), once=True)]
-
-    def _defaults(self, settings: Settings) -> dict[str, str]:
-        return nccl_defaults(self._options.environ, self._options.stack, settings)
+        return missing, [LogLine.of(EnvironmentEvent(describe_defaults(defaults, options.environ)), once=True)]

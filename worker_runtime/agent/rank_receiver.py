@@ -15,6 +15,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TrainingStage,
 )
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
@@ -112,6 +113,7 @@ class RankReceiver:
                 | OwnCheckpointsDeclared()
                 | CommandLimits()
                 | PlannedSteps()
+                | TrainingStage()
                 | ResumeEvidence()
                 | NcclTimeout()
             ):

@@ -21,6 +21,7 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
+from ...protocol.reports.reuse import Reuse
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -47,6 +48,7 @@ from .processes.rank_process import (
     kill_tree_now,
     spawn,
     wait_exit,
+    wait_for_leftovers,
 )
 from .processes.tree import open_process
 from .rank_environment import RankEnvironment
@@ -166,6 +168,7 @@ class RankSupervisor:
             while action.slot in self.processes:
                 await context.changed.wait()  # children of the previous process may still hold a device or a port
         elif action.spare:
+            await self._await_free_gpu(action.slot)
             await self._give_way()
 
         variables = self._round_variables(action)
@@ -215,6 +218,12 @@ class RankSupervisor:
         interface = self._machine.job.settings.network_interface
         return {LISTEN_ADDRESS: listen_address(link.address, interface), STORE_SECRET: store_secret(link.keys)}
 
+    async def _await_free_gpu(self, slot: Slot) -> None:
+        """Wait for the children of the slot's last process, whose GPU memory stays allocated while a fork lives."""
+        previous = self.processes.get(slot)
+        if previous is not None and self._context.options.stack.cuda:
+            await wait_for_leftovers(previous, self._machine.job.settings.termination_grace_time)
+
     async def _give_way(self) -> None:
         """Briefly leave the CPUs to a round that has started without the new process, while its ranks connect."""
         with trio.move_on_after(GIVE_WAY_S):
@@ -246,10 +255,10 @@ class RankSupervisor:
 
     def _with_variables(self, process: RankProcess, enter: Enter) -> Enter:
         """Return `enter` with the environment variables that the process has to set."""
-        missing = self.environment.missing(enter.settings)
-        if missing:
-            for line in self.environment.announce(enter.settings):
-                self._context.log(line)
+        is_reusable = self._machine.slots[process.slot].state.reuse is Reuse.REUSABLE
+        missing, lines = self.environment.for_round(enter.settings, is_reusable=is_reusable)
+        for line in lines:
+            self._context.log(line)
         log = self._logs[process.slot, process.generation]
         overrides = self.environment.of_rank(enter.local_rank, log.error_file)
         if fields := self._machine.job.directive.training_fields:

@@ -99,9 +99,15 @@ class HealthChecks:
                 raise ProcessUnusable(f"health check {name_of(hook)} failed")
 
     def run_devices(
-        self, devices: Sequence[int], deadlines: StepDeadlines, warn: Callable[[str], None], *, nvml: bool
+        self,
+        devices: Sequence[int],
+        deadlines: StepDeadlines,
+        warn: Callable[[str], None],
+        *,
+        nvml: bool,
+        context: bool = True,
     ) -> None:
-        """Check `used_devices()` for a sticky CUDA error, and the first of them with NVML if `nvml`.
+        """Check the first of `used_devices()` with NVML if `nvml`, and all for a sticky CUDA error if `context`.
 
         Raises ProcessUnusable.
         """
@@ -115,7 +121,8 @@ class HealthChecks:
                 problem = _call("gpu", lambda: monitor.gpu_problem(self._gpu))
                 if problem:
                     raise DeviceFault(str(problem))
-            _call("cuda", lambda: [cuda.synchronize(device) for device in devices])
+            if context:
+                _call("cuda", lambda: [cuda.synchronize(device) for device in devices])
 
     def run_links(self) -> None:
         """Check the NIC of the GPU that `run_devices` has checked. Raises LinkFlap."""

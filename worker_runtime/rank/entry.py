@@ -17,6 +17,7 @@ from ...protocol.exit_codes import ExitCode
 from ...protocol.messages.agent_rank import Enter, Finish, Leaving, Ready
 from ...protocol.names import LISTEN_ADDRESS
 from ...protocol.reports.checked_step import CheckedStep
+from ...protocol.reports.reuse import Reuse
 from ...protocol.settings import Settings
 from ..collectives.health import HealthChecks
 from ..collectives.store import Port
@@ -115,6 +116,11 @@ def resilient(
     return _resilient(given, hooks)
 
 
+def restartable(function: Callable[..., T], *, finalize: Sequence[Hook] = ()) -> Callable[..., T | None]:
+    """Like `resilient`, for code that was not written to run twice in a process: each round gets new processes."""
+    return _resilient(function, Hooks((), tuple(finalize), HealthChecks(()), reuses_process=False))
+
+
 def _resilient(function: Callable[..., Any], hooks: Hooks) -> Callable[..., Any]:
     training_function = TrainingFunction(function)
     report_early_exit()
@@ -210,6 +216,7 @@ class _SupervisedCall:
         observer.stop()
         self._exit_watch = supervised.exit_watch
         self._runtime = RankRuntime(supervised, hooks, inputs)
+        supervised.calls += 1
         self._page = self._runtime.page
         self._link = self._runtime.link
         self._port: Port | None = None
@@ -284,6 +291,8 @@ class _SupervisedCall:
             round_run.exit_if_asked()
             ready = round_run.clean_up(rescues=next_order is None)
             self._exit_if_unfit(ready)
+            if ready.reuse is Reuse.SPENT:
+                self._random.hand_over()
             if next_order is None:
                 order = self._wait_at_barrier(ready)
             else:  # a planned round follows without the barrier

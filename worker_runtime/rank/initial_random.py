@@ -8,6 +8,8 @@ function. So they are also stored for each rank in `save`, or in the run directo
 later launch uses that file only if the checkpoints include the generators. Otherwise an unseeded script would draw its
 first launch's numbers again.
 
+A spent process also leaves them in the run directory, for a successor that finds no such file or cannot read it.
+
 Each durable checkpoint has a copy of the file (`side_files.py`). That copy comes first, because the checkpoint may have
 been copied into a directory that has no such file, or that of another training.
 
@@ -40,6 +42,9 @@ FORMAT = 1
 IN_RUN_DIRECTORY = "initial-random"
 LARGEST_CHOSEN_SEED = 2**48
 """torch's own seeds are random 64-bit numbers, so a smaller one is from `manual_seed`, which also seeds the GPUs."""
+
+_UNUSABLE = (OSError, ValueError, KeyError, TypeError, NotImplementedError)
+"""What reading a file raises if it is unreachable, damaged or too new."""
 
 Generators = dict[str, Any]
 """The states of the generators of the imported libraries, as JSON data."""
@@ -83,6 +88,15 @@ class InitialRandom:
             self._watch_seeds()
         self._enter = enter
         self._has_run = True
+
+    def hand_over(self) -> None:
+        """Store this round's first generators for the process that replaces this one."""
+        enter = self._enter
+        path = None if enter is None else _in_run_directory(enter)
+        if enter is None or path is None or self._error:
+            return
+        if not (self._is_kept and path == _path(enter)):
+            self._write_to(path, enter, kept=False)
 
     def end(self) -> None:
         self._patches.close()
@@ -146,7 +160,7 @@ class InitialRandom:
     def _read(self, enter: Enter) -> dict[str, Any] | None:
         """Return the stored generators that apply to this round. If there are none, set `_error` if a read failed."""
         self._error = None
-        if (path := _path(enter)) is None or not (enter.round or enter.resume):
+        if (path := _path(enter) or _in_run_directory(enter)) is None or not (enter.round or enter.resume):
             return None
         stored = self._read_from(path, path.read_bytes, enter)
         if (archive := _archive(enter)) is not None:
@@ -156,6 +170,8 @@ class InitialRandom:
             if inside is not None and (stored is None or stored["generators"] != inside["generators"]):
                 stored = inside
                 self._store(path, inside)  # for the checkpoints that follow
+        if stored is None:
+            stored = _handed_over(enter)
         if stored is not None:
             self._error = None
         if self._error is not None:
@@ -169,7 +185,7 @@ class InitialRandom:
             return _applicable(read(), enter)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        except (OSError, ValueError, KeyError, TypeError, NotImplementedError) as error:
+        except _UNUSABLE as error:
             self._error = error
             self._unusable = path
             return None
@@ -177,6 +193,9 @@ class InitialRandom:
     def _write(self, enter: Enter, *, kept: bool) -> bool:
         if (path := _path(enter)) is None:
             return True
+        return self._write_to(path, enter, kept=kept)
+
+    def _write_to(self, path: Location, enter: Enter, *, kept: bool) -> bool:
         stored = {"format": FORMAT, "attempt": enter.epoch, "kept": kept, "generators": self._used}
         return self._store(path, stored | {"checksum": _checksum(self._used)})
 
@@ -226,10 +245,28 @@ def _path(enter: Enter) -> Location | None:
     save = enter.settings.save
     if save is not None:
         return rank_file(location_of(save), INITIAL_RANDOM, enter.function, enter.rank)
+    if enter.settings.non_persistent_local_ckpt_dir is None:
+        return None
+    return _in_run_directory(enter)
+
+
+def _in_run_directory(enter: Enter) -> Location | None:
     run_dir = os.environ.get("PERDURE_RUN_DIR")
-    if run_dir is None or enter.settings.non_persistent_local_ckpt_dir is None:
+    if run_dir is None:
         return None
     return rank_file(location_of(run_dir), IN_RUN_DIRECTORY, enter.function, enter.rank)
+
+
+def _handed_over(enter: Enter) -> dict[str, Any] | None:
+    """Return the generators that a spent process of this attempt has left for this rank."""
+    path = _in_run_directory(enter)
+    if path is None or enter.settings.save is None:
+        return None  # without `save`, the caller has read that file
+    with suppress(*_UNUSABLE):
+        stored = _applicable(path.read_bytes(), enter)
+        if stored is not None and stored["attempt"] == enter.epoch:
+            return stored
+    return None
 
 
 def _archive(enter: Enter) -> Location | None:

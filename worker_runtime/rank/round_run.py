@@ -31,6 +31,7 @@ from ...protocol.control.rank_orders import NcclTimeout, RankOrders
 from ...protocol.control.script_requests import RestartRequest
 from ...protocol.faults import Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
+from ...protocol.log_events.faults import RestartModeEvent
 from ...protocol.messages.agent_rank import (
     CancelSaves,
     Enter,
@@ -46,9 +47,11 @@ from ...protocol.messages.agent_rank import (
     StopAt,
     TrainOn,
 )
+from ...protocol.messages.log_line import LogLine
 from ...protocol.names import NO_ROUND
 from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.reports.rescue import AskRescuable, RescueOrder
+from ...protocol.reports.reuse import Reuse
 from ..collectives import deepspeed_state, leaks, peer_aborts
 from ..collectives.abort import RoundAbort
 from ..collectives.compatibility import Compatibility
@@ -70,7 +73,7 @@ from ..collectives.waits import Waits
 from ..rehearsal import PLAN_VARIABLE
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
-from ..shared.environment_rules import nccl_monitor_timeout_s
+from ..shared.environment_rules import NVLS, nccl_monitor_timeout_s
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink, RuntimeOrder
@@ -79,6 +82,7 @@ from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
 from .first_uses import FirstUsesReporter
+from .flushing import flush_files
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .leftover_groups import LeftoverGroups
 from .network_errors import NetworkErrorWatch
@@ -114,6 +118,7 @@ class Hooks(NamedTuple):
     abort: tuple[Hook, ...]
     finalize: tuple[Hook, ...]
     health: HealthChecks
+    reuses_process: bool = True
 
 
 class RankRuntime:
@@ -122,6 +127,8 @@ class RankRuntime:
     def __init__(self, supervised: Supervision, hooks: Hooks, inputs: partial[Any]) -> None:
         """inputs: the training function with its arguments."""
         self.hooks = hooks
+        # A process that holds the results of an earlier resilient function is worth more than a clean start.
+        self.is_single_use = not hooks.reuses_process and supervised.calls == 0
         self.page = supervised.page
         self.pid = os.getpid()
         """The pid of the rank, for detecting forked children."""
@@ -193,6 +200,8 @@ class RankRuntime:
             self.hooks.health.run_first(self._local_rank, self.link.warn_once)
         except ProcessUnusable as error:
             return Ready(fault=self.unfit(error, NO_ROUND))
+        if self.is_single_use:
+            return Ready(reuse=Reuse.SINGLE_USE)
         return Ready()
 
     def unfit(self, error: Exception, round: int) -> Fault:
@@ -384,7 +393,8 @@ class RoundRun:
         runtime.torch.store_port = enter.master_port
         runtime.torch.nccl_backend = ""
         runtime.caches.enter(enter.round, enter.rank, enter.world_size)
-        runtime.setup.begin_round((enter.rank, enter.world_size), variables, is_replaceable=self._is_replaceable)
+        if not runtime.is_single_use:
+            runtime.setup.begin_round((enter.rank, enter.world_size), variables, is_replaceable=self._is_replaceable)
         runtime.torch.hosts_store = False
         runtime.torch.on_distributed_import = None
         if enter.rank == 0:
@@ -550,13 +560,12 @@ class RoundRun:
         if torch is not None:  # the function may have been interrupted during an evaluation
             torch.set_grad_enabled(self._had_gradients)
         fault = self.fault
+        reuse = self._decide_reuse()
         try:
-            teardown_began = monotonic()
-            devices = self._tear_down()
-            timings["finalize"] = monotonic() - teardown_began
-            checks_began = monotonic()
-            self._check_health(devices)
-            timings["health"] = monotonic() - checks_began
+            if reuse is Reuse.SPENT:
+                self._retire()
+            else:
+                self._prepare_reuse(timings)
         except Exception as error:
             fault = self._runtime.unfit(error, self.enter.round)
         timings["total"] = monotonic() - began
@@ -567,7 +576,50 @@ class RoundRun:
             in_collective=call.in_collective,
             swallowed=tuple(call.swallowed),
             timings=timings,
+            reuse=reuse,
         )
+
+    def _decide_reuse(self) -> Reuse:
+        """Return whether the process may run another round, and log why not if the script has asked for that."""
+        if self._runtime.is_single_use:
+            return Reuse.SPENT
+        if not self._is_replaceable or self.enter.settings.restart_mode == "process":
+            return Reuse.REUSABLE
+        reason = self._why_not_reusable()
+        if not reason:
+            return Reuse.REUSABLE
+        self._runtime.link.send(LogLine.of(RestartModeEvent(f"restarts use new processes: {reason}"), once=True))
+        return Reuse.SPENT
+
+    def _why_not_reusable(self) -> str:
+        """Return what the process has used that cannot be reset, or an empty string."""
+        if os.environ.get(NVLS, "0") != "0" and self._runtime.torch.nccl_backend:
+            return f"{NVLS} is not 0, and an abort may leak the memory of NVLink SHARP"
+        return ""
+
+    def _retire(self) -> None:
+        """Finish a process that is about to be replaced. It needs no teardown, but its node still has to be checked."""
+        runtime = self._runtime
+        health = runtime.hooks.health
+        runtime.stop_signal.take_back(self.enter.settings)
+        with self._deadlines.step("the flush of its files"):
+            flush_files()
+        run_finalize(runtime.hooks.finalize)
+        # The CUDA context may be broken or busy forever, which a new process does not inherit.
+        nvml = self.enter.settings.gpu_health_check
+        health.run_devices(used_devices(), self._deadlines, runtime.link.warn_once, nvml=nvml, context=False)
+        health.run_users()
+        if not self._has_own_fault:  # a flap must not hide the rank's own fault
+            health.run_links()
+
+    def _prepare_reuse(self, timings: dict[str, float]) -> None:
+        """Tear the round down and check the process. Add the seconds of each part to `timings`."""
+        teardown_began = monotonic()
+        devices = self._tear_down()
+        timings["finalize"] = monotonic() - teardown_began
+        checks_began = monotonic()
+        self._check_health(devices)
+        timings["health"] = monotonic() - checks_began
 
     @property
     def _has_own_fault(self) -> bool:
@@ -648,8 +700,8 @@ class RoundRun:
 
     @property
     def _is_replaceable(self) -> bool:
-        """Whether a new process would be started, and would not lack the results of earlier resilient functions."""
-        return self.enter.settings.respawn and (self.enter.function == 0 or self.enter.resume is not None)
+        """Whether a new process would not lack the results of earlier resilient functions."""
+        return self.enter.function == 0 or self.enter.resume is not None
 
 
 def _imported_torch() -> Any:

@@ -29,7 +29,7 @@ _PID_BYTES = 4
 
 
 class StopSignal:
-    """Handles the scheduler's `exit_signal`. Only the main thread calls `take` and `restore_handler`."""
+    """Handles the scheduler's `exit_signal`. Only the main thread calls the methods that set a handler."""
 
     def __init__(self, words: "memoryview[int]", report: Callable[[int], object]) -> None:
         """`words` is the heartbeat page. `report` is called with the signal number when the signal arrives."""
@@ -53,6 +53,12 @@ class StopSignal:
             self._before = signal.signal(wanted, self._on_stop)
             self._number = wanted
         self.watch()
+
+    def take_back(self, settings: Settings) -> None:
+        """Remove the trainer's handler for SIGTERM, which must not save a checkpoint when its process is replaced."""
+        if self.handled_by_trainer():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            self.take(settings)
 
     def restore_handler(self) -> None:
         number = self._number

@@ -58,6 +58,8 @@ class Supervision:
             death_watch.hold(page_fd)
             self.page.words[W_STACKS], self.page.words[W_STACKS_FILE] = stacks.register()
         self.exit_watch = ExitWatch(self.socket_fd, self.page)
+        self.calls = 0
+        """How many resilient functions the process has called."""
         self.on_fork: Callable[[], None] | None = None
         """Closes the socket in a forked child. Set by `AgentLink` while that uses the socket."""
         os.set_inheritable(self.socket_fd, False)

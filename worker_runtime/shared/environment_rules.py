@@ -76,8 +76,13 @@ def installed(distribution: str) -> str | None:
         return None
 
 
-def nccl_defaults(environ: Mapping[str, str], stack: Stack, settings: Settings) -> dict[str, str]:
-    """Return the environment variables that a resilient job needs on this machine and that `environ` does not set."""
+def nccl_defaults(
+    environ: Mapping[str, str], stack: Stack, settings: Settings, *, is_reusable: bool = False
+) -> dict[str, str]:
+    """Return the environment variables that a resilient job needs on this machine and that `environ` does not set.
+
+    is_reusable: the script has asked for restarts in process.
+    """
     if not stack.cuda:
         return {}
     wanted = {
@@ -88,8 +93,8 @@ def nccl_defaults(environ: Mapping[str, str], stack: Stack, settings: Settings) 
         # After a dump the monitor thread sleeps for MONITOR_TIMEOUT, and the group's destructor waits for it.
         "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     }
-    if settings.restart_mode != "process":
-        wanted[NVLS] = "0"
+    if is_reusable and settings.restart_mode != "process":
+        wanted[NVLS] = "0"  # NVIDIA's in-process restart requires this, because an abort may leak NVLS memory
     if NCCL_MONITOR_TIMEOUT <= settings.hard_timeout < OFF:
         wanted[MONITOR_TIMEOUT] = str(int(settings.hard_timeout * 2))
     return {name: value for name, value in wanted.items() if name not in environ}
@@ -129,10 +134,6 @@ def check_environment(
         found += check_legacy(effective, settings)
     elif settings is not None and numbers(stack.torch or "") >= NCCL2_SINCE:
         found += check_nccl_monitor(effective, settings)  # ProcessGroupNCCL2 gets the same monitor after torch 2.14
-    if settings is not None and settings.restart_mode != "process":
-        rule = f"{NVLS} must be 0: NVLink SHARP memory is not released when a communicator is aborted"
-        fix = f"unset {NVLS}, or keep it and set restart_mode=process"
-        found += _variable(effective, NVLS, effective[NVLS] == "0", rule, fix)
     return found + check_versions(stack)
 
 

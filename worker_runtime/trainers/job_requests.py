@@ -19,6 +19,7 @@ from ...protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TrainingStage,
 )
 from ...protocol.host.files import free_space
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
@@ -27,7 +28,15 @@ from ..rank.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
 
-_Request = ScriptSettings | RestartRequest | FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | PlannedSteps
+_Request = (
+    ScriptSettings
+    | RestartRequest
+    | FrameworkCheckpoint
+    | OwnCheckpointsDeclared
+    | CommandLimits
+    | PlannedSteps
+    | TrainingStage
+)
 
 
 def configure(settings: Mapping[str, object]) -> None:
@@ -136,14 +145,19 @@ def report_last_step(step: int) -> None:
         _send(PlannedSteps(int(os.environ.get("PERDURE_ROUND", 0)), step))
 
 
+def report_training_stage(*, has_ended: bool) -> None:
+    """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
+    with suppress(NotSupervised):
+        _send(TrainingStage(int(os.environ.get("PERDURE_ROUND", 0)), has_ended))
+
+
 def declare_own_checkpoints(*, new_processes: bool = False) -> None:
     """Declare that the trainer saves by itself at a stop, and calls `report_checkpoint`. Call this on one rank.
 
     A stop without that checkpoint then ends the job with code 99 instead of 0. The declaration lasts for one round.
 
     Args:
-        new_processes: Replace all processes at the next restart, for a trainer that keeps state in its process. This
-            has no effect if `respawn` is off.
+        new_processes: Replace all processes at the next restart, for a trainer that keeps state in its process.
 
     Example:
         ```python

@@ -26,7 +26,7 @@ def steps(
     """Return the training loop, which restores, reports progress, saves, stops and writes the last checkpoint.
 
     The script needs no decorator. `perdure run` finds this call in its source, and after a fault runs the script again
-    from the top, in the same process. Without `perdure run`, the loop simply trains. In a resilient function, this is
+    from the top, in a new process. Without `perdure run`, the loop simply trains. In a resilient function, this is
     `Round.steps`, which describes the arguments.
 
     Args:

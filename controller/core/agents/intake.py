@@ -16,6 +16,7 @@ from ....protocol.log_events.processes import AgentStatusEvent
 from ....protocol.messages.controller_agent import Activity, ExitRecord, SlotState, Stage
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import PEER_REJECTED, REJECTED
+from ....protocol.reports.reuse import Reuse
 from ..state import wording
 from ..state.blame import HANGS, is_bare_death
 from ..state.events import Reported
@@ -31,6 +32,7 @@ NEVER_BEGAN = frozenset({2, 126, 127})
 # Aliases for code that runs per rank and round, because enum member lookup is slow in Python 3.11.
 _GATE = Stage.GATE
 _RUNNING = Stage.RUNNING
+_SPENT = Reuse.SPENT
 _READY = SlotStatus.READY
 _INSIDE = SlotStatus.INSIDE
 _RESTARTING = frozenset({JobPhase.ABORTING, JobPhase.RUNNING})
@@ -68,6 +70,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             # or it has other news.
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
+            or state.reuse is _SPENT
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
@@ -105,6 +108,8 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
         budget.sound = True
     if record.ready_since is None and state.stage is _GATE:
         record.ready_since = job.now
+    if record.is_spent:
+        job.spent.append(record)
     if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
         job.gathered.add(record)
     if agent.has_slot_orders and record.standing in (SlotStatus.CONDEMNED, SlotStatus.AWAITED):

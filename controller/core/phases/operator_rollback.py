@@ -307,8 +307,7 @@ def await_ranks(job: JobState) -> bool:
         return False
     for record in filter(is_inside, job.roster.slots()):
         record.condemn(f"did not leave the training code within {limit_s:g} s (barrier_timeout)", makes_room=True)
-        if job.settings.respawn:
-            record.await_generation(record.state.generation + 1)
+        record.await_generation(record.state.generation + 1)
         job.touch(record.agent)
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     return True

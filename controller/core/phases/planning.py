@@ -9,6 +9,7 @@ from ....protocol.log_events.checkpoints import OlderBranchEvent
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
 from ....protocol.log_events.processes import WarmUpEvent
+from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
 from ..policies import learned_limits, node_replacement, process_replacement, resizing
@@ -21,17 +22,21 @@ from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
 from ..state.resume_plan import ResumePlan
-from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_inside, is_on_its_way
+from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_being_renewed, is_inside, is_on_its_way
 from ..state.round import RoundState
 from ..state.round_records import RoundValidation, Times
 
 
 def start_next_round(job: JobState) -> bool:
     """Start the next round once no more ranks are expected, the backoff has passed, and its checkpoint is usable."""
-    # These two checks come first, because they remove a timer that has fired.
+    # These three checks come first, because they remove a timer that has fired.
     is_backing_off = job.is_pending(Timer.BACKOFF)
     may_wait_for_processes = job.is_pending(Timer.RESPAWN)
+    may_wait_for_renewal = job.is_pending(Timer.RENEWAL)
     if Timer.ATTACH in job.timers or _awaits_checkpoint(job) or has_abandoned_ranks(job):
+        return False
+    # A rank that stays on its node finds its local checkpoint and its compiled code there.
+    if may_wait_for_renewal and job.roster.has_any(is_being_renewed):
         return False
     # Thousands of reports may arrive during a wait, so scan for candidates only if that can change the result.
     if is_backing_off and (job.closed is None or job.closed.times.staffed is not None):
@@ -76,6 +81,7 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     if rollback.undo_if_unusable(job):
         return True
     job.timers.pop(Timer.RESPAWN, None)
+    job.timers.pop(Timer.RENEWAL, None)
     resizing.forget_earlier_function(job)
     try:
         size = world_size(len(ready), target, job.settings.min_world_size, *job.script.size_rules(job.settings))
@@ -243,6 +249,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         before=previous,
         moved=moved,
     )
+    job.budget.recovery.is_single_use = assignments[0].state.reuse is Reuse.SINGLE_USE
     job.script.begin_round(job.completed, (job.round.size, len(job.round.groups)))
     sizing.warn_if_smaller(job, previous.size)
     resizing.allow_if_elastic(job)

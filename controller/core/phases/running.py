@@ -128,8 +128,26 @@ def complete_when_all_returned(job: JobState) -> bool:
             if any(record.state.left for record in round.assignments.values()):
                 return planned_restart.end_round(job)
             planned_restart.cancel(job)
+        if _has_skipped_training(job):
+            return job.end(ExitCode.FAILED, _describe_skipped_training(job))
     _complete_function(job)
     return True
+
+
+def _has_skipped_training(job: JobState) -> bool:
+    """Whether the ranks have returned before the loop of a training that an earlier round has left unfinished."""
+    stage = job.script.stage
+    if stage.has_ended or not job.budget.first_round <= stage.round < job.round.index:
+        return False
+    # This round's report may still be on its way. But a loop reports a step even if it has none left to run.
+    return all(record.state.step < 0 for record in job.round.assignments.values())
+
+
+def _describe_skipped_training(job: JobState) -> str:
+    return (
+        f"the training that round {job.script.stage.round} has begun is not finished, but round {job.round.index} has "
+        "ended before its loop: each restart repeats the set-up, so let the set-up continue if it finds its own output"
+    )
 
 
 def _complete_function(job: JobState) -> None:

@@ -76,7 +76,9 @@ def _replace(job: JobState, death: Death) -> None:
         # Not `death.rank`: a hot spare may have taken the rank before the exit was reported.
         has_started = record.served == fault.generation or death.ready_s >= STARTED_AFTER_S
         record.failed_starts = 0 if has_started else record.failed_starts + 1
-    if job.phase is JobPhase.RELEASED or job.phase in ENDING or not job.settings.respawn or record.dismissed:
+    if job.phase is JobPhase.RELEASED or job.phase in ENDING or record.dismissed:
+        return
+    if not job.settings.respawn and not record.has_failed_recovery:
         return
     if job.stop.request is not None:
         return  # there will be no next round

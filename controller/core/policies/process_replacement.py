@@ -1,5 +1,8 @@
 """Ends live processes between rounds, either to replace them or to drain their slots.
 
+A process that reports that it is *spent* is replaced without blame. `respawn` concerns only processes that die by
+themselves, so nothing here depends on it.
+
 A process *keeps failing* if it was reused from an earlier round, and has now ended two rounds in a row without
 advancing. An earlier round may have left something behind in it that its own checks cannot see, so it is replaced,
 while the other ranks keep their processes. If the new process fails in the same way, `escalation.py` goes on to the
@@ -10,7 +13,7 @@ from ....protocol.faults import Fault
 from ....protocol.log_events.faults import RestartModeEvent
 from ..state.budget import Budget
 from ..state.job_state import JobState
-from ..state.phase import Timer
+from ..state.phase import JobPhase, Timer
 from ..state.recovery import FAILURES_LIMIT
 from ..state.roster import ALIVE, SlotRecord
 
@@ -58,11 +61,7 @@ def _keeps_failing(budget: Budget, cause: Fault) -> bool:
 
 def may_replace_processes(job: JobState) -> bool:
     """Return whether new processes are a remedy that the job has not applied anyway, and that loses nothing."""
-    if (
-        not job.settings.respawn
-        or job.round.is_unmodified_script
-        or job.budget.recovery.restarts_processes(job.settings)
-    ):
+    if job.round.is_unmodified_script or job.budget.recovery.restarts_processes(job.settings):
         return False
     # The results of earlier resilient functions may exist only in the memory of these processes.
     return not job.completed or job.round.resumes_from is not None
@@ -91,10 +90,31 @@ def replace_processes(job: JobState) -> bool:
     return True
 
 
+def replace_spent(job: JobState) -> bool:
+    """Replace the processes that cannot run another round. Return whether any is replaced."""
+    spent = [record for record in job.spent if record.is_spent]
+    # A drained slot needs no new process, unless the job turns out to be too small without it.
+    job.spent = [record for record in spent if record.dismissed]
+    for record in spent:
+        if not record.dismissed:
+            _replace(job, record)
+    if len(spent) == len(job.spent):
+        return False
+    if job.phase is JobPhase.PLANNING:
+        _await_new_processes(job)
+    return True
+
+
+def _await_new_processes(job: JobState) -> None:
+    job.arm(Timer.RESPAWN, job.settings.startup_timeout)
+    job.arm(Timer.RENEWAL, job.settings.recovery_timeout)
+
+
 def _replace(job: JobState, record: SlotRecord) -> None:
     record.rank = None
     record.condemn("replaced by a new process", makes_room=True)
     record.await_generation(record.state.generation + 1)
+    record.renewed_by = record.wanted
     job.touch(record.agent)
 
 

@@ -9,6 +9,7 @@ from ....protocol.control.script_requests import (
     FrameworkCheckpoint,
     OwnCheckpointsDeclared,
     PlannedSteps,
+    TrainingStage,
 )
 from ....protocol.host.text import size
 from ....protocol.log_events.checkpoints import CheckpointEvent, FrameworkCheckpointEvent
@@ -32,7 +33,7 @@ def note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
 
 def on_declared(job: JobState, event: OwnCheckpointsDeclared) -> None:
     job.script.own_saves_round = max(job.script.own_saves_round, event.round)
-    if event.new_processes and job.settings.respawn:
+    if event.new_processes:
         job.budget.recovery.renew_after(event.round)
 
 
@@ -44,6 +45,11 @@ def on_limits(job: JobState, event: CommandLimits) -> None:
 def on_planned_steps(job: JobState, event: PlannedSteps) -> None:
     if event.round >= job.script.plan.round:
         job.script.plan = event
+
+
+def on_training_stage(job: JobState, event: TrainingStage) -> None:
+    if event.round >= job.script.stage.round:
+        job.script.stage = event
 
 
 def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:

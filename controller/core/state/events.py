@@ -15,6 +15,7 @@ from ....protocol.control.script_requests import (
     PlannedSteps,
     RestartRequest,
     ScriptSettings,
+    TrainingStage,
 )
 from ....protocol.messages import controller_agent as messages
 from ....protocol.messages.controller_agent import Hello, RankBeat, SectionTimes, SlotState
@@ -277,6 +278,7 @@ Event = (
     | OwnCheckpointsDeclared
     | CommandLimits
     | PlannedSteps
+    | TrainingStage
     | NcclTimeout
     | Observation
     | Tick
@@ -331,7 +333,7 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
 def _script_event(agent: AgentName, message: messages.FromAgent) -> Event | None:
     if isinstance(message, FrameworkCheckpoint | OwnCheckpointsDeclared | CommandLimits | PlannedSteps):
         return message
-    if isinstance(message, NcclTimeout | Observation):
+    if isinstance(message, TrainingStage | NcclTimeout | Observation):
         return message
     if isinstance(message, RestartRequest):
         return RestartRestricted(agent, message.ends_job, message.reason)

@@ -73,6 +73,8 @@ class Timer(str, Enum):
     """Deadline for progress of the checkpoint writes that continue beyond their round."""
     RESPAWN = "respawn"
     """Deadline for new processes to become ready for the next round."""
+    RENEWAL = "renewal"
+    """Until when the slots whose healthy processes are being replaced keep their ranks, although a spare is ready."""
     REPLACEMENT = "replacement"
     """Deadline for a node to join a job that is too small."""
     EVICTION = "eviction"

@@ -1,5 +1,7 @@
 """Whether the job recovers in process or restarts its processes.
 
+A script that has not asked for restarts in process gets new ones in every round (`protocol/reports/reuse.py`).
+
 In-process recovery is an optimisation, and it can fail in two ways:
 
 - *Visibly*: the abort or the teardown fails or blocks on FAILED_SHARE of the ranks. After FAILURES_LIMIT such
@@ -26,6 +28,8 @@ class RecoveryHistory:
     """The job's failed in-process recoveries, which decide whether restarts replace the processes."""
 
     def __init__(self) -> None:
+        self.is_single_use = False
+        """Whether the latest round's processes run only that round."""
         self.fell_back = False
         self.renewed_after = NO_ROUND
         """The last round after which processes were replaced on purpose."""
@@ -48,10 +52,12 @@ class RecoveryHistory:
 
     def restarts_processes(self, settings: Settings) -> bool:
         """Return whether every restart replaces the processes."""
-        return settings.restart_mode == "process" or (self.fell_back and settings.respawn)
+        return self.is_single_use or self.fell_back or settings.restart_mode == "process"
 
     def needs_new_processes(self, round: int, settings: Settings) -> bool:
         """Return whether the processes of `round`, which is over, still have to be replaced."""
+        if self.is_single_use:
+            return False  # each is replaced when it reports that it is spent, and has then flushed its files
         return self.renewed_after != round and (self._renew_after == round or self.restarts_processes(settings))
 
     def note(self, fault: Fault, rank: int) -> None:
@@ -94,7 +100,7 @@ class RecoveryHistory:
         failed_at_once = is_early and fault.reused and not self._new_ones_fail
         self.early_failure = fault if failed_at_once else None
         self._failures = self._failures + 1 if failed or failed_at_once else 0
-        if self._failures < FAILURES_LIMIT or self.restarts_processes(settings) or not settings.respawn:
+        if self._failures < FAILURES_LIMIT or self.restarts_processes(settings):
             return ""
         self._failures = 0
         self.fell_back = bool(failed) or self._was_needed

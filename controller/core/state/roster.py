@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cached_property
 
-from ....protocol.faults import FaultKind
+from ....protocol.faults import RECOVERY_FAILED, FaultKind
 from ....protocol.host.process_id import ProcessId
 from ....protocol.messages.controller_agent import Hello, SlotState, Stage
 from ....protocol.names import NO_ROUND, AgentName, Slot
+from ....protocol.reports.reuse import Reuse
 
 
 class SlotStatus(str, Enum):
@@ -188,6 +189,8 @@ class SlotRecord:
         """Why the process is being killed; empty if it is not."""
         self.makes_room = False
         """Whether the process is healthy and is being killed only for a planned restart or a drain."""
+        self.renewed_by = 0
+        """The generation that was last requested in place of a healthy process; 0 if none was."""
         self.ready_since: float | None = None
         """When the process first reached the restart barrier."""
         self.failed_starts = 0
@@ -261,6 +264,16 @@ class SlotRecord:
         return self.served == self.state.generation
 
     @property
+    def is_spent(self) -> bool:
+        """Whether the process waits at the restart barrier, but cannot run another round."""
+        return self.standing is _READY and self.state.reuse is Reuse.SPENT
+
+    @property
+    def has_failed_recovery(self) -> bool:
+        """Whether the agent ends the process only because it cannot recover in process."""
+        return self.state.fault is not None and self.state.fault.error == RECOVERY_FAILED
+
+    @property
     def usable_if_needed(self) -> bool:
         """Whether the slot is excluded but usable if needed, because it is only slow or being drained."""
         return self.suspect and self.left_out <= {LeftOut.SLOW}
@@ -302,7 +315,14 @@ def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
     if record.standing is _READY:  # the common case
         return record.state.functions < function
-    return record.standing in (COMING | LEAVING if respawn else COMING) or record.lags(function)
+    if record.standing in LEAVING and (respawn or record.has_failed_recovery):
+        return True
+    return record.standing in COMING or record.lags(function)
+
+
+def is_being_renewed(record: SlotRecord) -> bool:
+    """Whether the slot waits for the process that replaces a healthy one."""
+    return record.standing in COMING and record.wanted == record.renewed_by
 
 
 class Roster:

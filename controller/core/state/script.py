@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass, field
 
 from ....protocol.config.knobs import Value
-from ....protocol.control.script_requests import CommandLimits, PlannedSteps
+from ....protocol.control.script_requests import CommandLimits, PlannedSteps, TrainingStage
 from ....protocol.reports.observation import TrainingSpan
 from ....protocol.settings import Settings
 
@@ -47,6 +47,8 @@ class ScriptState:
     """The latest limits that a trainer has sent; see `JobState.command_limits`."""
     plan: PlannedSteps = field(default_factory=PlannedSteps)
     """The latest length that a trainer has reported for its training."""
+    stage: TrainingStage = field(default_factory=TrainingStage)
+    """The latest report of a training's beginning or end."""
     required_size: int = 0
     """The only world size at which the ranks can continue their data, or 0; see `policies/resizing.py`."""
     required_function: int = -1

@@ -8,6 +8,7 @@ from ....protocol.checkpoints import SaveId, Tier
 from ....protocol.faults import Fault, FaultKind
 from ....protocol.host.text import USER_TEXT_LIMIT, plural, shortened, signal_name, spans
 from ....protocol.reports.position import Position
+from ....protocol.reports.reuse import Reuse
 from ....protocol.settings import Settings
 from .commands import Finished
 from .roster import SlotRecord
@@ -169,9 +170,9 @@ def _moved(old: RoundState, new: RoundState) -> Iterator[Move]:
         return
     for rank, record in new.assignments.items():
         was = old.rank_of.get(record)
-        # An unmodified script gets a new process in every round, which is not worth logging.
         replaced = was is not None and old.generations[was] != new.generations[rank]
-        respawned = replaced and not record.state.plain
+        # A new process is not worth logging if each round has new ones.
+        respawned = replaced and not record.state.plain and record.state.reuse is Reuse.REUSABLE
         if respawned or was != rank:
             yield Move(rank, record, respawned, was=None if respawned else was)
 

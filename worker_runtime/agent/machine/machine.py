@@ -150,6 +150,7 @@ class AgentMachine:
         if isinstance(message, Ready):
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank
+            local.change(reuse=message.reuse)
             if local.is_unmodified:
                 self.table.mark_resilient(local, now)
                 return self._outbox.flush()

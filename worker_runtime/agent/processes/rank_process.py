@@ -464,6 +464,11 @@ async def _wait_gone(keys: Sequence[tuple[int, int]], within_s: float) -> list[t
     return [key for key in keys if is_living(key)]
 
 
+async def wait_for_leftovers(process: RankProcess, within_s: float) -> None:
+    """Wait until the processes that `kill_leftovers` ends have exited, for at most `within_s` seconds."""
+    await _wait_gone([entry.key for entry in process.to_kill()], within_s)
+
+
 async def kill_leftovers(process: RankProcess, grace_s: float) -> str:
     """Like `kill` for a process that has exited, and forward the output of its tree meanwhile."""
     async with trio.open_nursery() as nursery:
