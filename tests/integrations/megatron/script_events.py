@@ -2,6 +2,8 @@
 
 A script's only argument is a JSON list of "kind:rank:step" strings. A callback causes each of these events, once per
 working directory. A run without events is the reference, which needs neither checkpoints nor restarts.
+
+If the variable IN_PROCESS is 1, the script turns on Megatron's in-process restart.
 """
 
 import hashlib
@@ -16,6 +18,7 @@ import torch
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 
 EVENTS = json.loads(sys.argv[1])
+IN_PROCESS = os.environ.get("IN_PROCESS") == "1"
 FOREVER_S = 3600
 LONG_STEP_S = 10
 """Makes the unsaved steps worth a checkpoint even on a busy machine."""

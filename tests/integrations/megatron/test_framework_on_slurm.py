@@ -29,12 +29,14 @@ PLAIN_LINE = """
 """Megatron-LM does not read its rank from Slurm's variables. Its first barrier uses the GPU with the rank's number."""
 LINE = """
     srun --nodes=3 --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0
-    perdure run --framework megatron --nproc 1 --active-world-size 2 --run-dir run --network-interface lo train.py
+    perdure run --framework megatron --nproc 1 --active-world-size 2 --soft-timeout 30
+    --run-dir run --network-interface lo train.py
 """
-EVENTS = ["raise:1:4", "hang:0:8", "sticky:1:13", "hold:0:17", "hold:1:19"]
+EVENTS = ["raise:1:4", "hang:0:8", "hold:0:12", "kill:0:12", "sticky:1:14", "hold:0:17", "hold:1:19"]
 ROOT_CAUSES = [
     (1, "exception", "RuntimeError: on purpose"),
     (0, "soft_hang", "no progress"),
+    (0, "signal", "SIGKILL"),
     (1, "exception", "CUDA error: device-side assert"),
     (0, "node_lost", "is lost"),
 ]
@@ -137,8 +139,13 @@ def errors_in_log(job):
     return [(line["event"], line["rank"]) for line in lines if line["level"] == "error"]
 
 
+def wait_for_checkpoint(job, step):
+    until(lambda: any(line["step"] == step for line in job.log("checkpoint")), job.story)
+
+
 def check_root_causes_in_log(job):
-    assert errors_in_log(job) == [("fault", 1), ("hang", 0), ("fault", 1), ("node_lost", None)], job.story()
+    expected = [("fault", 1), ("hang", 0), ("fault", 0), ("fault", 1), ("node_lost", None)]
+    assert errors_in_log(job) == expected, job.story()
     assert [(line["rank"], line["kind"]) for line in job.log("recovered")] == [each[:2] for each in ROOT_CAUSES]
     assert re.search("never entered all_reduce .* rank 1 waits", job.log("hang")[0]["text"])
 
@@ -153,20 +160,28 @@ def check_root_causes_in_inspect(job, programs):
         assert text in row
 
 
-def check_processes(job):
-    """Only the broken GPU and the lost node cost a process."""
-    for rank, expected in enumerate(([0, 0, 0, 0, 4], [0, 0, 0, 3, 3])):
+def check_processes(job, *, in_process):
+    """With the in-process restart, only the SIGKILL, the broken GPU and the lost node cost a process."""
+    first_rounds = [[0, 1, 2, 3, 4, 5]] * 2
+    if in_process:
+        first_rounds = [[0, 0, 0, 3, 3, 5], [0, 0, 0, 0, 4, 4]]
+    for rank, expected in enumerate(first_rounds):
         pids = [each["pid"] for each in reports(job, "begin") if each["rank"] == rank]
         assert [pids.index(pid) for pid in pids] == expected, job.story()
 
 
-def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, tmp_path):
+@pytest.mark.parametrize("in_process", [False, in_release(True)], ids=["new_processes", "in_process"])
+def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, tmp_path, in_process):
     job = job_in(tmp_path / "job", BRIDGE)
+    job_env = env | {"IN_PROCESS": str(int(in_process))}
     lost = []
     try:
-        with launched(job, LINE, EVENTS, env) as srun:
+        with launched(job, LINE, EVENTS, job_env) as srun:
+            node_of(job, srun, "hold:0:12")
+            wait_for_checkpoint(job, 10)
+            (job.folder / "continue:12").touch()
             lost.append(node_of(job, srun, "hold:0:17"))
-            until(lambda: any(line["step"] == 15 for line in job.log("checkpoint")), job.story)
+            wait_for_checkpoint(job, 15)
             kill_node(*lost)
             slurm("scontrol", "update", f"nodename={lost[0]}", "state=down", "reason=lost")
             assert node_of(job, srun, "hold:1:19") not in lost
@@ -179,35 +194,32 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
         heal(lost)
     check_root_causes_in_log(job)
     check_root_causes_in_inspect(job, tmp_path / "venv" / "bin")
-    check_processes(job)
+    check_processes(job, in_process=in_process)
 
-    with launched(job, LINE, EVENTS, env) as srun:
+    with launched(job, LINE, EVENTS, job_env) as srun:
         assert srun.wait(WITHIN_S) == 0, job.story()
     assert errors_in_log(job) == []
 
-    # The exception and the hang lose no finished step. The state of a broken GPU or a lost node cannot be saved.
-    assert resumed_from(job) == [0, 3, 7, 10, 15, 19], job.story()
+    # The exception and the hang lose no finished step. After the other faults, a part of the state is gone.
+    assert resumed_from(job) == [0, 3, 7, 10, 10, 15, 19], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))
     assert weights(job) == plain_weights(tmp_path / "plain", BRIDGE, env)
     assert "the launcher wins" not in job.output.read_text()
     assert "the job's value wins" not in job.output.read_text()
 
 
-@pytest.mark.parametrize("script", [MEGATRON_LM, in_release(BRIDGE)])
-def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_path, script):
+@pytest.mark.parametrize(("script", "in_process"), [(MEGATRON_LM, True), in_release(BRIDGE, False)])
+def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_path, script, in_process):
     job = job_in(tmp_path / "job", script)
-
-    def has_saved(step):
-        return any(line["step"] == step for line in job.log("checkpoint"))
-
-    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, env) as srun:
+    job_env = env | {"IN_PROCESS": str(int(in_process))}
+    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, job_env) as srun:
         node_of(job, srun, "hold:0:7")
-        until(lambda: has_saved(5), job.story)
-        assert len({each["pid"] for each in reports(job, "begin")}) == 2
+        wait_for_checkpoint(job, 5)
+        assert len({each["pid"] for each in reports(job, "begin")}) == (2 if in_process else 4)
         (job.folder / "continue:7").touch()
 
         node_of(job, srun, "hold_in_evaluation:0:9")
-        until(lambda: has_saved(8), job.story)
+        wait_for_checkpoint(job, 8)
         (job.folder / "continue:9").touch()
 
         node_of(job, srun, "hold_in_evaluation:0:18")
@@ -219,7 +231,7 @@ def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_p
     stopped_at = tracked_step(job)
     assert stopped_at >= 18
 
-    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, env) as srun:
+    with launched(job, LINE_WITHOUT_SPARE, EVENTS_IN_EVALUATIONS, job_env) as srun:
         assert srun.wait(WITHIN_S) == 0, job.story()
     assert resumed_from(job) == [0, 2, 5, 8, stopped_at], job.story()
     assert all(each["setup"] == ["nccl", "cuda", "torch.bfloat16", True] for each in reports(job, "begin"))

@@ -14,7 +14,7 @@ from megatron.core.enums import ModelType
 from megatron.training import argument_utils, arguments, global_vars, inprocess_restart, pretrain
 from megatron.training.callbacks import Callback
 from megatron.training.losses import build_loss_func
-from script_events import EVENTS, before_step, corpus, in_evaluation, report
+from script_events import EVENTS, IN_PROCESS, before_step, corpus, in_evaluation, report
 
 ARGUMENTS = """
     --num-layers 1 --hidden-size 32 --num-attention-heads 4 --seq-length 16 --max-position-embeddings 16
@@ -56,6 +56,8 @@ if __name__ == "__main__":
     sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", corpus()]
     if EVENTS:
         sys.argv += CHECKPOINTS.split()
+    if IN_PROCESS:
+        sys.argv.append("--inprocess-restart")
     datasets.is_distributed = True
     pretrain, store = inprocess_restart.maybe_wrap_for_inprocess_restart(pretrain)
     args = arguments.parse_and_validate_args()

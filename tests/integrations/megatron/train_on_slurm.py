@@ -12,7 +12,7 @@ from megatron.bridge.training.callbacks import Callback
 from megatron.bridge.training.config import InProcessRestartConfig, TokenizerConfig
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.pretrain import pretrain
-from script_events import EVENTS, before_step, corpus, in_evaluation, report
+from script_events import EVENTS, IN_PROCESS, before_step, corpus, in_evaluation, report
 
 
 def configuration():
@@ -39,6 +39,7 @@ def configuration():
     if EVENTS:
         config.checkpoint.save = config.checkpoint.load = "checkpoints"
         config.checkpoint.save_interval = 5
+    if IN_PROCESS:
         config.inprocess_restart = InProcessRestartConfig(enabled=True, soft_timeout=30.0)
     return config
 
