@@ -176,35 +176,13 @@ class Signalled(msgspec.Struct, frozen=True, tag="signalled"):
     number: int
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
-    """One import made by the training script.
-
-    changes: Environment variables that were set, or deleted (None), since the previous import.
-    """
-
-    module: str
-    changes: tuple[tuple[bytes, bytes | None], ...] = ()
-
-
-class Imported(msgspec.Struct, frozen=True, tag="imported"):
-    """The script's imports up to its first arrival at the restart barrier. Sent once, before `Ready`.
-
-    changes: Environment changes after the last import.
-    paths: The entries that the script put in `sys.path` ahead of the libraries.
-    cut: The reason why later imports are omitted; empty if the list is complete.
-    """
-
-    steps: tuple[Step, ...] = ()
-    changes: tuple[tuple[bytes, bytes | None], ...] = ()
-    paths: tuple[str, ...] = ()
-    cut: str = ""
-
-
 class Importing(msgspec.Struct, frozen=True, tag="importing"):
-    """An unmodified script, which never reaches the restart barrier, is about to import the library `module`.
+    """The script has begun to import the library `module`.
 
-    changes: Environment variables that were set, or deleted (None), since the previous import.
-    paths, cut: As in `Imported`. No further message follows one with `cut`.
+    module: Empty in the last message, which has the environment at the end of the recording.
+    changes: Environment variables that were set, or deleted (None), since the previous message.
+    paths: The entries that the script put in `sys.path` ahead of the libraries.
+    cut: The reason why the recording ends early, in the last message.
     """
 
     module: str
@@ -381,7 +359,6 @@ FromRank = (
     | StillRunning
     | SaveReports
     | LogLine
-    | Imported
     | Importing
     | Signalled
     | StepFaultReport

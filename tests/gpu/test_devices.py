@@ -8,7 +8,8 @@ def test_the_fork_server_does_not_preload_a_module_that_initialises_cuda(run_on_
     run_on_gpus(
         """
         from perdure.worker_runtime.agent.processes.fork_child import Imports
-        assert Imports(None, [os.getcwd()])._import_checked("eager") == "initialises CUDA when it is imported"
+        step = dict(module="eager", environ=dict(), base=False, paths=[os.getcwd()], argv=[])
+        assert Imports().run(step)["rejection"] == "initialises CUDA when it is imported"
         """
     )
 

@@ -24,11 +24,9 @@ def test_an_import_that_only_asks_for_a_gpu_is_rejected(run_on_gpus, tmp_path, b
         import sys
         from perdure.worker_runtime.agent.processes.fork_child import Imports
         sys.path.append(os.getcwd())
-        imports = Imports(None, [])
-        imports._reject = lambda module, why: pytest.fail(module + " " + why)
-        with pytest.raises(pytest.fail.Exception, match="asks initialises CUDA"):
-            imports.run([dict(module=name, environ=dict(), base={base}) for name in ("colorsys", "asks")])
-        imports._discard_backup()
+        imports = Imports()
+        steps = [dict(module=name, environ=dict(), base={base}, paths=[], argv=[]) for name in ("colorsys", "asks")]
+        assert [imports.run(step)["rejection"] for step in steps] == ["", "initialises CUDA when it is imported"]
         assert not torch.cuda.is_initialized()
         """
     )

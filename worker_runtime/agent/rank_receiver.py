@@ -20,7 +20,6 @@ from ...protocol.control.script_requests import (
 from ...protocol.messages.agent_rank import (
     RANK_MESSAGE_LIMIT,
     FromRank,
-    Imported,
     Importing,
     Located,
     Raised,
@@ -99,10 +98,10 @@ class RankReceiver:
                 process.question.set_answer(message)
             case DumpedStacks():
                 process.set_stacks(message)
-            case Imported():
-                self._forks.on_imports_reported(process.slot, message)
             case Importing():
-                self._forks.importing(process.slot, process.generation, message)
+                self._forks.importing(
+                    process.slot, process.generation, message, is_unmodified=machine.table.is_unmodified
+                )
             case ModelHash() | HashedParameters():
                 context.link.send_unreliable(msgspec.structs.replace(message, slot=process.slot))
             case (
@@ -147,7 +146,7 @@ class RankReceiver:
         self._machine.note_before_restore(process.slot, process.generation, is_before)
         step = process.beats.read().step
         if step >= 0:
-            self._forks.on_step(process.slot, process.generation)
+            self._forks.on_step(process.slot, process.generation, is_fork=process.forked)
         return step
 
     def _deliver(self, process: RankProcess, message: Delivered) -> None:

@@ -367,9 +367,8 @@ class Agent:
         if directive.phase is Phase.ABORT:
             for process in list(self._ranks.processes.values()):
                 self._ranks.report_if_dying(process)
-        settings = self._machine.job.settings
-        if directive.phase is Phase.RUN:
-            self._ranks.forks.start(self._context.nursery, settings.preload)
+        if self._machine.table.begun:  # the ranks' environment is final
+            self._ranks.forks.start(self._context.nursery, self._machine.job.settings.preload)
         if directive.watched_step >= 0:
             self._heartbeats.watch_step(directive.round, directive.watched_step)
 

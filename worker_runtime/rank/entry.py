@@ -26,9 +26,9 @@ from ..collectives.timed_calls import Hook
 from ..identity import install_patches, same_run
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
-from ..shared.torchrun_variables import FIRST_PORT, size_variables
+from ..shared.torchrun_variables import FIRST_PORT, SPARE, size_variables
 from .checkpoints import Checkpoints
-from .imports import take_recorded_imports
+from .imports import end_recording
 from .initial_random import InitialRandom
 from .interrupt import FunctionCall, NoAbort
 from .observer import process as observer
@@ -252,9 +252,9 @@ class _SupervisedCall:
         runtime.caches.compiled.watch()
         runtime.stop_signal.take(Settings())
         self._link.open()
-        imported = take_recorded_imports()
-        if imported is not None:
-            self._link.send(imported)
+        # A single-use rank records until its first step, because each later round repeats the imports of its set-up.
+        if not runtime.is_single_use or SPARE in os.environ:
+            end_recording()
 
     def _close(self) -> None:
         runtime = self._runtime

@@ -83,6 +83,7 @@ from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
 from .first_uses import FirstUsesReporter
 from .flushing import flush_files
+from .imports import end_recording
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .leftover_groups import LeftoverGroups
 from .network_errors import NetworkErrorWatch
@@ -251,6 +252,8 @@ class RankRuntime:
 
     def poll(self) -> None:
         self.stop_signal.watch()
+        if self.is_single_use and self.pinged_step() >= 0:
+            end_recording()
         self._probe.probe()
         self._network.poll(self.link.interrupter.call, self.pinged_step())
         self.hooks.health.note_progress(self.pinged_step(), monotonic())

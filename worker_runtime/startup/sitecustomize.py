@@ -2,9 +2,8 @@
 
 The interpreter runs this module before the script, because the agent prepends its directory to PYTHONPATH. The module
 removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
-`sys.meta_path`. The runtime reads the record and removes the finder at the first restart barrier. An unmodified script
-never reaches that barrier, so each of its imports is sent to the agent immediately. It is also observed
-(`observing.py`).
+`sys.meta_path`. That reports each import to the agent until the runtime ends the recording (`rank/imports.py`). An
+unmodified script is also observed (`observing.py`).
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
@@ -20,13 +19,12 @@ import sys
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import signal as _signal
-    from collections.abc import Sequence, Sized
+    from collections.abc import Sized
     from importlib.machinery import ModuleSpec
-    from types import ModuleType
 else:
     import _signal  # `signal` is not loaded yet
 
-ALWAYS = ("numpy", "torch")
+ALWAYS = ("numpy", "torch", "torch._dynamo")
 """Recorded even when a library imports them, because the variables that they read at import affect results."""
 
 LIMIT = 10_000
@@ -40,20 +38,20 @@ class ImportWatch:
     """The meta path finder that records imports."""
 
     def __init__(self) -> None:
-        self.steps: list[tuple[str, Changes]] = []
-        """The imports, each with the environment changes since the previous one."""
         self.paths: list[str] = []
         """The entries that the script put ahead of the libraries in `sys.path`."""
-        self.cut = ""
-        """Why recording has stopped, or an empty string while it continues."""
+        self.is_over = False
+        self._count = 0
+        self._latest: tuple[str, dict[bytes, bytes]] | None = None
+        """The module that was looked up last and the environment at that time, until that is reported."""
         self._environ = dict(os.environb)
+        """The environment of the last report."""
         self._base = list(sys.path)
         self._cwd = os.getcwd()
         self._finders = [*sys.meta_path, self]
         self._cpus = os.sched_getaffinity(0)
         self._open: list[str] = []
-        self._agent = int(os.environ["PERDURE_RANK_FD"]) if "PERDURE_ROUND" in os.environ else None
-        """The socket to the agent in an unmodified script (only those start with PERDURE_ROUND set), else None."""
+        self._agent = int(os.environ.get("PERDURE_RANK_FD", -1))
         self._socket = self._identity()
         directories = [os.path.dirname(os.__file__), *site.getsitepackages(), site.USER_SITE or ""]
         directories += [
@@ -63,40 +61,53 @@ class ImportWatch:
         directories.append(os.path.join(os.path.dirname(__file__), os.pardir, os.pardir, "integrations"))
         self._directories = tuple(os.path.realpath(directory) + os.sep for directory in directories if directory)
 
-    def find_spec(
-        self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None" = None
-    ) -> "ModuleSpec | None":
-        """Record the import of `fullname`. The result is None or that of a later finder, so imports are unaffected."""
-        if self.cut or (self._in_library() and fullname not in ALWAYS):
-            return None
-        self._record(fullname)
-        return None if self._agent is None else self._find_and_report(fullname, path, target)
+    def find_spec(self, fullname: str, path: object, target: object = None) -> None:
+        """Record the import of `fullname`, and leave it to the other finders."""
+        if self.is_over:
+            return
+        self._report_latest()
+        if self._in_library() and fullname not in ALWAYS:
+            return
+        cut = self._why_not_replayable()
+        if cut:
+            self._send("", self._environ, cut)
+            self.is_over = True
+            return
+        self._count += 1
+        self._open.append(fullname)
+        self._latest = fullname, dict(os.environb)
 
-    def _find_and_report(
-        self, fullname: str, path: "Sequence[str] | None", target: "ModuleType | None"
-    ) -> "ModuleSpec | None":
-        """Find the module and return its spec. Report it to the agent if it is a library or recording just stopped."""
-        assert self._agent is not None
-        after = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        found = (finder.find_spec(fullname, path, target) for finder in after if hasattr(finder, "find_spec"))
-        spec = next((spec for spec in found if spec is not None), None)
-        if self.cut or (spec is not None and self.is_from_library(spec)):
-            changes: Changes = [change for _, step in self.steps for change in step]
-            self.steps.clear()
-            self._send(importing(fullname, changes, self.paths, self.cut))
-        return spec
+    def finish(self) -> None:
+        """End the recording."""
+        if not self.is_over:
+            self.is_over = True
+            self._report_latest()
+            self._send("", dict(os.environb))
 
-    def _send(self, packet: bytes) -> None:
-        """Send `packet` to the agent without blocking, so that a suspended agent does not stall the script."""
-        assert self._agent is not None
+    def _report_latest(self) -> None:
+        """Report the module that was looked up last, if that was an import of a library.
+
+        Only the next lookup can tell. A module that is being imported is then in `sys.modules`. One that the script has
+        only searched for, to see whether it is installed, is not.
+        """
+        latest = self._latest
+        self._latest = None
+        if latest is not None and latest[0] in sys.modules and self.is_library(latest[0]):
+            self._send(*latest)
+
+    def _send(self, module: str, environ: dict[bytes, bytes], cut: str = "") -> None:
+        """Send a report without blocking, so that a suspended agent does not stall the script."""
+        changes: Changes = [(name, None) for name in self._environ if name not in environ]
+        changes += [(name, value) for name, value in environ.items() if self._environ.get(name) != value]
+        self._environ = environ
         if self._socket is None or self._identity() != self._socket:
-            self.cut = "the socket to the agent was closed"
+            self.is_over = True
             return
         try:
             os.set_blocking(self._agent, False)
-            os.write(self._agent, packet)
+            os.write(self._agent, importing(module, changes, self.paths, cut))
         except OSError:
-            self.cut = "the agent is not reading its socket"
+            self.is_over = True
 
     def _identity(self) -> "tuple[int, int] | None":
         """Return the device and inode of the agent's socket, or None if the descriptor is not a socket.
@@ -104,16 +115,10 @@ class ImportWatch:
         The script or a wrapper such as `sudo` may have closed it, and another file may have reused its number.
         """
         try:
-            about = os.fstat(-1 if self._agent is None else self._agent)
+            about = os.fstat(self._agent)
         except OSError:
             return None
         return (about.st_dev, about.st_ino) if stat.S_ISSOCK(about.st_mode) else None
-
-    def _record(self, fullname: str) -> None:
-        self.cut = self._why_not_replayable()
-        if not self.cut:
-            self._open.append(fullname)
-            self.steps.append((fullname, self.changes()))
 
     def _in_library(self) -> bool:
         """Whether a library is being imported now."""
@@ -135,17 +140,9 @@ class ImportWatch:
         )
         return origin in ("built-in", "frozen") or (os.path.realpath(origin) + os.sep).startswith(self._directories)
 
-    def changes(self) -> Changes:
-        """Return the changes to environment variables since the last call."""
-        former = self._environ
-        self._environ = dict(os.environb)
-        now = self._environ
-        gone: Changes = [(name, None) for name in former if name not in now]
-        return gone + [(name, value) for name, value in now.items() if former.get(name) != value]
-
     def _why_not_replayable(self) -> str:
         """Return why the fork server could not replay an import made now, or an empty string if it could."""
-        if len(self.steps) >= LIMIT:
+        if self._count >= LIMIT:
             return f"the script looked up more than {LIMIT} modules"
         hooks = (_defining_module(finder) for finder in sys.meta_path if finder not in self._finders)
         # An editable install of perdure is not in a library directory, but its hooks do not change what is imported.

@@ -54,4 +54,4 @@ def test_imports_can_be_replayed_while_the_first_path_is_kept(monkeypatch, path,
         watch = ImportWatch()
         patch.setattr(sys, "path", path.split())
         watch.find_spec("numpy", None)
-    assert (None if watch.cut else watch.paths) == ahead
+    assert (None if watch.is_over else watch.paths) == ahead

@@ -1,7 +1,7 @@
 """The fork server process, and the code that turns one of its forks into a rank.
 
-The server imports the ranks' libraries once, with the environment that the ranks had at each import. It then forks a
-rank for each request until the agent closes the socket. `fork_server.py` describes the protocol.
+The server imports the ranks' libraries once, with the environment that the ranks had at each import, and forks a rank
+for each request, until the agent closes the socket. `fork_server.py` describes the protocol.
 
 A forked rank must behave like a freshly started interpreter, although it never calls exec. So:
 
@@ -11,7 +11,7 @@ A forked rank must behave like a freshly started interpreter, although it never 
   `sys.path[0]`, and reports an uncaught exception without the server's frames.
 - Only the calling thread survives a fork, and open descriptors are shared between all forks. `Imports` therefore
   rejects a library whose import starts a thread or process, opens a socket or a writable file, or initialises CUDA. An
-  import cannot be undone, so the server exits, and a `Backup` from before that import continues without the library.
+  import cannot be undone, so the agent then starts another server without the library.
 - Even `torch.cuda.is_available()` leaves all later forks without CUDA, and only a fork can detect that. With a GPU
   build of torch, a trial fork therefore follows every import, including those of torch's own modules.
 - `_shadowing` refuses a request if one of the user's files has the name of a preloaded module, because a fresh
@@ -40,7 +40,7 @@ import types
 import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 BOOT = (
     "import sys; sys.path[:1] = [p for p in sys.path[:1] if p]; "
@@ -65,8 +65,6 @@ all its locks across a fork and switch the thread off in the child, whose own th
 """
 THREAD_NAME_S = 0.2
 """How long a new thread may take to set its name."""
-BACKUP_S = 0.25
-"""The CPU time of imports after which a new backup is worth its fork."""
 MODULE_SUFFIXES = tuple(importlib.machinery.all_suffixes())
 INITIALISES_CUDA = "initialises CUDA when it is imported"
 RANK_NAMES = ("PERDURE_SLOT", "PERDURE_GENERATION")
@@ -128,16 +126,8 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # schedulers send these to every process of the job
     sock = socket.socket(fileno=int(sys.argv[1]))
-    preload = json.loads(sock.recv(LIMIT))
-    sys.argv = preload["argv"] or sys.argv  # a library may copy the arguments when it is imported, as torchtitan does
-    with _discard_stdout(), _infrequent_gc():
-        imports = Imports(sock, preload["paths"])
-        imports.run(preload["steps"])
-    # Exclude the imported objects from future collections, which would write to their pages and so make every fork copy
-    # them. A collection before that would delay a waiting rank, and would free almost nothing.
-    gc.freeze()
-    _reply(sock, {"missing": imports.missing, "failed": ""})
-    request = _serve(sock, preload["paths"])
+    imports = Imports()
+    request = _serve(sock, imports)
     if request is not None:
         sock.close()
         target = _become(request, imports.made)
@@ -174,99 +164,38 @@ def _discard_stdout() -> Generator[None]:
         os.close(kept)
 
 
-class Backup(NamedTuple):
-    """An idle fork of the server that replaces the server if a later import is rejected."""
-
-    pid: int
-    pipe: int
-    """A byte on this pipe makes the backup take over. At end of file it exits."""
-    done: int
-    """The number of steps that the backup has imported."""
-
-    def discard(self) -> None:
-        os.close(self.pipe)
-        with suppress(ProcessLookupError, ChildProcessError):  # a library may have set SIGCHLD to be ignored
-            os.kill(self.pid, signal.SIGKILL)
-            os.waitpid(self.pid, 0)
-
-
-def _back_up(done: int) -> Backup | None:
-    """Fork a backup and return it. In the backup, return None once it has to take over."""
-    read, write = os.pipe()
-    pid = _fork()
-    if pid:
-        os.close(read)
-        os.setpgid(pid, pid)  # the agent kills the group of a rejected server
-        return Backup(pid, write, done)
-    os.close(write)
-    if not os.read(read, 1):
-        os._exit(0)
-    os.close(read)
-    return None
-
-
 class Imports:
     """Preloads modules in the fork server, and checks that the process is still safe to fork."""
 
-    def __init__(self, sock: socket.socket, paths: list[str]) -> None:
-        """`paths` is prepended to `sys.path`, except while the base modules (torch, numpy, perdure) are imported."""
-        self.missing: dict[str, str] = {}
-        """The error for each base module that could not be imported."""
+    def __init__(self) -> None:
         self.made: dict[str, str | None] = {}
         """Environment variables that the imports set (None if deleted). Forked ranks get the same changes."""
-        self._sock = sock
-        self._paths = paths
-        self._backup: Backup | None = None
-        self._backup_due = 0.0
-        """The CPU time of this process from which the next backup is taken."""
+        self.paths: list[str] = []
+        """Prepended to `sys.path`, except while the base modules (torch, numpy, perdure) are imported."""
+        self._error = ""
+        """What the latest import has raised."""
 
-    def run(self, steps: list[dict[str, Any]]) -> None:
-        """Import the steps. After a rejected import, this returns only in a backup that has taken over."""
-        done = 0
-        while done < len(steps):
-            if self._needs_backup(steps, done):
-                self._discard_backup()
-                self._backup, self._backup_due = _back_up(done), time.process_time() + BACKUP_S
-                if self._backup is None:
-                    steps = json.loads(self._sock.recv(LIMIT) or os._exit(0))["steps"]
-                    self._backup_due = 0.0
-                    continue
-            step = steps[done]
-            for name, value in step["environ"].items():
-                _set(name, value)
-            if why := self._import_base(step["module"]) if step["base"] else self._import_checked(step["module"]):
-                self._reject(step["module"], why)
-            done += 1
-        self._discard_backup()
-
-    def _needs_backup(self, steps: list[dict[str, Any]], done: int) -> bool:
-        """Whether to take a backup now. It is not renewed within a package, which may be rejected as a whole."""
-        module = steps[done]["module"]
-        if steps[done]["base"] or module in sys.modules or time.process_time() < self._backup_due:
-            return False
-        return self._backup is None or module.partition(".")[0] != steps[done - 1]["module"].partition(".")[0]
-
-    def _discard_backup(self) -> None:
-        if self._backup is not None:
-            self._backup.discard()
-            self._backup = None
-
-    def _reject(self, module: str, why: str) -> NoReturn:
-        """Report that `module` cannot be preloaded, and exit."""
-        reply = {"failed": module, "why": why, "raised": module in self.missing, "backup": 0, "done": 0}
-        if self._backup is not None:
-            with suppress(OSError):  # the backup has died
-                os.write(self._backup.pipe, b"g")
-                reply |= {"backup": self._backup.pid, "done": self._backup.done}
-        _reply(self._sock, reply)
-        os._exit(0)
+    def run(self, step: dict[str, Any]) -> dict[str, str]:
+        """Import one module. Return its error, and why this process must not fork ranks any more; both may be empty."""
+        # A library may copy the arguments when it is imported, as torchtitan does.
+        sys.argv = step["argv"] or sys.argv
+        self.paths = step["paths"]
+        self._error = ""
+        for name, value in step["environ"].items():
+            _set(name, value)
+        with _discard_stdout(), _infrequent_gc():
+            rejection = self._import_base(step["module"]) if step["base"] else self._import_checked(step["module"])
+            # Exclude the new objects from future collections, which would write to their pages and so make every fork
+            # copy them. A collection before that would free almost nothing.
+            gc.freeze()
+        return {"rejection": rejection, "error": self._error}
 
     def _import(self, module: str) -> None:
         before = dict(os.environ)
         try:
             importlib.import_module(module)
         except (Exception, SystemExit) as error:
-            self.missing[module] = f"{type(error).__name__}: {error}"
+            self._error = f"{type(error).__name__}: {error}"
         for name in before.keys() | os.environ.keys():
             if os.environ.get(name) != before.get(name):
                 self.made[name] = os.environ.get(name)
@@ -282,14 +211,14 @@ class Imports:
             return ""
         threads = _threads()
         held = _unsafe_resources()
-        sys.path[:0] = self._paths
+        sys.path[:0] = self.paths
         self._import(module)
-        for path in self._paths:  # entries that the library has added stay, as in a fresh process
+        for path in self.paths:  # entries that the library has added stay, as in a fresh process
             with suppress(ValueError):
                 sys.path.remove(path)
         more = [what for what in _unsafe_resources() if what not in held]
-        if module in self.missing:
-            return f"could not be imported ({self.missing[module]})"
+        if self._error:
+            return f"could not be imported ({self._error})"
         if _forks_lose_gpu():
             return INITIALISES_CUDA
         if more:
@@ -385,11 +314,12 @@ def _unsafe_resources() -> list[str]:
 
 
 def _reply(sock: socket.socket, message: dict[str, Any]) -> None:
-    sock.send(json.dumps(message).encode())
+    with suppress(OSError):  # the agent is gone, which the next read shows
+        sock.send(json.dumps(message).encode())
 
 
-def _serve(sock: socket.socket, paths: list[str]) -> Request | None:
-    """Serve fork requests. Return the request in each fork, and None in the fork server once the agent is gone."""
+def _serve(sock: socket.socket, imports: Imports) -> Request | None:
+    """Import and fork on request. Return the request in each fork, and None in the server once the agent is gone."""
     while True:
         try:
             data, descriptors, _, _ = socket.recv_fds(sock, LIMIT, 5)
@@ -397,17 +327,20 @@ def _serve(sock: socket.socket, paths: list[str]) -> Request | None:
             return None
         if not data:
             return None
-        request = Request(**json.loads(data), descriptors=descriptors)
+        fields = json.loads(data)
+        if "module" in fields:
+            _reply(sock, {"id": fields["id"], **imports.run(fields)})
+            continue
+        request = Request(**fields, descriptors=descriptors)
         pid = 0
-        error = _shadowing(request, paths)
+        error = _shadowing(request, imports.paths)
         if not error:
             pid, error = _fork_twice()
             if pid == 0 and not error:
                 return request
         for descriptor in descriptors:
             os.close(descriptor)
-        with suppress(OSError):
-            _reply(sock, {"id": request.id, "pid": pid, "error": error})
+        _reply(sock, {"id": request.id, "pid": pid, "error": error})
 
 
 def _shadowing(request: Request, paths: list[str]) -> str:

@@ -2,8 +2,8 @@
 
 This is the agent's side. The server (`fork_child.py`) is a child of the agent, and they exchange JSON over a socket:
 
-1. The agent sends the modules to preload (see `preload.py`), and the server replies when it has imported them. If
-   it rejects a module, it names its backup and exits. The agent adopts the backup and sends it the shorter list.
+1. The agent sends each module to preload (see `preload.py`), and the server replies when it has imported it. If it
+   rejects the module, the agent starts another server, which leaves that module out.
 2. For each rank the agent sends the command, the environment and the rank's descriptors, including a start pipe.
 3. The server forks twice. The new process is thus an orphan and is adopted by the agent, which is a subreaper. The
    agent can then wait for it like for any other child, and the rank survives the server's death.
@@ -33,12 +33,12 @@ from ....protocol.host.children import shared_stdin, start
 from ....protocol.host.syscalls import pidfd_open
 from ...shared.late_imports import is_late
 from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
-from .preload import Preload
+from .preload import Preload, PreloadStep
 from .reaper import claim_child, reap
 from .tree import read_entry, send
 
 READY_S = 300.0
-"""The timeout for preloading."""
+"""The timeout for preloading one module."""
 BLOCKED_S = 2.0
 """A rank's start stops waiting for preloading if the server sleeps and has used no CPU time for this long."""
 REPLY_S = 5.0
@@ -46,7 +46,7 @@ REPLY_S = 5.0
 RESTARTS = 3
 """How many times a failed server is replaced."""
 REJECTIONS = 4
-"""How many modules may be rejected before the remaining ones are left out. Each costs the time of its import."""
+"""How many modules may be rejected before the remaining ones are left out. Each repeats the earlier imports."""
 
 
 class ForkRefused(Exception):
@@ -62,7 +62,7 @@ class _TorchRejected(Exception):
 
 
 class ForkServer:
-    """A handle for a fork server. Run `serve` as a task, and call `fork` if `can_fork` and `wait_ready` are true."""
+    """A handle for a fork server. Run `serve` as a task, and call `fork` if `can_fork` is true."""
 
     def __init__(
         self,
@@ -76,16 +76,27 @@ class ForkServer:
         self._env = dict(env)
         self._log = log
         self.preload = preload
+        """The requested imports, including those that turn out to be impossible."""
+        self._rejected: list[str] = []
+        """The modules that are left out with their submodules."""
+        self._limit: int | None = None
+        """The number of steps after which only the base modules are imported. None means no limit."""
         self._cwd = cwd or os.getcwd()
         self._sock: trio.socket.SocketType | None = None
         self._lock = trio.Lock()
         self._request = 0
         self.ready = trio.Event()
-        """Set while the server accepts requests."""
-        self._serving = False
-        self._rejections = 0
+        """Set while the server has imported all modules, and accepts requests."""
+        self._serving = True
+        self._wake = trio.CancelScope()
+        """Cancelled when there are further modules to import."""
         self.pid = 0
         self._start = 0
+
+    def extend(self, more: Preload) -> None:
+        """Import also the modules of `more`."""
+        self.preload = self.preload.extended(more)
+        self._wake.cancel()
 
     def can_fork(self, command: Sequence[str], env: Mapping[str, str]) -> bool:
         """Whether this fork server can run `command` with the environment `env`, once preloading has finished."""
@@ -98,29 +109,25 @@ class ForkServer:
         A process that is started by exec would repeat the same imports from the beginning, and would compete with the
         server for the CPU. So waiting is faster however long the imports take, unless the server is blocked.
         """
-        ready = self.ready
         usage = None
-        while self._serving and not ready.is_set():
+        while self._serving and not self.ready.is_set():
             entry = read_entry(self.pid)
-            # a backup or a new server counts from zero
+            # a new server counts from zero
             before = usage
             usage = (self.pid, entry and entry.ticks)
             if usage == before and not (entry and entry.runnable):
                 self._log(f"fork server: blocked in an import for {BLOCKED_S:g} s; starting this rank without it")
                 break
             with trio.move_on_after(BLOCKED_S):
-                await ready.wait()
+                await self.ready.wait()
         return self.ready.is_set()
 
     def _not_ready(self) -> None:
-        """Clear `ready`, and wake the waiting tasks so that they see it."""
-        former = self.ready
-        self.ready = trio.Event()
-        former.set()
+        if self.ready.is_set():
+            self.ready = trio.Event()
 
     async def serve(self) -> None:
         """Keep a fork server running, replacing it up to RESTARTS times."""
-        self._serving = True
         try:
             for _ in range(RESTARTS + 1):
                 try:
@@ -129,75 +136,100 @@ class ForkServer:
                     self._log(f"fork server: {error}; ranks start without the fork server")
                     return
                 except _PreloadFailed as error:
-                    self.preload = self.preload.without_rest()
+                    self._limit = 0
                     self._log(f"fork server: {error}; only torch and numpy are preloaded")
                 except (OSError, ForkRefused) as error:
                     self._log(f"fork server: {error}; ranks start without the fork server until it is restarted")
             self._log(f"fork server: gave up after {RESTARTS + 1} attempts; ranks start without it from now on")
         finally:
             self._serving = False
+            self.ready.set()  # wakes the waiting tasks, which then see the new event
             self._not_ready()
 
     async def _serve_once(self) -> None:
-        """Run one server until it fails. It starts again at once if its backup cannot continue after a rejection."""
+        """Run one server until it fails. After a rejected import, another one starts at once."""
         while True:
             with self._connection() as theirs:
                 with theirs:
                     pid = self._launch(theirs.fileno())
-                while pid:
-                    pid = await self._watch(pid)
+                await self._watch(pid)
 
     @contextmanager
     def _connection(self) -> Generator[socket.socket]:
-        """Open the socket to a server, and yield the server's end. A backup exits when the socket is closed."""
+        """Open the socket to a server, and yield the server's end."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs, trio.socket.from_stdlib_socket(ours) as self._sock:
             for end in (ours, theirs):
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LIMIT)
             yield theirs
 
-    async def _watch(self, pid: int) -> int:
-        """Let the child `pid` preload and serve. After a rejection, return the backup that continues, or 0."""
+    async def _watch(self, pid: int) -> None:
+        """Let the child `pid` preload and serve. Return if it rejects a module."""
         entry = read_entry(pid)
         self.pid = pid
         self._start = entry.start if entry else 0
         pidfd = pidfd_open(pid)
+        done = 0
         try:
-            reply = await self._preload()
-            if not reply["failed"]:
+            while True:
+                while done < len(self.preload.steps):
+                    if not await self._import(done):
+                        return
+                    done += 1
                 self.ready.set()
-                try:
+                with trio.CancelScope() as self._wake:
                     await trio.lowlevel.wait_readable(pidfd)
-                finally:
-                    self._not_ready()
-                raise ForkRefused(f"process {pid} died")
+                    raise ForkRefused(f"process {pid} died")
         finally:
+            self._not_ready()
             with suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)  # including processes that a library started
             await reap(pid, pidfd)
-        imported = self.preload.steps[: reply["done"]]
-        self._reduce_preload(reply)
-        backup = read_entry(reply["backup"])
-        if backup is None or backup.parent != os.getpid() or self.preload.steps[: len(imported)] != imported:
-            return 0
-        return claim_child(backup.pid)
 
-    def _reduce_preload(self, reply: Any) -> None:
+    async def _import(self, index: int) -> bool:
+        """Have the server import one step, unless that is left out. Return False if the server rejects it."""
+        step = self.preload.steps[index]
+        if self._is_left_out(step, index):
+            return True
+        request = msgspec.to_builtins(step) | {"paths": self.preload.paths, "argv": self._argv}
+        async with self._lock:
+            self._not_ready()
+            try:
+                reply = await self._ask(request, (), READY_S)
+            except ForkRefused as error:
+                if step.base:
+                    raise
+                raise _PreloadFailed(f"{error} while it imported {step.module}") from None
+        if reply["rejection"]:
+            self._leave_out(step, index, reply["rejection"], has_raised=bool(reply["error"]))
+            return False
+        if error := reply["error"]:
+            self._log(f"fork server: {step.module} could not be imported ({error}); ranks import it themselves")
+        return True
+
+    def _is_left_out(self, step: PreloadStep, index: int) -> bool:
+        if step.base:
+            return step.module in self._rejected
+        if self._limit is not None and index >= self._limit:
+            return True
+        return any(f"{step.module}.".startswith(f"{module}.") for module in self._rejected)
+
+    def _leave_out(self, step: PreloadStep, index: int, why: str, *, has_raised: bool) -> None:
         """Leave out the module that the server has rejected.
 
         An import that succeeds in the script but raises in the server depends on something that the script did before,
         such as a patch. The package's other modules may depend on that too without raising, so they are all left out.
         """
-        module: str = reply["failed"]
-        if module == "torch":
-            raise _TorchRejected(f"torch {reply['why']}")
-        dropped = module.partition(".")[0] if reply["raised"] else module
-        self.preload = self.preload.without(dropped).without(module, even_base=True)
-        self._log(f"fork server: {module} {reply['why']}; {dropped} is not preloaded")
-        self._rejections += 1
-        if self._rejections >= REJECTIONS:
-            self.preload = self.preload.without_rest(kept=reply["done"])
-            self._log(f"fork server: {self._rejections} modules were rejected; later libraries are not preloaded")
+        if step.module == "torch":
+            raise _TorchRejected(f"torch {why}")
+        dropped = step.module
+        if has_raised and not step.base:
+            dropped = step.module.partition(".")[0]
+        self._rejected.append(dropped)
+        self._log(f"fork server: {step.module} {why}; {dropped} is not preloaded")
+        if len(self._rejected) == REJECTIONS:
+            self._limit = index
+            self._log(f"fork server: {REJECTIONS} modules were rejected; later libraries are not preloaded")
 
     def _launch(self, descriptor: int) -> int:
         return claim_child(
@@ -212,33 +244,25 @@ class ForkServer:
             )
         )
 
-    async def _preload(self) -> Any:
-        """Send the fork server the modules to preload. Return its reply once it has imported them or rejected one."""
+    async def _ask(self, request: dict[str, Any], descriptors: Sequence[int], limit_s: float) -> Any:
+        """Send a request and return the reply. Raises ForkRefused, and kills a server that does not reply in time."""
         assert self._sock is not None
-        with trio.move_on_after(READY_S):
-            try:
-                await self._sock.send(json.dumps(msgspec.to_builtins(self.preload) | {"argv": self._argv}).encode())
-                reply = await self._receive()
-            except ForkRefused:
-                if self.preload.rest:
-                    raise _PreloadFailed("the server died while preloading the script's modules") from None
-                raise
-            for name, error in reply.get("missing", {}).items():
-                self._log(f"fork server: {name} could not be imported ({error}); ranks import it themselves")
-            return reply
-        if self.preload.rest:
-            raise _PreloadFailed(f"preloading took longer than {READY_S:.0f} s")
-        raise ForkRefused(f"preloading took longer than {READY_S:.0f} s")
-
-    async def _receive(self) -> Any:
-        assert self._sock is not None
-        data = await self._sock.recv(LIMIT)
-        if not data:
+        self._request += 1
+        data = json.dumps(request | {"id": self._request}).encode()
+        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))]
+        with trio.move_on_after(limit_s):
+            await self._sock.sendmsg([data], rights)
+            while data := await self._sock.recv(LIMIT):
+                reply = json.loads(data)
+                if reply["id"] == self._request:  # skip replies to cancelled requests
+                    return reply
             raise ForkRefused("the server died")
-        return json.loads(data)
+        self._not_ready()
+        send((self.pid, self._start), signal.SIGKILL)
+        raise ForkRefused(f"no answer in {limit_s:.0f} s")
 
     async def fork(self, command: Sequence[str], env: Mapping[str, str], descriptors: tuple[int, ...]) -> int:
-        """Fork a process that runs `command`, claim it from the reaper, and return its pid.
+        """Wait for the imports, fork a process that runs `command`, claim it from the reaper, and return its pid.
 
         Args:
             env: The process's complete environment.
@@ -247,41 +271,35 @@ class ForkServer:
         Raises:
             ForkRefused: No process was started. A server that did not reply within REPLY_S is also replaced.
         """
-        async with self._lock:
-            if not self.ready.is_set():
-                raise ForkRefused("the server is not ready")
-            go_read, go_write = os.pipe()
-            try:
-                return await self._request_fork(command, env, (*descriptors, go_read), go_write)
-            except (OSError, ForkRefused) as error:
-                self._log(f"fork server: {error}; starting this rank without the fork server")
-                raise ForkRefused(str(error)) from None
-            finally:
-                os.close(go_read)
-                os.close(go_write)
+        while await self.wait_ready():
+            async with self._lock:
+                if self.ready.is_set():  # another import may have begun meanwhile
+                    return await self._fork(command, env, descriptors)
+        raise ForkRefused("the server is not ready")
+
+    async def _fork(self, command: Sequence[str], env: Mapping[str, str], descriptors: tuple[int, ...]) -> int:
+        go_read, go_write = os.pipe()
+        try:
+            return await self._request_fork(command, env, (*descriptors, go_read), go_write)
+        except (OSError, ForkRefused, trio.ClosedResourceError) as error:
+            self._log(f"fork server: {error}; starting this rank without the fork server")
+            raise ForkRefused(str(error)) from None
+        finally:
+            os.close(go_read)
+            os.close(go_write)
 
     async def _request_fork(
         self, command: Sequence[str], env: Mapping[str, str], descriptors: Sequence[int], go: int
     ) -> int:
-        assert self._sock is not None
-        self._request += 1
-        request = {"id": self._request, "command": list(command), "env": dict(env), "cwd": self._cwd}
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))]
-        with trio.move_on_after(REPLY_S):
-            await self._sock.sendmsg([json.dumps(request).encode()], rights)
-            reply = await self._receive()
-            while reply["id"] != self._request:  # skip replies to cancelled requests
-                reply = await self._receive()
-            if reply["error"]:
-                raise ForkRefused(reply["error"])
-            pid: int = reply["pid"]
-            entry = read_entry(pid)
-            if entry is None or entry.parent != os.getpid():
-                raise ForkRefused(f"process {pid} did not become a child of the agent, which must be a subreaper")
-            claim_child(pid)
-            # There is no await between the claim and this write, so a cancellation cannot separate them.
-            os.write(go, b"g")
-            return pid
-        self._not_ready()
-        send((self.pid, self._start), signal.SIGKILL)
-        raise ForkRefused(f"no answer in {REPLY_S:.0f} s")
+        request = {"command": list(command), "env": dict(env), "cwd": self._cwd}
+        reply = await self._ask(request, descriptors, REPLY_S)
+        if reply["error"]:
+            raise ForkRefused(reply["error"])
+        pid: int = reply["pid"]
+        entry = read_entry(pid)
+        if entry is None or entry.parent != os.getpid():
+            raise ForkRefused(f"process {pid} did not become a child of the agent, which must be a subreaper")
+        claim_child(pid)
+        # There is no await between the claim and this write, so a cancellation cannot separate them.
+        os.write(go, b"g")
+        return pid

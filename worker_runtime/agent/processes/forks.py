@@ -1,23 +1,29 @@
-"""Decides which ranks are forked from the fork server, and which modules the server preloads."""
+"""Decides which ranks are forked from the fork server, and which modules the server preloads.
 
+The server follows the first processes import by import, so that it is ready when they begin to train.
+"""
+
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
 from ....protocol.frameworks import script_arguments
-from ....protocol.messages.agent_rank import Imported, Importing
+from ....protocol.messages.agent_rank import Importing
 from ....protocol.names import Slot
 from .fork_child import target_of
 from .fork_server import ForkServer
-from .preload import Preload, best_preload, disagreement, with_next
+from .preload import Preload, ScriptImports, best_preload, count_suited, disagreement
 
+GATHER_S = 0.05
+"""How long the reports of imports are collected before the server's list is computed again."""
 SETTLED_S = 2.0
-"""An unmodified script that has imported nothing for this long is assumed to have finished importing."""
+"""An unmodified script never ends its recording. It counts as complete once it has imported nothing for this long."""
 
 
 class Forks:
-    """Manages the fork server that all slots share, and replaces it when its imports match no slot."""
+    """Manages the fork server that all slots share, and replaces it if other imports would suit more slots."""
 
     def __init__(self, environ: Mapping[str, str], command: Sequence[str], log: Callable[[str], None]) -> None:
         self._environ = dict(environ)
@@ -27,119 +33,111 @@ class Forks:
         if target is not None and target.is_module:
             self._argv = script_arguments(target.name, target.arguments)
         self._log = log
-        self._reported: dict[Slot, Imported] = {}
-        self._wanted: str | None = None
-        self._nursery: trio.Nursery | None = None
+        self._reported: dict[Slot, tuple[int, ScriptImports]] = {}
+        """For each slot, the generation and the imports of its latest process that was started by exec."""
+        self._has_news = trio.Event()
+        self._quiet_s = math.inf
+        """How long a time without reports means that the imports are complete."""
+        self._is_settled = False
+        self._is_started = False
         self._server: ForkServer | None = None
-        self._servers: list[ForkServer] = []
-        """The running servers, oldest first. An older server is used while a newer one is still importing."""
-        self._preload: Preload | None = None
-        """The imports requested from the newest server."""
         self._scope = trio.CancelScope()
-        self._importing: dict[Slot, tuple[int, Imported]] = {}
-        """For each slot with an unmodified script, the process's generation and its imports so far."""
-        self._settling = trio.CancelScope()
-        self._settled = 0
-        """How many times the unmodified scripts appeared to have finished importing."""
-        self._warned: set[tuple[Slot, str]] = set()
+        """Ends the server."""
+        self._warned: set[str] = set()
         self._trained: dict[Slot, int] = {}
         """For each slot, the generation of the last process that has reported a step."""
+        self._has_fork_trained = False
         self._distrusted: set[Slot] = set()
 
-    def on_step(self, slot: Slot, generation: int) -> None:
+    def on_step(self, slot: Slot, generation: int, *, is_fork: bool) -> None:
         """Record that a process has reported a step."""
         self._trained[slot] = generation
+        if is_fork and not self._has_fork_trained:
+            self._has_fork_trained = True
+            self._is_settled = True  # the first process may have died before the end of its recording
+            self._has_news.set()
 
     def on_fork_failed(self, slot: Slot, generation: int) -> None:
         """Record a forked process's own failure.
 
         If it came before the first step, which an earlier process has passed, a library may be unsafe to fork in a way
-        that the server cannot detect. The slot is then started by exec.
+        that the server cannot detect. The slot is then started by exec, unless a fork has been seen to train.
         """
         if self._trained.get(slot, generation) < generation:
             self._distrusted.add(slot)
 
-    def on_imports_reported(self, slot: Slot, imported: Imported) -> None:
-        """Record the imports that the first process of `slot` reported at the restart barrier."""
-        self._reported[slot] = imported
-        server = self._server
-        if server is None or all(disagreement(server.preload, each) for each in self._reported.values()):
-            self._scope.cancel()
-            self._begin()
-
-    def importing(self, slot: Slot, generation: int, next: Importing) -> None:
-        """Record that a rank's script has imported a module, so that the fork server can preload the module."""
-        known, so_far = self._importing.get(slot, (generation, Imported()))
-        self._importing[slot] = generation, with_next(so_far if known == generation else Imported(), next)
-        self._settling.cancel()
-        self._settling = trio.CancelScope()
-        if self._nursery is not None:
-            self._nursery.start_soon(self._settle, self._settling)
-
-    async def _settle(self, scope: trio.CancelScope) -> None:
-        """Start a fork server for the recorded imports once no new import has arrived for a while.
-
-        Starting earlier would slow down the ranks' own imports. If more imports arrive later, the server is replaced,
-        and the wait doubles each time.
-        """
-        with scope:
-            await trio.sleep(SETTLED_S * 2**self._settled)
-            self._settled += 1
-            for slot, (_, imported) in self._importing.items():
-                known = self._reported.get(slot)
-                if known is None or len(imported.steps) >= len(known.steps):  # otherwise it died while importing
-                    self._reported[slot] = imported
-            if best_preload([*self._reported.values()], self._wanted) != self._preload:
-                former = self._scope
-                self._begin()
-                assert self._nursery is not None
-                self._nursery.start_soon(self._stop_when_replaced, former, self._server)
+    def importing(self, slot: Slot, generation: int, report: Importing, *, is_unmodified: bool = False) -> None:
+        """Record that a rank's script has begun to import a library, or has finished its imports."""
+        if slot not in self._reported or self._reported[slot][0] != generation:
+            self._reported[slot] = generation, ScriptImports()
+        imports = self._reported[slot][1]
+        imports.add(report)
+        if report.cut and "torch" not in imports.modules:
+            self._warn_once(f"fork server: most modules cannot be preloaded: {report.cut}")
+        self._quiet_s = SETTLED_S if is_unmodified else math.inf
+        self._has_news.set()
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
-        """Start the fork server. Call this once the first round runs, so that it does not slow the ranks' imports.
+        """Start to follow the ranks' imports, unless that has begun. `wanted` is the `preload` setting."""
+        if self._forkable and not self._is_started:
+            self._is_started = True
+            nursery.start_soon(self._follow, nursery, wanted)
 
-        `wanted` is the value of the `preload` setting.
-        """
-        if self._nursery is None and self._forkable:
-            self._nursery = nursery
-            self._wanted = wanted
-            self._begin()
+    async def _follow(self, nursery: trio.Nursery, wanted: str | None) -> None:
+        await self._has_news.wait()
+        while True:
+            await trio.sleep(GATHER_S)
+            self._has_news = trio.Event()
+            self._update(nursery, wanted)
+            with trio.move_on_after(self._quiet_s):
+                await self._has_news.wait()
+            if not self._has_news.is_set():
+                self._is_settled = True
+                self._update(nursery, wanted)
+                await self._has_news.wait()
 
-    def _begin(self) -> None:
-        preload = best_preload([*self._reported.values()], self._wanted)
-        if preload is None or self._nursery is None:
+    def _update(self, nursery: trio.Nursery, wanted: str | None) -> None:
+        """Give the server the new imports, or replace it. An import cannot be undone."""
+        reported = [imports for _, imports in self._reported.values()]
+        if not reported:
             return
-        if preload.cut:
-            self._log(f"fork server: most modules cannot be preloaded: {preload.cut}")
-        self._preload = preload
-        self._server = ForkServer(self._environ, self._log, preload, argv=self._argv)
+        is_complete = self._is_settled or all(imports.is_complete for imports in reported)
+        best = best_preload(reported, wanted, is_complete=is_complete)
+        if self._server is not None and not _is_outdated(self._server.preload, best, reported):
+            self._server.extend(best)
+            return
+        self._scope.cancel()
         self._scope = trio.CancelScope()
-        self._nursery.start_soon(self._serve, self._server, self._scope)
-
-    async def _stop_when_replaced(self, former: trio.CancelScope, successor: ForkServer | None) -> None:
-        """Stop the previous fork server once its successor has finished importing."""
-        while successor is not None and not successor.ready.is_set():
-            await successor.ready.wait()
-        former.cancel()
-
-    async def _serve(self, server: ForkServer, scope: trio.CancelScope) -> None:
-        self._servers.append(server)
-        with scope:
-            await server.serve()
-        self._servers.remove(server)
+        self._server = ForkServer(self._environ, self._log, best, argv=self._argv)
+        nursery.start_soon(_serve, self._server, self._scope)
 
     def server_for(self, slot: Slot) -> ForkServer | None:
         """Return the fork server to use for `slot`, or None if the slot's process must be started by exec."""
-        server = next((each for each in reversed(self._servers) if each.ready.is_set()), self._server)
-        if server is None:
+        if self._server is None:
             return None
-        # A slot that has not run the unmodified script yet uses the imports of another slot, which runs the same
-        # script.
-        imported = self._reported.get(slot) or next((each for _, each in self._importing.values()), None)
-        why = disagreement(server.preload, imported)
-        if slot in self._distrusted:
+        # A slot that has not run an unmodified script yet uses the imports of another slot, which runs the same script.
+        _, imports = self._reported.get(slot) or next(iter(self._reported.values()))
+        why = disagreement(self._server.preload, imports)
+        if slot in self._distrusted and not self._has_fork_trained:
             why = "a forked process has failed before its first step"
-        if why and (slot, why) not in self._warned:
-            self._warned.add((slot, why))
-            self._log(f"{slot} starts without the fork server, which is slower: {why}")
-        return None if why else server
+        if not why:
+            return self._server
+        self._warn_once(f"{slot} starts without the fork server, which is slower: {why}")
+        return None
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._log(text)
+
+
+def _is_outdated(present: Preload, best: Preload, reported: Sequence[ScriptImports]) -> bool:
+    """Whether a server with the imports `present` would suit fewer slots than a new one with the imports `best`."""
+    # A process that is still on its way to torch suits neither.
+    informed = [imports for imports in reported if "torch" in imports.modules] or reported
+    return count_suited(present.extended(best), informed) < count_suited(best, informed)
+
+
+async def _serve(server: ForkServer, scope: trio.CancelScope) -> None:
+    with scope:
+        await server.serve()

@@ -1,17 +1,17 @@
 """Computes what the fork server preloads, and whether a slot's rank may be forked from it. No IO.
 
 A forked rank inherits the server's libraries, so the server must import them with the environment that the rank would
-have had. The first process of each slot reports its imports in order, with the environment changes before each one
-(`Imported`), and the server replays them. A slot whose environment differed is started by exec. Values of environment
+have had. A process that was started by exec reports each import as it begins, with the environment changes before it
+(`Importing`), and the server replays them. A slot whose environment differed is started by exec. Values of environment
 variables are never logged, because they may be secrets.
 """
 
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import msgspec
 
-from ....protocol.messages.agent_rank import Imported, Importing, Step
+from ....protocol.messages.agent_rank import Importing
 from ...shared.late_imports import LATE_MODULES, is_late
 
 BASE = frozenset({"numpy", "torch"})
@@ -22,14 +22,45 @@ WITH_TORCH = ("numpy", "torch.distributed", "torch._dynamo", *LATE_MODULES)
 AUTO = "auto"
 
 Environment = dict[str, str | None]
+"""The variables that a script has set since it started. None stands for a deleted one."""
+
+
+@dataclass(slots=True)
+class ScriptImports:
+    """What one process has reported so far."""
+
+    modules: dict[str, Environment] = field(default_factory=dict[str, Environment])
+    """The libraries in the order of their imports, each with the environment at that time."""
+    environ: Environment = field(default_factory=Environment)
+    """The environment at the latest report."""
+    paths: tuple[str, ...] = ()
+    """The entries that the script put ahead of the libraries in `sys.path`."""
+    cut: str = ""
+    """Why the recording of imports stopped early, or an empty string."""
+    is_complete: bool = False
+    """Whether the recording has ended."""
+
+    def add(self, report: Importing) -> None:
+        self.is_complete = not report.module
+        if report.cut:
+            self.cut = report.cut
+            return
+        changes = {_text(name): None if value is None else _text(value) for name, value in report.changes}
+        self.environ = self.environ | {name: value for name, value in changes.items() if not is_late(name)}
+        self.paths = report.paths
+        if report.module:
+            self.modules.setdefault(report.module, self.environ)
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "surrogateescape")
 
 
 class PreloadStep(msgspec.Struct, frozen=True):
-    """One import that the fork server makes, with the environment changes before it."""
+    """One import that the fork server makes."""
 
     module: str
     environ: Environment = {}
-    """Environment variables to set before the import. None deletes a variable."""
     base: bool = True
     """Whether the module is in the base set, which is rejected only if it leaves forks without a GPU."""
 
@@ -39,94 +70,56 @@ class Preload(msgspec.Struct, frozen=True):
 
     steps: tuple[PreloadStep, ...] = ()
     paths: tuple[str, ...] = ()
-    """The entries that the script put ahead of the libraries in `sys.path`."""
-    cut: str = ""
-    """Why the recording of imports stopped early, or an empty string if it is complete."""
+    """See `ScriptImports`."""
 
-    @property
-    def rest(self) -> tuple[str, ...]:
-        """The preloaded modules outside the base set of torch, numpy and perdure."""
-        return tuple(step.module for step in self.steps if not step.base)
-
-    def without(self, module: str, *, even_base: bool = False) -> "Preload":
-        """Return a copy of this preload list that imports neither `module` nor its submodules."""
-
-        def is_dropped(step: PreloadStep) -> bool:
-            return (even_base or not step.base) and f"{step.module}.".startswith(f"{module}.")
-
-        steps = [msgspec.structs.replace(step, module="") if is_dropped(step) else step for step in self.steps]
-        return msgspec.structs.replace(self, steps=tuple(_filtered(steps, with_rest=True)))
-
-    def without_rest(self, kept: int = 0) -> "Preload":
-        """Return a copy that imports only torch, numpy and perdure after its first `kept` steps.
-
-        Each module is imported with the same environment as before.
-        """
-        return msgspec.structs.replace(self, steps=(*self.steps[:kept], *_filtered(self.steps[kept:])))
+    def extended(self, other: "Preload") -> "Preload":
+        """Return this list, followed by the modules that only `other` has."""
+        known = {step.module for step in self.steps}
+        added = [step for step in other.steps if step.module not in known]
+        return Preload((*self.steps, *added), max(self.paths, other.paths, key=len))
 
 
-def preload_of(reported: Imported, wanted: str | None) -> Preload:
-    """Return what the fork server imports for ranks with the imports `reported`. `wanted` is the `preload` setting."""
+def preload_of(reported: ScriptImports, wanted: str | None, *, is_complete: bool) -> Preload:
+    """Return what the fork server imports for a rank with the imports `reported`.
+
+    wanted: the `preload` setting.
+    is_complete: the script seems to have finished its imports, so add the modules that it may import later.
+    """
     named = () if wanted in (None, AUTO) else tuple(str(wanted).split(","))
-    steps: list[PreloadStep] = []
-    for module, environ in _environments(reported):
-        base = module in BASE or module in WITH_TORCH
-        is_kept = module.partition(".")[0] in BASE or wanted == AUTO or module in named
-        steps.append(PreloadStep(module if is_kept else "", environ, base))
-    last = _decoded(reported.changes)
-    known = {step.module for step in steps}
-    more = WITH_TORCH if "torch" in known else ()
-    ends = [PreloadStep(module, base=True) for module in (*more, *OURS) if module not in known]
-    ends += [PreloadStep(module, base=False) for module in named if module not in known]
-    ends[:1] = [msgspec.structs.replace(ends[0], environ=last)] if ends else []
-    return Preload(tuple(_filtered([*steps, *ends], with_rest=True)), reported.paths, reported.cut)
+    modules = {
+        module: environ
+        for module, environ in reported.modules.items()
+        if wanted == AUTO or module in named or module.partition(".")[0] in BASE
+    }
+    if is_complete:
+        with_torch = WITH_TORCH if "torch" in modules else ()
+        for module in (*with_torch, *OURS, *named):
+            modules.setdefault(module, reported.environ)
+    steps = [PreloadStep(module, environ, base=_is_base(module)) for module, environ in modules.items()]
+    return Preload(tuple(steps), reported.paths)
 
 
-def _filtered(steps: Sequence[PreloadStep], *, with_rest: bool = False) -> Iterator[PreloadStep]:
-    """Yield the imports to keep, merging the environment changes of each skipped import into the next kept one."""
-    before: Environment = {}
-    for step in steps:
-        before = {**before, **step.environ}
-        if step.module and (step.base or with_rest):
-            yield msgspec.structs.replace(step, environ=before)
-            before = {}
+def _is_base(module: str) -> bool:
+    return module in BASE or module in WITH_TORCH or module in OURS
 
 
-def _environments(reported: Imported) -> Iterator[tuple[str, Environment]]:
-    for step in reported.steps:
-        yield step.module, _decoded(step.changes)
-
-
-def _decoded(changes: Sequence[tuple[bytes, bytes | None]]) -> Environment:
-    pairs = ((_text(name), None if value is None else _text(value)) for name, value in changes)
-    return {name: value for name, value in pairs if not is_late(name)}
-
-
-def _text(data: bytes) -> str:
-    return data.decode("utf-8", "surrogateescape")
-
-
-def with_next(reported: Imported, next: Importing) -> Imported:
-    """Return the imports of an unmodified script with one more import appended."""
-    if next.cut:
-        return msgspec.structs.replace(reported, cut=next.cut)
-    return msgspec.structs.replace(reported, steps=(*reported.steps, Step(next.module, next.changes)), paths=next.paths)
-
-
-def disagreement(preload: Preload, reported: Imported | None) -> str:
+def disagreement(preload: Preload, reported: ScriptImports) -> str:
     """Return why a process with the imports `reported` must not be forked from `preload`, or an empty string."""
-    if reported is None:
-        return "the slot's first process has not reported its imports"
-    ours = _at_import((step.module, step.environ) for step in preload.steps)
-    theirs = _at_import(_environments(reported))
-    if "torch" in ours and "torch" not in theirs:
-        return reported.cut or "the script had not imported torch"
-    for module in ours.keys() & theirs.keys():
-        if names := {name for name, _ in ours[module].items() ^ theirs[module].items()}:
-            return f"the script had different values of {_listed(names)} when {module} was imported"
-    if preload.paths != reported.paths:
+    for step in preload.steps:
+        if step.module == "torch" and "torch" not in reported.modules:
+            return reported.cut or "the script had not imported torch"
+        if names := _differences(step, reported):
+            return f"the script had different values of {_listed(names)} when {step.module} was imported"
+    # A process with fewer entries has not got as far, as a hot spare has not.
+    if any(ours != theirs for ours, theirs in zip(preload.paths, reported.paths, strict=False)):
         return "the script had a different sys.path"
     return ""
+
+
+def _differences(step: PreloadStep, reported: ScriptImports) -> set[str]:
+    """Return the variables that had other values when the process imported the step's module, if it has."""
+    environ = reported.modules.get(step.module, step.environ)
+    return {name for name, _ in environ.items() ^ step.environ.items()}
 
 
 def _listed(names: set[str]) -> str:
@@ -134,24 +127,26 @@ def _listed(names: set[str]) -> str:
     return ", ".join(first) + (f" and {len(names) - len(first)} more" if len(names) > len(first) else "")
 
 
-def _at_import(steps: Any) -> dict[str, Environment]:
-    """Map each module to all environment changes made before its import."""
-    environ: Environment = {}
-    found: dict[str, Environment] = {}
-    for module, changes in steps:
-        environ = {**environ, **changes}
-        found[module] = environ
-    return found
+def count_suited(preload: Preload, reported: Sequence[ScriptImports]) -> int:
+    return sum(not disagreement(preload, each) for each in reported)
 
 
-def best_preload(reported: Sequence[Imported], wanted: str | None) -> Preload | None:
-    """Return the fork server imports that suit the most ranks' reported imports, or None if there are no reports."""
-    best = None
-    most = 0
-    for each in reported:
-        preload = preload_of(each, wanted)
-        count = sum(not disagreement(preload, other) for other in reported)
-        if count > most:
-            best = preload
-            most = count
-    return best
+def best_preload(reported: Sequence[ScriptImports], wanted: str | None, *, is_complete: bool) -> Preload:
+    """Return the longest list of imports that suits the most processes, among those with torch if there are any."""
+    candidates = [_undisputed(preload_of(each, wanted, is_complete=is_complete), reported) for each in reported]
+
+    def merit(preload: Preload) -> tuple[bool, int, int]:
+        has_torch = any(step.module == "torch" for step in preload.steps)
+        return has_torch, count_suited(preload, reported), len(preload.steps)
+
+    return max(candidates, key=merit)
+
+
+def _undisputed(preload: Preload, reported: Sequence[ScriptImports]) -> Preload:
+    """End the list where the processes' environments diverge after torch, so that all of them can still be forked."""
+    has_torch = False
+    for count, step in enumerate(preload.steps):
+        if has_torch and any(_differences(step, each) for each in reported):
+            return Preload(preload.steps[:count], preload.paths)
+        has_torch = has_torch or step.module == "torch"
+    return preload

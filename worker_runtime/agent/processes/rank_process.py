@@ -300,7 +300,7 @@ async def _start(
     fork_server: ForkServer | None,
 ) -> tuple[int, bool]:
     """Fork or exec the process and claim it. Return its pid and whether it was forked."""
-    if fork_server is not None and fork_server.can_fork(command, env) and await fork_server.wait_ready():
+    if fork_server is not None and fork_server.can_fork(command, env):
         with suppress(ForkRefused):  # the reason was logged
             return await fork_server.fork(command, env, descriptors), True
     return _execute(command, slot, env, descriptors), False

@@ -188,8 +188,6 @@ def test_a_different_environment_falls_back_to_exec(env: dict[str, str], tmp_pat
     (tmp_path / "a.py").touch()
     server = ForkServer(env, print, preloading(), str(tmp_path))
     command = [sys.executable, "a.py"]
-    assert not trio.run(server.wait_ready)  # the server is not running
-    server.ready.set()
     assert server.can_fork(command, {**env, "PERDURE_SLOT": "x", "RANK": "1"})
     assert not server.can_fork(command, {**env, "OMP_NUM_THREADS": "3"})
     assert not server.can_fork(command, {k: v for k, v in env.items() if k != "PATH"})
@@ -298,7 +296,6 @@ def test_a_new_server_with_the_same_cpu_time_is_not_blocked(monkeypatch):
 
     monkeypatch.setattr(fork_server, "BLOCKED_S", 0.0)
     monkeypatch.setattr(fork_server, "read_entry", read_entry)
-    monkeypatch.setattr(server, "_serving", True)
     assert trio.run(server.wait_ready)
     assert lines == []
 

@@ -1,46 +1,98 @@
-"""Fork servers replace each other while an unmodified script imports more modules."""
+"""One fork server follows the imports of the first processes, and is replaced only if that suits more slots."""
 
 import sys
-from collections.abc import Awaitable, Callable
-from pathlib import Path
-from typing import Any
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
 
 from perdure.protocol.messages.agent_rank import Importing
 from perdure.protocol.names import Slot
-from perdure.worker_runtime.agent.processes import forks
+from perdure.worker_runtime.agent.processes import forks as forks_module
+from perdure.worker_runtime.agent.processes.forks import Forks
+from perdure.worker_runtime.agent.processes.preload import OURS
 
-SLOT = Slot("n0/0")
-WAITS = "import os, time\nwhile not os.path.exists(__file__ + '.go'): time.sleep(0.01)"
+FIRST, SECOND = Slot("n0/0"), Slot("n0/1")
 
 
-def test_the_newest_ready_server_is_used(
-    run: Callable[..., Any],
-    until: Callable[..., Awaitable[None]],
-    env: dict[str, str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(forks, "SETTLED_S", 0.0)
-    for name in ("second", "third"):
-        (tmp_path / f"{name}.py").write_text(WAITS)
-    made = forks.Forks({**env, "PYTHONPATH": str(tmp_path)}, [sys.executable, "-m", "train"], print)
+@asynccontextmanager
+async def following(env, log=print):
+    forks = Forks(env, [sys.executable, "-m", "train"], log)
+    async with trio.open_nursery() as nursery:
+        forks.start(nursery, "auto")
+        yield forks
+        nursery.cancel_scope.cancel()
 
-    def serves(*modules: str) -> bool:
-        server = made.server_for(SLOT)
-        return server is not None and server.ready.is_set() and server.preload.rest == modules
 
-    async def main() -> None:
-        async with trio.open_nursery() as nursery:
-            made.start(nursery, "auto")
-            for name in ("json", "second", "third"):
-                before = made._server
-                made.importing(SLOT, 1, Importing(name))
-                await until(lambda before=before: made._server is not before and serves("json"), 30.0)
-            (tmp_path / "second.py.go").touch()
-            await until(lambda: serves("json", "second"), 30.0)
-            nursery.cancel_scope.cancel()
+def serves(forks, slot, *modules):
+    server = forks.server_for(slot)
+    return server is not None and server.ready.is_set() and tuple(s.module for s in server.preload.steps) == modules
+
+
+def test_the_server_imports_each_library_while_the_script_still_does(run, until, env, tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / f"{name}.py").write_text("import os\nopen(__file__ + '.pid', 'a').write(f'{os.getpid()} ')")
+
+    async def main():
+        async with following(env | {"PYTHONPATH": str(tmp_path)}) as forks:
+            forks.importing(FIRST, 1, Importing("first"))
+            await until(lambda: serves(forks, FIRST, "first"), 30.0)
+            forks.importing(FIRST, 2, Importing("first"))  # a restarted script with the same imports
+            forks.importing(FIRST, 2, Importing("second"))
+            await until(lambda: serves(forks, FIRST, "first", "second"), 30.0)
+            pids = [(tmp_path / f"{name}.py.pid").read_text() for name in ("first", "second")]
+            assert pids == [f"{forks.server_for(FIRST).pid} "] * 2
+
+    run(main)
+
+
+@pytest.mark.parametrize("end", ["reported", "an unmodified script is quiet", "a fork trains"])
+def test_the_runtime_is_preloaded_once_the_imports_are_complete(run, until, env, monkeypatch, end):
+    monkeypatch.setattr(forks_module, "SETTLED_S", 0.0)
+
+    async def main():
+        async with following(env) as forks:
+            forks.importing(FIRST, 1, Importing("json"), is_unmodified="unmodified" in end)
+            if end == "reported":
+                forks.importing(FIRST, 1, Importing(""))
+            if end == "a fork trains":
+                await until(lambda: serves(forks, FIRST, "json"), 30.0)
+                forks.on_step(FIRST, 2, is_fork=True)
+            await until(lambda: serves(forks, FIRST, "json", *OURS), 60.0)
+
+    run(main)
+
+
+def test_a_differing_slot_uses_exec_until_another_server_suits_more_slots(run, until, env):
+    lines = []
+    one, two = (Importing("json", ((b"SEED", seed),)) for seed in (b"1", b"2"))
+
+    async def main():
+        async with following(env, lines.append) as forks:
+            forks.importing(FIRST, 1, one)
+            forks.importing(SECOND, 1, two)
+            await until(lambda: serves(forks, FIRST, "json"), 30.0)
+            first = forks.server_for(FIRST)
+            assert forks.server_for(SECOND) is forks.server_for(SECOND) is None
+            (line,) = lines
+            assert "n0/1 starts without the fork server" in line
+            assert "SEED" in line
+            forks.importing(FIRST, 2, two)  # it was started by exec, and the script has changed
+            await until(lambda: serves(forks, SECOND, "json"), 30.0)
+            assert forks.server_for(FIRST) is forks.server_for(SECOND) is not first
+
+    run(main)
+
+
+def test_a_failure_before_the_first_step_is_not_held_against_forks_that_have_trained(run, until, env):
+    async def main():
+        async with following(env) as forks:
+            forks.importing(FIRST, 1, Importing("json"))
+            await until(lambda: serves(forks, FIRST, "json"), 30.0)
+            forks.on_step(FIRST, 1, is_fork=False)
+            forks.on_fork_failed(FIRST, 2)
+            assert forks.server_for(FIRST) is None
+            forks.on_step(SECOND, 2, is_fork=True)
+            assert forks.server_for(FIRST) is not None
 
     run(main)

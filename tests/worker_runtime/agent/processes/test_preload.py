@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -15,18 +16,16 @@ import pytest
 import trio
 import trio.testing
 
-from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, FromRank, Imported, Importing, Step
+from perdure.protocol.messages.agent_rank import RANK_MESSAGE_LIMIT, Importing
 from perdure.protocol.messages.codec import decode_from_rank
 from perdure.protocol.names import Slot
-from perdure.worker_runtime.agent.processes import forks as forks_module
 from perdure.worker_runtime.agent.processes import rank_process
-from perdure.worker_runtime.agent.processes.fork_child import BACKUP_S
 from perdure.worker_runtime.agent.processes.fork_server import REJECTIONS, ForkServer
-from perdure.worker_runtime.agent.processes.forks import Forks
 from perdure.worker_runtime.agent.processes.preload import (
     AUTO,
     Preload,
     PreloadStep,
+    ScriptImports,
     best_preload,
     disagreement,
     preload_of,
@@ -36,31 +35,31 @@ from perdure.worker_runtime.agent.processes.rank_process import RankProcess, fin
 Run = Callable[[Callable[[], Any]], Any]
 SLOT = Slot("n0/0")
 
-NOTES = """
+END = """
 import json, os, sys
-from perdure.worker_runtime.rank.imports import take_recorded_imports
-notes = take_recorded_imports()
+from perdure.worker_runtime.rank.imports import end_recording
+end_recording()
 """
 
 
-def noted(folder: Path, source: str, **environ: str) -> tuple[Imported, dict[str, Any]]:
-    """Run `source` in `folder` in a fresh interpreter. Return its recorded imports and the value that it reports."""
-    (folder / "program.py").write_text(f"told = {{}}\n{source}\n{NOTES}" + AND_TELL)
-    given = rank_process.with_sitecustomize({**os.environ, "PERDURE_RANK_FD": "0", **environ})
-    command = [sys.executable, str(folder / "program.py")]
-    done = subprocess.run(command, cwd=folder, env=given, capture_output=True, text=True, timeout=300, check=True)
-    path, _, told = done.stdout.strip().splitlines()[-1].partition(" ")
-    return msgspec.msgpack.decode(bytes.fromhex(path), type=Imported), json.loads(told)
+def read_imports(sock):
+    imports = ScriptImports()
+    with suppress(BlockingIOError):
+        while packet := sock.recv(RANK_MESSAGE_LIMIT, socket.MSG_DONTWAIT):
+            imports.add(decode_from_rank(packet))
+    return imports
 
 
-AND_TELL = """
-import msgspec
-print(msgspec.msgpack.encode(notes).hex(), json.dumps(told))
-"""
-
-
-def names(imported: Imported) -> list[str]:
-    return [step.module for step in imported.steps]
+def noted(folder: Path, source: str, **environ: str) -> tuple[ScriptImports, dict[str, Any]]:
+    """Run `source` in `folder` in a fresh interpreter. Return its reported imports and the value of its `told`."""
+    (folder / "program.py").write_text(f"told = {{}}\n{source}\n{END}print(json.dumps(told))")
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, rank_process.SOCKET_BUFFER)
+        given = rank_process.with_sitecustomize({**os.environ, "PERDURE_RANK_FD": str(theirs.fileno()), **environ})
+        command = [sys.executable, str(folder / "program.py")]
+        output = subprocess.check_output(command, cwd=folder, env=given, pass_fds=[theirs.fileno()], timeout=300)
+        return read_imports(ours), json.loads(output)
 
 
 def test_imports_are_recorded_in_order_with_environment_changes(tmp_path: Path) -> None:
@@ -72,27 +71,23 @@ os.environ["FIRST"] = "a"; os.environ.pop("GOES")
 import json
 from importlib.util import find_spec
 os.environ["NOT_YET"] = "1"
-find_spec("fractions")
+find_spec("fractions"), find_spec("wave")
 import mine
 try: import nowhere.at_all
 except ImportError: pass
-os.environ["THEN"] = "c"
+os.environ["THEN"] = "\\udcff"
 import fractions
 os.environ["LAST"] = "d"
 """
     imported, _ = noted(tmp_path, source, GOES="1")
-    assert [name for name in names(imported) if name in ("json", "decimal", "fractions")] == [
-        "json",
-        "decimal",
-        "fractions",
-    ]
-    assert not {"mine", "nowhere", "json.decoder", "_decimal"} & {*names(imported)}
-    at = {step.module: dict(step.changes) for step in imported.steps}
-    assert at["json"] == {b"FIRST": b"a", b"GOES": None}
-    assert at["decimal"] == {b"NOT_YET": b"1", b"INSIDE": b"b"}
-    assert at["fractions"] == {b"THEN": b"c"}
-    after = imported.steps[names(imported).index("fractions") + 1 :]
-    assert (b"LAST", b"d") in [*imported.changes, *(each for step in after for each in step.changes)]
+    at = imported.modules
+    assert [name for name in at if name in ("json", "decimal", "fractions")] == ["json", "decimal", "fractions"]
+    assert not {"mine", "nowhere", "json.decoder", "_decimal", "wave"} & {*at}
+    assert at["json"] == {"FIRST": "a", "GOES": None}
+    assert at["decimal"] == at["json"] | {"NOT_YET": "1", "INSIDE": "b"}
+    assert at["fractions"] == at["decimal"] | {"THEN": "\udcff"}
+    assert imported.environ == at["fractions"] | {"LAST": "d"}
+    assert imported.is_complete
     assert imported.paths == ("added", str(tmp_path))
     assert imported.cut == ""
 
@@ -110,43 +105,9 @@ def test_recording_stops_at_an_import_that_cannot_be_replayed(tmp_path: Path, ch
     if "affinity" in change and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("there is one CPU")
     imported, _ = noted(tmp_path, f"import os, sys\nimport json\n{change}\nimport fractions")
-    assert "json" in names(imported)
-    assert "fractions" not in names(imported)
+    assert "json" in imported.modules
+    assert "fractions" not in imported.modules
     assert word in imported.cut
-
-
-def test_an_unmodified_script_reports_each_import_immediately(tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text("import os\nos.environ['INSIDE'] = 'b'\nimport decimal\n")
-    source = """
-import os, sys
-sys.path.insert(0, "added")
-import json, mine
-try: import nowhere.at_all
-except ImportError: pass
-os.environ["THEN"] = "\\udcff"
-import fractions
-os.chdir("/")
-import colorsys, wave
-"""
-    (tmp_path / "program.py").write_text(source)
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs:
-        given = {**os.environ, "PERDURE_RANK_FD": str(theirs.fileno()), "PERDURE_ROUND": "0"}
-        command = [sys.executable, str(tmp_path / "program.py")]
-        environ = rank_process.with_sitecustomize(given)
-        subprocess.run(command, cwd=tmp_path, env=environ, pass_fds=[theirs.fileno()], timeout=300, check=True)
-        theirs.close()
-        told: list[object] = []
-        while packet := ours.recv(RANK_MESSAGE_LIMIT):
-            told.append(decode_from_rank(packet))
-    paths = ("added", str(tmp_path))
-    known = [each for each in told if isinstance(each, Importing) and each.module not in ("os", "sys")]
-    assert known == [
-        Importing("json", (), paths),
-        Importing("decimal", ((b"INSIDE", b"b"),), paths),
-        Importing("fractions", ((b"THEN", b"\xff"),), paths),
-        Importing("colorsys", (), paths, "the script changed its working directory before an import"),
-    ]
 
 
 @pytest.mark.parametrize("closer", ["the launcher", "the program"])
@@ -190,105 +151,61 @@ told.update(mine=getattr(sys, "mine", None), more=[n for n in os.environ if n.st
     assert told == {"path": [], "environ": ours, "mine": mine, "more": []}
 
 
-def imported(*steps: tuple[str, dict[bytes, bytes | None]], cut: str = "", paths: tuple[str, ...] = ()) -> Imported:
-    return Imported(
-        tuple(Step(name, tuple(changes.items())) for name, changes in steps), ((b"LATER", b"1"),), paths, cut
-    )
+def imported(*steps, cut="", paths=()):
+    imports = ScriptImports()
+    for name, changes in (*steps, ("", {b"LATER": b"1"})):
+        imports.add(Importing(name, tuple(changes.items()), paths))
+    imports.cut = cut
+    return imports
+
+
+def modules(preload):
+    return [step.module for step in preload.steps]
 
 
 TOLD = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"RANK": b"0"}), ("lib.sub", {b"A": None}))
+AT_TORCH = {"A": "1", "OMP_NUM_THREADS": "2"}
 
 
 def test_the_preload_setting_selects_the_modules() -> None:
-    auto = preload_of(TOLD, AUTO)
-    assert [step.module for step in auto.steps[:3]] == ["json", "torch", "lib.sub"]
-    assert [step.environ for step in auto.steps[:3]] == [{"A": "1"}, {"OMP_NUM_THREADS": "2"}, {"A": None}]
-    assert auto.rest == ("json", "lib.sub")
-    after = auto.steps[3:]
-    assert "torch._dynamo" in [step.module for step in after]
-    assert after[0].environ == {"LATER": "1"}
-    for less in (preload_of(TOLD, None), auto.without_rest()):
-        assert less.rest == ()
-        assert less.steps[0] == PreloadStep("torch", {"A": "1", "OMP_NUM_THREADS": "2"})
-        assert less.steps[1].environ == {"A": None, "LATER": "1"}
-    named = preload_of(TOLD, "lib.sub,mine")
-    assert named.rest == ("lib.sub", "mine")
-    assert named.steps[1] == PreloadStep("lib.sub", {"A": None}, base=False)
-    assert named.steps[-1].module == "mine"
-    light = preload_of(imported(("json", {})), None)
-    assert [step.module.partition(".")[0] for step in light.steps] == ["perdure"]
+    so_far = preload_of(TOLD, AUTO, is_complete=False).steps
+    assert so_far == (
+        PreloadStep("json", {"A": "1"}, base=False),
+        PreloadStep("torch", AT_TORCH),
+        PreloadStep("lib.sub", AT_TORCH | {"A": None}, base=False),
+    )
+    complete = preload_of(TOLD, AUTO, is_complete=True).steps
+    assert complete[:3] == so_far
+    assert PreloadStep("torch._dynamo", AT_TORCH | {"A": None, "LATER": "1"}) in complete
+    assert preload_of(TOLD, None, is_complete=False).steps == (PreloadStep("torch", AT_TORCH),)
+    named = preload_of(TOLD, "lib.sub,mine", is_complete=True)
+    assert [step.module for step in named.steps if not step.base] == ["lib.sub", "mine"]
+    light = preload_of(imported(("json", {})), None, is_complete=True)
+    assert [name.partition(".")[0] for name in modules(light)] == ["perdure"]
 
 
 def test_an_environment_mismatch_names_variables_without_values() -> None:
-    preload = preload_of(TOLD, AUTO)
+    preload = preload_of(TOLD, AUTO, is_complete=True)
     assert disagreement(preload, TOLD) == ""
     other = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"secret"}))
     assert disagreement(preload, other) == "the script had different values of OMP_NUM_THREADS when torch was imported"
-    assert "slot's first process" in disagreement(preload, None)
     assert "torch" in disagreement(preload, imported(("json", {b"A": b"1"})))
     assert "elsewhere" in disagreement(preload, imported(("json", {b"A": b"1"}), cut="elsewhere"))
     late = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"CUDA_VISIBLE_DEVICES": b"7"}))
     assert disagreement(preload, late) == ""  # each rank may have its own device, and one may import more than another
-    assert "sys.path" in disagreement(
-        preload, imported(*[("torch", {b"A": b"1", b"OMP_NUM_THREADS": b"2"})], paths=("x",))
-    )
-    chosen = best_preload([other, TOLD, TOLD], AUTO)
-    assert chosen == preload
-    assert best_preload([], AUTO) is None
+    assert best_preload([other, TOLD, TOLD], AUTO, is_complete=True) == preload
 
 
-def test_a_differing_slot_uses_exec_until_the_server_matches_no_slot(
-    run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "a.py").touch()
-    monkeypatch.chdir(tmp_path)
-    lines: list[str] = []
-    one, two = imported(("json", {b"SEED": b"1"})), imported(("json", {b"SEED": b"2"}))
-
-    async def main() -> None:
-        forks = Forks(env, [sys.executable, "a.py"], lines.append)
-        forks.on_imports_reported(Slot("n0/0"), one)
-        forks.on_imports_reported(Slot("n0/1"), two)
-        async with trio.open_nursery() as nursery:
-            forks.start(nursery, AUTO)
-            first = forks.server_for(Slot("n0/0"))
-            assert first is not None
-            for _ in range(2):
-                assert forks.server_for(Slot("n0/1")) is None
-            forks.on_imports_reported(Slot("n0/0"), two)  # it was started by exec, and the script has changed
-            second = forks.server_for(Slot("n0/0"))
-            assert second not in (None, first)
-            assert forks.server_for(Slot("n0/1")) is second
-            await second.ready.wait()
-            nursery.cancel_scope.cancel()
-
-    run(main)
-    assert len(lines) == 1
-    assert "n0/1 starts without the fork server" in lines[0]
-    assert "SEED" in lines[0]
+@pytest.mark.parametrize(("paths", "agrees"), [((), True), (("x",), True), (("x", "y"), True), (("y",), False)])
+def test_a_process_may_have_got_less_far_with_its_path(paths, agrees):
+    assert (disagreement(Preload((), ("x",)), imported(paths=paths)) == "") is agrees
 
 
-def test_a_restarted_script_with_the_same_imports_keeps_the_server(
-    run: Run, env: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "a.py").touch()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(forks_module, "SETTLED_S", 0.0)
-
-    async def main() -> None:
-        forks = Forks(env, [sys.executable, "a.py"], print)
-        servers: list[ForkServer | None] = []
-        async with trio.open_nursery() as nursery:
-            forks.start(nursery, AUTO)
-            for generation in (1, 2):
-                for module in ("json", "decimal"):
-                    forks.importing(SLOT, generation, Importing(module))
-                await trio.testing.wait_all_tasks_blocked()
-                servers.append(forks.server_for(SLOT))
-            nursery.cancel_scope.cancel()
-        assert servers[0] is servers[1] is not None
-
-    run(main)
+def test_a_variable_of_each_rank_after_torch_only_shortens_the_list():
+    ranks = [imported(("torch", {}), ("early", {}), ("late", {b"CACHE": name}), ("last", {})) for name in (b"0", b"1")]
+    preload = best_preload(ranks, AUTO, is_complete=True)
+    assert modules(preload) == ["torch", "early"]
+    assert [disagreement(preload, each) for each in ranks] == ["", ""]
 
 
 async def serve_once(preload: Preload, env: dict[str, str], folder: Path, lines: list[str], source: str) -> str:
@@ -339,14 +256,6 @@ def test_a_library_that_cannot_be_forked_is_named_and_left_out(
     assert how == "death" or f"lib_{how}" in lines[0]
 
 
-COUNTED = """
-import time
-with open("imports", "a") as file: file.write(__name__ + " ")
-until = time.process_time() + {cpu_s}
-while time.process_time() < until: pass
-"""
-
-
 def preloaded(run: Run, env: dict[str, str], folder: Path, sources: dict[str, str], lines: list[str]) -> list[str]:
     """Return which of the modules `sources` a rank finds preloaded, if it is started while the server imports them."""
     for name, source in sources.items():
@@ -366,28 +275,16 @@ def preloaded(run: Run, env: dict[str, str], folder: Path, sources: dict[str, st
             assert process.forked
             await wait_exit(process)
             await finish(process, 0.1)
-            assert Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text() == ""  # no backup is left
             nursery.cancel_scope.cancel()
         return process.stderr.text().split()
 
     return run(main)
 
 
-def test_a_rejected_library_does_not_repeat_earlier_imports(run: Run, env: dict[str, str], tmp_path: Path) -> None:
-    sources = {
-        "heavy": COUNTED.format(cpu_s=BACKUP_S),
-        **{f"lib_{how}": HARMFUL[how][0] for how in ("file", "process")},
-    }
-    sources["last"] = COUNTED.format(cpu_s=0)
-    assert preloaded(run, env, tmp_path, sources, []) == ["heavy", "last"]
-    assert (tmp_path / "imports").read_text() == "heavy last "
-
-
 def test_a_package_that_needs_the_scripts_patches_is_left_out_whole(
     run: Run, env: dict[str, str], tmp_path: Path
 ) -> None:
-    """`package.early` precedes the backup that is taken for `other`, so the server has to start again."""
-    sources = {"package/early": COUNTED.format(cpu_s=BACKUP_S), "other": "", "package/late": "import patched_in"}
+    sources = {"package/early": "", "other": "", "package/late": "import patched_in"}
     lines: list[str] = []
     assert preloaded(run, env, tmp_path, sources, lines) == ["other"]
     assert len(lines) == 1
@@ -395,7 +292,7 @@ def test_a_package_that_needs_the_scripts_patches_is_left_out_whole(
 
 
 def test_rejections_are_limited(run: Run, env: dict[str, str], tmp_path: Path) -> None:
-    sources = {"heavy": COUNTED.format(cpu_s=BACKUP_S), **{f"bad{n}": "1/0" for n in range(REJECTIONS + 1)}}
+    sources = {"heavy": "", **{f"bad{n}": "1/0" for n in range(REJECTIONS + 1)}}
     lines: list[str] = []
     assert preloaded(run, env, tmp_path, sources, lines) == ["heavy"]
     assert len(lines) == REJECTIONS + 1
@@ -458,11 +355,8 @@ import torch, torch.jit, torch._logging._internal as logs
 os.environ["LATER"] = "1"
 import mine
 """
-    + NOTES
+    + END
     + """
-import msgspec
-if notes is not None:
-    socket.socket(fileno=int(os.environ["PERDURE_RANK_FD"])).send(msgspec.msgpack.encode(notes))
 sys.stderr.write(json.dumps({
     "threads": torch.get_num_threads(), "jit": torch.jit._state._enabled.enabled, "mine": mine.__file__,
     "logs": logs.log_state.log_qname_to_level, "path": sys.path,
@@ -489,11 +383,10 @@ def test_a_respawned_rank_has_the_settings_of_the_first(run: Run, env: dict[str,
 
     async def main() -> None:
         process = await spawn([sys.executable, str(path)], SLOT, 1, env)
-        await trio.lowlevel.wait_readable(process.sock)
-        told = msgspec.msgpack.decode(process.sock.recv(1 << 17), type=FromRank)
+        await wait_exit(process)
+        told = read_imports(process.sock)
         first = await settings(process)
-        assert isinstance(told, Imported)
-        preload = preload_of(told, None)
+        preload = preload_of(told, None, is_complete=False)
         steps = tuple(step for step in preload.steps if step.module in ("torch", "numpy"))  # the rest takes long
         server = ForkServer(env, print, msgspec.structs.replace(preload, steps=steps), str(tmp_path))
         async with trio.open_nursery() as nursery:
