@@ -3,6 +3,7 @@
 import csv
 import json
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -65,7 +66,21 @@ def test_a_hydra_app_keeps_its_directory_and_one_run_in_each_tracker(launch, tmp
     (directory,) = work.glob("outputs/*/*")
     assert len(list(directory.glob("runs/*"))) == 1
     assert len({each.name for each in work.glob("wandb/offline-run-*/run-*.wandb")}) == 1
-    assert len(list(tmp_path.glob("mlruns/*/*/metrics/loss"))) == 1
+    (losses,) = tmp_path.glob("mlruns/*/*/metrics/loss")
+    if ranks == 1:  # with two ranks, the one that reports is killed
+        assert steps_in_wandb(work) == set(range(1, 21))
+        assert {int(line.split()[2]) for line in losses.read_text().splitlines()} == set(range(1, 21))
+
+
+def steps_in_wandb(work):
+    """Return the steps in W&B's offline files, which are protocol buffers in blocks of 32 kB with a 7-byte header."""
+    steps = set()
+    for path in work.glob("wandb/offline-run-*/run-*.wandb"):
+        content = path.read_bytes()
+        content = b"".join(content[start + 7 : start + 32768] for start in range(0, len(content), 32768))
+        values = re.findall(rb"train/global_step\x82\x01(\x01\d|\x02\d\d)", content)
+        steps.update(int(value[1:]) for value in values)
+    return steps
 
 
 DECORATED = """

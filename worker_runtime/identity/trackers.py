@@ -1,7 +1,7 @@
 """Continues the same run of TensorBoard, W&B and MLflow in each round.
 
-The Nth run that a rank opens in a round is the Nth run that it has opened in earlier rounds. A process that restarts
-keeps its connection to W&B, because closing a run waits for all uploads.
+The Nth run that a rank opens in a round is the Nth run that it has opened in earlier rounds. A process that is reused
+keeps its connection to W&B, because closing a run waits for all uploads. One that is replaced calls `flush`.
 """
 
 import inspect
@@ -9,6 +9,7 @@ import os
 import random
 import secrets
 import sys
+import threading
 from contextlib import suppress
 from typing import Any, ClassVar
 from weakref import WeakSet
@@ -20,6 +21,8 @@ OPTIONAL_INTERNALS = ("_auto_end_run",)
 MLFLOW_ID = "MLFLOW_RUN_ID"
 WANDB_CHOICES = ("resume_from", "fork_from", "sweep_id")
 """Options with which W&B determines the run by itself."""
+FLUSH_LIMIT_S = 5.0
+"""How long a restart waits for the trackers. This is half of the default `recovery_timeout`."""
 
 
 class _Process:
@@ -65,6 +68,25 @@ def begin_round(record: RunRecord) -> None:
         mlflow.end_run("RUNNING")
     if _Process.mlflow_id is not None:
         os.environ.setdefault(MLFLOW_ID, _Process.mlflow_id)
+
+
+def flush() -> None:
+    """Let W&B and MLflow store the values that they have queued, in a process that is about to be killed."""
+    if "wandb" in sys.modules or _Process.mlflow_runs:
+        # A thread, because a tracker retries for a long time if its server does not answer.
+        thread = threading.Thread(target=_flush, name="perdure-trackers", daemon=True)
+        thread.start()
+        thread.join(FLUSH_LIMIT_S)
+
+
+def _flush() -> None:
+    if _Process.mlflow_runs:  # otherwise this call would create MLflow's default store
+        with suppress(Exception):
+            sys.modules["mlflow"].flush_async_logging()
+    if "wandb" in sys.modules:
+        with suppress(Exception):
+            # W&B can only flush a run by closing it. Exit code 0 would announce that the training has finished.
+            sys.modules["wandb"].teardown(exit_code=1)
 
 
 def _default_logdir(record: RunRecord, original: Any) -> str:

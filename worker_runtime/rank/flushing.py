@@ -10,12 +10,14 @@ import sys
 from contextlib import suppress
 from typing import Any
 
+from ..identity import trackers
+
 _EVENT_WRITERS = ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer")
 """The modules whose class `EventFileWriter` holds TensorBoard's events back for up to two minutes."""
 
 
 def flush_files() -> None:
-    """Flush all open files and TensorBoard writers. This may block, as on a file server that does not answer."""
+    """Flush all open files and the trackers. This may block, as on a file server that does not answer."""
     kinds: set[Any] = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
     kinds.update(getattr(sys.modules.get(name), "EventFileWriter", None) for name in _EVENT_WRITERS)
     # The script may have replaced the standard streams by objects of any class.
@@ -25,3 +27,4 @@ def flush_files() -> None:
     for file in files:
         with suppress(Exception):  # the file is closed, or its disk is full
             file.flush()
+    trackers.flush()
