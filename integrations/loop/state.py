@@ -3,7 +3,7 @@
 A checkpoint without that entry, from a loop that calls `save` itself, resumes too.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +16,7 @@ from ..pytorch.state import state_with
 from ..pytorch.variable_records import VARIABLES, VariablesEntry
 from ..pytorch.variables import LoopVariables, PassedVariables
 from .carryover import Carryover
+from .long_work import Evaluations, LoopForecast
 from .values import stateful_dicts
 
 ENTRY = "perdure_loop"
@@ -44,6 +45,7 @@ class _Record:
     batch: GlobalBatch
     carryover: Carryover
     options: InitialValues
+    evaluations: Evaluations
     loaded: dict[str, Any] | None = field(default_factory=dict[str, Any])
 
     def state_dict(self) -> dict[str, Any]:
@@ -53,6 +55,7 @@ class _Record:
             "progress": (FORMAT, dict(vars(self.progress))),
             "batch": self.batch.state_dict(),
             "options": self.options.state_dict()["digests"],
+            "evaluations": self.evaluations.record(),
             **self.carryover.record(),
         }
 
@@ -67,6 +70,8 @@ class _Record:
         self.batch.load_state_dict(state["batch"])
         if "options" in state:
             self.options.load_state_dict({"digests": state["options"]})
+        if "evaluations" in state:
+            self.evaluations.restore(state["evaluations"])
 
 
 class LoopState:
@@ -83,10 +88,10 @@ class LoopState:
         progress: LoopProgress,
         batch: GlobalBatch,
         carryover: Carryover,
-        forecast: Callable[[int], LongWork],
+        forecast: LoopForecast,
     ) -> None:
         self._forecast = forecast
-        self._record = _Record(progress, batch, carryover, InitialValues())
+        self._record = _Record(progress, batch, carryover, InitialValues(), forecast.evaluations)
         self._options = dict(dict_options(entries))
         self.changes = Changes(entries, at_boundary=True)
         others = {key: entry for key, entry in entries.items() if key not in variables.keywords.values()}
@@ -136,4 +141,4 @@ class LoopState:
         return parts.objects
 
     def work_after(self, step: int) -> LongWork:
-        return self._forecast(step)
+        return self._forecast.work_after(step)

@@ -323,9 +323,7 @@ class TrainingLoop:
         self._observer = StepObserver(self._contents, self._name)
         self._global_batch = self._accumulation.global_batch(loader)
         carryover = Carryover(self._contents, self._observer)
-        self._state = LoopState(
-            entries, self._variables, self._progress, self._global_batch, carryover, self._forecast.work_after
-        )
+        self._state = LoopState(entries, self._variables, self._progress, self._global_batch, carryover, self._forecast)
 
     def _advance_generators(self) -> None:
         """After the last step, a generator advances only if the code after the loop reads it."""
