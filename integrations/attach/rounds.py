@@ -138,9 +138,8 @@ class _Attachment:
         lend(training)
         training.patches.callback(lend, None)
         if self._framework == LOOP:
-            training.patches.callback(setattr, training, "check_loop", training.check_loop)
             training.check_loop = self._check_loop
-        if self._framework != LOOP:
+        else:
             for name in FRAMEWORKS[self._framework]:
                 training.patches.when_imported(name, self._attach_module)
         if _has_own_setup_timeout(training.round.settings):
@@ -154,7 +153,7 @@ class _Attachment:
         if self.training.has_trained:
             self._first.note_second_loop()
             return ""
-        with suppress(OSError):  # a new process must be able to start during an outage of the storage
+        with suppress(OSError):  # the script must be able to start during an outage of the storage
             if self._is_first(LOOP_CALL):
                 return ""
             if self.training.resumes:

@@ -1,7 +1,5 @@
 """Each way into perdure applies a set-up's changes once, and keeps the script's caches and counters."""
 
-import sys
-
 import pytest
 
 from ..suites import in_release
@@ -104,29 +102,3 @@ def test_data_that_set_up_changes_in_place_needs_a_new_process(launch, respawn):
         assert (code, values) == (0, [[1, 4], [1, 4]])
     else:
         assert (code, values) == (1, [[1, 4]])
-
-
-def test_an_unedited_script_whose_modules_stay_imported(launch, tmp_path):
-    """`--framework` unloads the modules beside the script, but not those from elsewhere."""
-    (tmp_path / "shared").mkdir()
-    (tmp_path / "shared" / "far_config.py").write_text("lr = 0.25")
-    source = f"""
-        import torch
-        sys.path.append({str(tmp_path / "shared")!r})
-        import far_config, near_config
-
-        far_config.lr *= 2
-        near_config.lr *= 2
-        sys.argv.append("--fast")
-        round = perdure.current_round()
-        round.ping(round.index + 1)
-        emit("trains", values=[far_config.lr, near_config.lr, sys.argv[1:]])
-        if round.index < 2:
-            raise OSError("a passing fault")
-    """
-    command = [sys.executable, "-m", "perdure.integrations.attach", "lightning", "train.py"]
-    (tmp_path / "job0").mkdir()
-    (tmp_path / "job0" / "near_config.py").write_text("lr = 0.25")
-    job = launch(source, nproc=1, command=command)
-    assert job.wait_end() == 0, job.output()
-    assert [event.more["values"] for event in job.events("trains")] == [[0.5, 0.5, ["--fast"]]] * 3

@@ -17,6 +17,10 @@ class Network(torch.nn.Linear):
         return {"loss": super().forward(torch.nn.functional.dropout(x, 0.2)).square().mean()}
 
 
+# A restart must not apply this patch of a library's model a second time.
+torch.nn.Linear.forward = lambda self, x, original=torch.nn.Linear.forward: original(self, x) / 2
+
+
 class Faults(TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, **_):
         reach("step", state.global_step + 1)

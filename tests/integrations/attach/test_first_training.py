@@ -11,8 +11,13 @@ A, B, LATER_A = Call("/a", [1]), Call("/b", [1]), Call("/a", [2])
 FOLD, NEXT_FOLD = Call("/a", [1], loops=1), Call("/b", [1], loops=1)
 
 
-def is_first(folder, call, process=None):
-    round = MagicMock(rank=0, settings=MagicMock(save=str(folder)))
+@pytest.fixture(autouse=True)
+def _run_directory(tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path_factory.mktemp("run")))
+
+
+def is_first(folder, call, process=None, index=0):
+    round = MagicMock(rank=0, index=index, settings=MagicMock(save=str(folder)))
     return (process or FirstTraining()).is_same(round, call)
 
 
@@ -86,10 +91,11 @@ def test_a_loop_around_a_call_is_found(tmp_path, source, loops):
     assert calls[0].loops == loops
 
 
-def test_only_a_new_process_needs_the_storage(tmp_path):
-    first = after(tmp_path)
+def test_only_the_first_round_needs_the_storage(tmp_path):
+    after(tmp_path, A, B)
+    (tmp_path / "first-training.json").unlink()
     (tmp_path / "first-training.json").mkdir()
-    assert is_first(tmp_path, A, first)
+    assert not is_first(tmp_path, A, index=1)
     with pytest.raises(IsADirectoryError):
         is_first(tmp_path, A)
 
