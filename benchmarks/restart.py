@@ -23,10 +23,10 @@ FAULTS_IN_ONE_JOB = {"exception": 5, "hang": 3, "sigkill": 1}
 """Faults per job, by kind. SIGKILL uses up the hot spare, so it is injected only once."""
 
 QUIET_WITHOUT_RESERVE_S = 5.0
-"""Delay before a fault, so that perdure's fork server, which starts with the first round, has imported torch."""
+"""Delay before a fault, so that perdure's fork server has finished its imports."""
 
 QUIET_UNMODIFIED_S = 10.0
-"""The same delay for an unmodified script, where the fork server starts 2 s after the script's last import."""
+"""The same delay for an unmodified script, whose fork server makes its last imports 2 s after the script's."""
 
 SOFT_TIMEOUT_MS = {"fast": 1_000.0, "default": 60_000.0}
 
@@ -137,7 +137,7 @@ def main() -> int:
         "--age",
         type=float,
         default=QUIET_WITHOUT_RESERVE_S,
-        help="with --peer=nvrx: seconds of training before the first fault; at 0 our fork server is not ready yet",
+        help="with --peer=nvrx: seconds of training before the first fault",
     )
     options = parse_options(parser, ranks=[2], faults=["exception", "sigkill"], profiles=["fast"], jobs=1)
     if options.peer != "torchrun":

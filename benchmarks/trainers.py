@@ -1,19 +1,22 @@
 """Compare perdure with torchrun for training frameworks: the time of a step, and from a SIGKILL to the next step.
 
-Each `frameworks/train_NAME.py` is one framework. The same script runs under both launchers, on two ranks. It must:
+Each `frameworks/train_NAME.py` is one framework. The same script runs on two ranks under torchrun, and under perdure
+in two ways: with its decorator, which restarts in process, and without it under `--framework`. It must:
 
 - train until it is killed, and call `steps.finished(step)` on every rank after each step;
 - save with the framework into `steps.FOLDER` every `steps.SAVE_EVERY` steps, and resume from there;
 - have the one line that adds perdure, which does nothing under torchrun.
 
-Each job is first killed after its second step, while perdure's fork server is still importing. The step time and the
-other kills are measured once the fork server is idle.
+Each job is first killed after its second step. The step time and the other kills are measured once perdure's fork
+server is idle.
 
 torchtitan and Megatron Bridge can be imported without a GPU only after patches. The fork server does not repeat a
 script's own patches, so these are in `frameworks/site-packages`, where they count as part of the installed framework.
 """
 
 import os
+import re
+import shutil
 import signal
 import statistics
 import sys
@@ -35,13 +38,23 @@ TIMEOUT_S = 300.0
 IDLE_S = 1.0
 """A fork server that has used no CPU time for this long has finished importing."""
 STEP, KILL, EARLY_KILL = "time of a step", "SIGKILL to the next step", "the same, killed after step 2"
+DECORATOR, FRAMEWORK = "decorator", "--framework"
+WAYS_IN = (DECORATOR, FRAMEWORK)
+ADAPTER = re.compile(r"(?m)^(@perdure\..*|perdure\.megatron\.enable.*|import perdure.*)$|perdure\.\w+\.resilient")
+"""What a script needs only without `--framework`."""
 METRICS = {STEP: "ms", KILL: "s", EARLY_KILL: "s"}
 
 
 def launch(job: Job, launcher: str, script: Path) -> None:
-    if launcher == "perdure":
+    if launcher in WAYS_IN:
         options = [f"--run-dir={job.folder / 'run'}", f"--save={job.folder / 'saved'}", "--most-recent-k=2"]
-        command = [*PERDURE, "run", "--nproc=2", *options, "--", sys.executable, str(script)]
+        program = script
+        if launcher == FRAMEWORK:
+            options.append(f"--framework={script.stem.removeprefix('train_')}")
+            program = job.folder / script.name
+            program.write_text(ADAPTER.sub("", script.read_text()))
+            shutil.copy(script.with_name("steps.py"), job.folder)
+        command = [*PERDURE, "run", "--nproc=2", *options, "--", sys.executable, str(program)]
     else:
         options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--max-restarts=1000"]
         command = [sys.executable, "-m", "torch.distributed.run", *options, str(script)]
@@ -110,7 +123,7 @@ def measure(launcher: str, script: Path, steps: int, kills: int) -> dict[str, li
         launch(job, launcher, script)
         job.wait_for("first steps", lambda: len(job.events("step", rank=1)) >= 2, TIMEOUT_S)
         early_s = recover_s(job)
-        if launcher == "perdure":
+        if launcher in WAYS_IN:
             wait_for_fork_server(job)
         since = time.monotonic()
         job.wait_for("steps", lambda: len(step_times_ms(job, since)) >= steps, TIMEOUT_S)
@@ -133,9 +146,9 @@ def main() -> int:
         parser.error(f"unknown frameworks {sorted(unknown)}; choose from {' '.join(SCRIPTS)}")
     rows, overhead, failed = [], {}, []
     for name in options.frameworks or SCRIPTS:
-        samples = {metric: {"perdure": [], "torchrun": []} for metric in METRICS}
+        samples = {metric: {launcher: [] for launcher in (*WAYS_IN, "torchrun")} for metric in METRICS}
         try:
-            for launcher in ["perdure", "torchrun"] * options.runs:
+            for launcher in [*WAYS_IN, "torchrun"] * options.runs:
                 progress(f"{name} under {launcher}")
                 for metric, values in measure(launcher, SCRIPTS[name], options.steps, options.kills).items():
                     samples[metric][launcher] += values
@@ -144,9 +157,12 @@ def main() -> int:
             progress(f"{name} failed: {error}")
             failed.append(name)
             continue
-        rows += [Row(name, metric, unit, *samples[metric].values(), "torchrun") for metric, unit in METRICS.items()]
-        ours, theirs = map(statistics.median, samples[STEP].values())
-        overhead[name] = round(100 * (ours / theirs - 1), 2)
+        for way in WAYS_IN:
+            case = f"{name}, {way}"
+            for metric, unit in METRICS.items():
+                rows.append(Row(case, metric, unit, samples[metric][way], samples[metric]["torchrun"], "torchrun"))
+            ratio = statistics.median(samples[STEP][way]) / statistics.median(samples[STEP]["torchrun"])
+            overhead[case] = round(100 * (ratio - 1), 2)
     report("trainers", rows, options.json, overhead_percent=overhead, failed=failed)
     return int(bool(failed))
 

@@ -32,7 +32,7 @@ import trio
 from ....protocol.host.children import shared_stdin, start
 from ....protocol.host.syscalls import pidfd_open
 from ...shared.late_imports import is_late
-from .fork_child import BOOT, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
+from .fork_child import BOOT, INITIALISES_CUDA, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
 from .preload import Preload, PreloadStep
 from .reaper import claim_child, reap
 from .tree import read_entry, send
@@ -219,11 +219,12 @@ class ForkServer:
 
         An import that succeeds in the script but raises in the server depends on something that the script did before,
         such as a patch. The package's other modules may depend on that too without raising, so they are all left out.
+        So are those of a package that initialises CUDA, as Megatron does, because each would cost another server.
         """
         if step.module == "torch":
             raise _TorchRejected(f"torch {why}")
         dropped = step.module
-        if has_raised and not step.base:
+        if not step.base and (has_raised or why == INITIALISES_CUDA):
             dropped = step.module.partition(".")[0]
         self._rejected.append(dropped)
         self._log(f"fork server: {step.module} {why}; {dropped} is not preloaded")
