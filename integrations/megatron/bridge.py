@@ -1,8 +1,9 @@
-"""Runs the body of Megatron Bridge's `pretrain()` as a resilient function.
+"""Runs the body of Megatron Bridge's `pretrain()` in rounds.
 
-Every round gets a new `GlobalState`, and the configuration as the script built it. Bridge's setup stores the model's
-callbacks, the tokenizer, timers and sizes that depend on the world size in the configuration, so a round must not
-inherit it from the previous one.
+Each round has new processes, unless the configuration enables `inprocess_restart` or the process has run an earlier
+`pretrain()`. A reused process gets a new `GlobalState`, and the configuration as the script built it. Bridge's setup
+stores the model's callbacks, the tokenizer, timers and sizes that depend on the world size in the configuration, so a
+round must not inherit it from the previous one.
 
 Only two functions of the `pretrain` module are replaced permanently. All other patches last for one round, so Bridge's
 other entry points run unchanged.
@@ -27,7 +28,7 @@ from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_siz
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, tracking_workers
-from .settings import adopt_job_settings, in_rounds, is_enabled, script_settings, warn_once
+from .settings import adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -148,7 +149,7 @@ def _run_resiliently(
             if not is_evaluation(config):
                 check_data_order(patches, import_module(LOADERS), round, first_size, functools.partial(_loaded, latest))
             latest.cfg = config
-            latest.start_time = state.start_time
+            latest.start_time = first_start_time(round, config.train, state.start_time)
             bridge = Bridge(latest, callbacks)
             if checkpoints := stage.begin_round(round, bridge):
                 bridge.connect(checkpoints, patches)

@@ -1,9 +1,12 @@
-"""Runs Megatron-LM's `pretrain()` as a resilient function.
+"""Runs Megatron-LM's `pretrain()` in rounds.
 
-Every round begins with the arguments, the configuration and the global variables that Megatron-LM had when the script
-called `pretrain()`. Up to version 0.17, that function parses the command line itself. In later versions the script
-parses it first and derives its configuration from the result, so the world size is fixed. In versions 0.18 to 0.20 the
-script also creates Megatron-LM's timers and loggers, which a round cannot create again, so restarts use new processes.
+Each round has new processes, unless the script has `--inprocess-restart` or the process has run an earlier
+`pretrain()`. A reused process begins with the arguments, the configuration and the global variables that Megatron-LM
+had when the script called `pretrain()`.
+
+Up to version 0.17, that function parses the command line itself. In later versions the script parses it first and
+derives its configuration from the result, so the world size is fixed. In versions 0.18 to 0.20 the script also creates
+Megatron-LM's timers and loggers, which a round cannot create again, so no process is reused.
 
 Newer versions of Bridge import `megatron.training` too. So only the entry points are replaced permanently, and all
 other patches last for one round.
@@ -30,7 +33,7 @@ from .lm_options import TRAINING, as_bridge_config, global_variable, lasting_fea
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .settings import Blocks, adopt_job_settings, in_rounds, is_enabled, script_settings, warn_once
+from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
 from .snapshots import ConfigSnapshot, GlobalsSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -54,7 +57,7 @@ MEGATRON_LM = Internals(
     },
     "Use the version that perdure is tested with (0.21.0), or run without perdure.megatron",
 )
-OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE",)
+OPTIONAL_INTERNALS = ("_GLOBAL_TRAIN_STATE", "_TRAIN_START_TIME")
 EVERYWHERE = ("megatron", "__main__")
 
 
@@ -183,6 +186,7 @@ class _Pretraining:
         was_async = config.checkpoint.async_save
         adopt_job_settings(blocks, round)
         _follow_loop(patches, progress, commands, config)
+        _keep_start_time(patches, round, config)
         _serve_features(patches, blocks)
         if config.checkpoint.async_save and not was_async:  # the launcher has turned it on
             config.checkpoint.use_persistent_ckpt_worker = True  # newer versions require that
@@ -262,6 +266,17 @@ def _follow_loop(patches: Patches, progress: LoopProgress, commands: LoopCommand
 
     progress.connect(patches, _module("ft_integration"), (*HOOKS, "shutdown"), handler)
     patches.wrap(training, "checkpoint_and_decide_exit", decide_exit)
+
+
+def _keep_start_time(patches: Patches, round: Round, config: Any) -> None:
+    """Megatron-LM's initialization sets its start time, so replace that afterwards, when the loaders are built."""
+    training = _module("training")
+
+    def replace() -> None:
+        training._TRAIN_START_TIME = first_start_time(round, config.train, training._TRAIN_START_TIME)
+
+    if hasattr(training, "_TRAIN_START_TIME"):
+        patches.before(training, BUILD_LOADERS, replace)
 
 
 def _serve_features(patches: Patches, blocks: Blocks) -> None:

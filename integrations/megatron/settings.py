@@ -15,7 +15,7 @@ from ... import Round, resilient
 from ...protocol.control.script_requests import MEGATRON_BLOCKS
 from ...protocol.patching.patches import fields_of
 from ..common.files import is_url
-from ..pytorch.runtime_notes import restartable
+from ..pytorch.runtime_notes import current_run, report_warning, restartable
 from .checkpoint_option import is_scripts_save
 from .rehearsal import redirect_in_rehearsal
 
@@ -30,8 +30,6 @@ HEARTBEAT_S = 30.0
 """The default of `heartbeat_interval`."""
 HEARTBEATS_PER_REPORT = 4
 """Step times travel with heartbeats, and a straggler is reported once it has been slow for three intervals."""
-
-_warned: set[str] = set()
 
 
 def is_enabled(blocks: Blocks, name: str) -> bool:
@@ -131,10 +129,21 @@ def missing_for_local_checkpoints(checkpoint: Any) -> str:
 
 
 def warn_once(round: Round, text: str) -> None:
-    """Log a warning about the configuration from rank 0, unless this process has logged it before."""
-    if round.rank == 0 and text not in _warned:
-        _warned.add(text)
-        round.log(text, "warning")
+    """Log a warning about the configuration from rank 0, unless an earlier round has logged it."""
+    if round.rank == 0:
+        report_warning(text)
+
+
+def first_start_time(round: Round, train: Any, own: float) -> float:
+    """Return the time from which Megatron counts `exit_duration_in_mins`. `own` is the one that this process has noted.
+
+    A restart must not extend the job, which the scheduler would then kill without a last checkpoint. Megatron stops as
+    soon as the time of one rank is up, so only rank 0 looks the job's first value up.
+    """
+    run = current_run()
+    if run is None or round.rank != 0 or not train.exit_duration_in_mins:
+        return own
+    return run.put(f"Megatron's start in attempt {round.attempt_id}", own)
 
 
 def _adopt_launchers_settings(blocks: Blocks, round: Round) -> None:

@@ -6,7 +6,12 @@ from ...protocol.host.source import parsed_source
 from ...worker_runtime.identity.output_directory import is_placeholder, note_training, refusal_in
 from ...worker_runtime.identity.record import current as current_run
 from ...worker_runtime.rank.entry import restartable
-from ...worker_runtime.trainers.job_requests import report_added_checkpoint, report_last_step, report_training_stage
+from ...worker_runtime.trainers.job_requests import (
+    report_added_checkpoint,
+    report_last_step,
+    report_training_stage,
+    report_warning,
+)
 
 __all__ = [
     "ResizingState",
@@ -19,5 +24,6 @@ __all__ = [
     "report_added_checkpoint",
     "report_last_step",
     "report_training_stage",
+    "report_warning",
     "restartable",
 ]

@@ -23,7 +23,9 @@ from ...protocol.control.script_requests import (
 )
 from ...protocol.host.files import free_space
 from ...protocol.host.text import USER_TEXT_LIMIT, shortened
+from ...protocol.log_events.processes import RankEvent
 from ...protocol.messages.codec import encode_rank
+from ...protocol.messages.log_line import LogLine
 from ..rank.supervision import NotSupervised, supervision
 
 SEND_LIMIT_S = 60.0
@@ -36,6 +38,7 @@ _Request = (
     | CommandLimits
     | PlannedSteps
     | TrainingStage
+    | LogLine
 )
 
 
@@ -149,6 +152,12 @@ def report_training_stage(*, has_ended: bool) -> None:
     """Report that the training has begun or ended, so that the job notices a restart that skips the rest of it."""
     with suppress(NotSupervised):
         _send(TrainingStage(int(os.environ.get("PERDURE_ROUND", 0)), has_ended))
+
+
+def report_warning(text: str) -> None:
+    """Write a warning to the job's log, unless any process of the job has written the same one before."""
+    with suppress(NotSupervised):
+        _send(LogLine.of(RankEvent(text, level="warning"), once=True))
 
 
 def declare_own_checkpoints(*, new_processes: bool = False) -> None:

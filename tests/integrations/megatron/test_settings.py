@@ -57,9 +57,10 @@ def test_a_bucket_is_refused_before_it_reaches_megatron():
     assert (checkpoint.save, checkpoint.load) == ("/own", None)
 
 
-def test_an_overruled_field_is_not_attributed_to_the_launcher_alone():
+def test_an_overruled_field_is_not_attributed_to_the_launcher_alone(monkeypatch):
     lines = []
-    round = SimpleNamespace(settings=Settings(save_interval=6), rank=0, log=lambda text, level: lines.append(text))
+    monkeypatch.setattr("perdure.integrations.megatron.settings.report_warning", lines.append)
+    round = SimpleNamespace(settings=Settings(save_interval=6), rank=0)
     _adopt_launchers_settings({"checkpoint": SimpleNamespace(save_interval=5), "train": None}, round)
     (line,) = lines
     assert "the job has save_interval = 6 (from the launcher or `perdure set`)" in line
