@@ -59,7 +59,7 @@ class GpuScript(Script):
                 job.wait_log("checkpoint", f"step {(step - 1) // SAVE_INTERVAL * SAVE_INTERVAL} ", DEADLINE_S)
                 lose_node(job, job.rounds()[index][int(rank)].slot.partition("/")[0])
         assert job.wait_end(DEADLINE_S) == 0, job.output()[-9000:]
-        _check_recoveries(job, [each.split() for each in faults.values()])
+        _check_recoveries(job, [each.split() for each in faults.values()], reuses="framework" not in settings)
         return [line["resume_step"] for line in job.log("recovered")]
 
 
@@ -75,7 +75,8 @@ def nodes_with_a_spare(gpus, ranks=2):
     return {"nodes": [*node_env], "node_env": node_env, "nproc": 1, "active_world_size": ranks, "min_world_size": ranks}
 
 
-def _check_recoveries(job, faults):
+def _check_recoveries(job, faults, *, reuses):
+    """reuses: the script has a decorator. With `--framework`, each round has new processes."""
     log = "\n".join(line["text"] for line in job.log())
     causes = [(line["kind"], line["rank"]) for line in job.log("recovered")]
     assert causes == [(KINDS[kind], int(rank)) for kind, rank in faults], log
@@ -83,7 +84,8 @@ def _check_recoveries(job, faults):
     rounds = job.rounds()
     for index, (kind, victim) in enumerate(faults):
         replaced = {rank for rank, each in rounds[index].items() if each.key != rounds[index + 1][rank].key}
-        assert replaced == ({int(victim)} if kind in FATAL else set()), f"after round {index}:\n{log}"
+        expected = {int(victim)} if kind in FATAL else set()
+        assert replaced == (expected if reuses else set(rounds[index])), f"after round {index}:\n{log}"
     assert_no_memory_left(job)
 
 

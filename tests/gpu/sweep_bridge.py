@@ -10,6 +10,7 @@ from perdure.tests.integrations.megatron import tiny_bridge
 BLOCKS = {
     "model": {"pipeline_model_parallel_size": 2},
     "train": {"train_iters": int(sys.argv[1]), "global_batch_size": 2, "micro_batch_size": 1},
+    "inprocess_restart": {"enabled": True},
     "validation": {"eval_iters": 0},
     "checkpoint": {"save_interval": 10_000 if sweep_kit.REFERENCE_STEPS else 2, "most_recent_k": 2},
 }

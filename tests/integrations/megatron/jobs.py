@@ -4,6 +4,8 @@ import json
 
 DEADLINE_S = 240
 BRIDGES = {"custom_manager_class": "megatron.bridge.training.checkpointing.DefaultCheckpointManager"}
+IN_PROCESS = {"enabled": True}
+"""The block `inprocess_restart` of a job that reuses its processes. Without it, each round has new ones."""
 MOE = {
     "num_moe_experts": 4,
     "add_bias_linear": False,
@@ -41,6 +43,11 @@ def reports(job, word):
 
 def resumed_from(job):
     return [each["step"] for each in reports(job, "begin") if each["rank"] == 0]
+
+
+def processes(job):
+    """Return the number of processes that have trained."""
+    return len({report["pid"] for report in reports(job, "begin")})
 
 
 def weights(job):

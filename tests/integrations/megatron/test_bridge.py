@@ -12,6 +12,7 @@ from .jobs import (
     SHORT,
     logged,
     options,
+    processes,
     reports,
     resumed_from,
     size_of,
@@ -53,6 +54,7 @@ def test_in_process_restart_with_a_spare_survives_each_kind_of_fault(pretrain, u
     second, third = ({each["pid"] for each in reports(job, "begin") if each["step"] == step} for step in (1, 4))
     assert second == {each["pid"] for each in reports(job, "begin") if each["step"] == 0}
     assert len(third - second) == 1, "only the killed process is replaced"
+    assert {each["nvls"] for each in reports(job, "begin")} == {"0"}
     assert any("soft_timeout=8" in line["text"] for line in job.log())
     assert any("inprocess_restart.monitor_thread_interval" in text for text in logged(job, "settings"))
     assert list((job.home / "logs").iterdir())
@@ -76,7 +78,7 @@ def test_sections_find_a_hang_and_async_checkpoints_survive_a_kill_in_a_save(pre
     job = pretrain(given, nproc=size_of(layout), rank_section_timeouts="step=8")
     assert job.wait_end(DEADLINE_S) == 75
     assert resumed_from(job)[:2] == [0, 2]
-    assert len({each["pid"] for each in reports(job, "begin")}) == size_of(layout) + 1, "the others restart in process"
+    assert processes(job) == 3 * size_of(layout), "each round has new processes"
     assert any("in section 'step'" in line["text"] for line in job.log())
     assert "Scheduling async checkpoint save" in job.output()
     assert "successfully saved checkpoint from iteration       9 " in job.output()
@@ -213,7 +215,7 @@ def test_an_unmodified_script_runs_through_the_module_with_process_restarts(pret
     job = pretrain({**given, "enable": False}, through=("-m", "perdure.megatron"))
     assert job.wait_end(DEADLINE_S) == 0
     assert resumed_from(job) == [0, 5]
-    assert len({each["pid"] for each in reports(job, "begin")}) == 4
+    assert processes(job) == 4
     assert weights(job) == undisturbed("dp", train=SHORT)
 
 

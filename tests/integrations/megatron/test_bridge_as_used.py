@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from ...suites import in_release
-from .jobs import BRIDGES, DEADLINE_S, SHORT, logged, options, reports, resumed_from, weights
+from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, SHORT, logged, options, processes, reports, resumed_from, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
@@ -30,23 +30,25 @@ def script(tmp_path):
 @pytest.mark.smoke
 def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pretrain, undisturbed):
     guide = {"non_persistent_local_ckpt_dir": "local", "non_persistent_local_ckpt_algo": "fully_parallel"}
-    given = options("dp", ("raise:1:6",), train=SHORT, checkpoint=guide, env_vars={"NCCL_NVLS_ENABLE": 1})
-    job = pretrain(given, env={"NCCL_NVLS_ENABLE": "0"})
+    variables = {"NCCL_NVLS_ENABLE": 1, "TORCH_NCCL_ASYNC_ERROR_HANDLING": 1}
+    train = SHORT | {"exit_duration_in_mins": 600}
+    job = pretrain(options("dp", ("raise:1:6",), train=train, checkpoint=guide, env_vars=variables))
     assert job.wait_end(DEADLINE_S) == 0
-    assert resumed_from(job) == [0, 5]
+    assert (resumed_from(job), processes(job)) == ([0, 5], 4)
+    assert {each["nvls"] for each in reports(job, "begin")} == {"1"}
+    assert len({each["start_time"] for each in reports(job, "begin")}) == 1, "a restart does not extend the duration"
     assert weights(job) == undisturbed("dp", train=SHORT)
     warnings = "\n".join(line["text"] for line in job.log() if line["level"] == "warning")
     assert warnings.count('needs non_persistent_ckpt_type = "local" and non_persistent_save_interval') == 1
-    assert warnings.count("export NCCL_NVLS_ENABLE=1 and pass --restart-mode process") == 1
+    assert warnings.count("the script's env_vars has TORCH_NCCL_ASYNC_ERROR_HANDLING=1") == 1
     assert any("world_size_divisor_of = 2" in text for text in logged(job, "settings"))
     assert "Pretrain failed" not in job.output()
 
 
 @pytest.mark.release
 def test_experts_resume_exactly_without_the_failed_steps_metrics(pretrain, undisturbed):
-    job = pretrain(
-        options("ep", ("raise_in_forward:1:7",), train=SHORT, checkpoint=BRIDGES, logger={"log_interval": 1})
-    )
+    blocks = {"checkpoint": BRIDGES, "logger": {"log_interval": 1}, "inprocess_restart": IN_PROCESS}
+    job = pretrain(options("ep", ("raise_in_forward:1:7",), train=SHORT, **blocks))
     assert job.wait_end(DEADLINE_S) == 0
     before, after = re.findall(r"iteration +5/.*load_balancing_loss: (\S+)", job.output())
     assert before == after

@@ -1,16 +1,17 @@
-"""After a fault, Bridge's next round begins in the same processes, with the GPU memory that the first round had."""
+"""With the in-process restart, Bridge's next round begins with the GPU memory that the first round had."""
 
 import re
 
 import pytest
 
-from .jobs import BRIDGES, DEADLINE_S, LAYOUTS, SHORT, reports, resumed_from, weights
+from .jobs import BRIDGES, DEADLINE_S, IN_PROCESS, LAYOUTS, SHORT, reports, resumed_from, weights
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 
 
 def run_with_faults(pretrain, places, blocks, nproc=2):
-    job = pretrain({"blocks": {"train": SHORT, **blocks}, "places": places}, nproc=nproc, script="memory_job.py")
+    given = {"blocks": {"train": SHORT, "inprocess_restart": IN_PROCESS, **blocks}, "places": places}
+    job = pretrain(given, nproc=nproc, script="memory_job.py")
     assert job.wait_end(DEADLINE_S) == 0, job.output()
     assert [line["message"] for line in job.log("fault")] == ["RuntimeError: on purpose"] * len(places)
     for rank in range(nproc):

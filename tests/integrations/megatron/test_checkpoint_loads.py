@@ -10,7 +10,7 @@ import torch
 
 from ...suites import in_release
 from ...warm import run_warm
-from .jobs import BRIDGES, SHORT, logged, options, resumed_from, tracked_step, weights
+from .jobs import BRIDGES, IN_PROCESS, SHORT, logged, options, resumed_from, tracked_step, weights
 from .test_checkpoint_writer import LOCAL, SCRIPT, lines, release, run, steps
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
@@ -38,7 +38,8 @@ def test_options_for_the_first_load_apply_once(pretrain, plain, old, writer):
     first = {"pretrained_checkpoint": base_model(plain, old), "load": None, "load_optim": False, "load_rng": False}
     faults = ("raise:0:1", "raise_once_saved:0:4", "raise:0:9", "preempt:0:11")
     train = {"train_iters": 12}
-    given = options("dp", faults, train=train, checkpoint={**first, **LOCAL, **writer, "finetune": True})
+    checkpoint = {**first, **LOCAL, **writer, "finetune": True}
+    given = options("dp", faults, train=train, checkpoint=checkpoint, inprocess_restart=IN_PROCESS)
     job = run(pretrain, given, 128 + signal.SIGTERM, nproc=1, old=old)
     assert logged(job, "stopped") == ["step 11 is committed: a later attempt resumes from it"]
     assert [line["step"] for line in job.log("checkpoint")] == [4, 8, 11]
@@ -55,7 +56,7 @@ def test_lora_resumes_from_local_and_durable_checkpoints(pretrain, plain, old, w
     first = {"pretrained_checkpoint": base_model(plain, old)}
     train = {"train_iters": 15}
     faults = ("raise_once_saved:0:4", "raise:0:9", "raise:0:15")
-    given = options("dp", faults, train=train, checkpoint=first | LOCAL | writer)
+    given = options("dp", faults, train=train, checkpoint=first | LOCAL | writer, inprocess_restart=IN_PROCESS)
     job = run(pretrain, given | {"lora": True}, nproc=nproc, old=old)
     assert resumed_from(job) == [0, 3, 8, 12 if old or writer else 14]
     assert weights(job) == weights(

@@ -9,7 +9,19 @@ from perdure.bin.checkpoints.copying import CommittedSource, copy
 from perdure.checkpoint_io.directory.verify import verify_save
 
 from ...suites import in_release
-from .jobs import BRIDGES, DEADLINE_S, LAYOUTS, SHORT, options, reports, resumed_from, size_of, tracked_step, weights
+from .jobs import (
+    BRIDGES,
+    DEADLINE_S,
+    IN_PROCESS,
+    LAYOUTS,
+    SHORT,
+    options,
+    reports,
+    resumed_from,
+    size_of,
+    tracked_step,
+    weights,
+)
 
 pytestmark = [pytest.mark.fault, pytest.mark.xdist_group("bridge")]
 release = pytest.mark.release
@@ -134,7 +146,9 @@ def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, layout):
     blocks, size = {"model": model, "train": SHORT, "ddp": {"bucket_size": 5000}}, size_of(layout)
     checkpoint = {**LOCAL, "async_save": True, "save_rng_state_per_dp_rank": True}
     faults = ("raise_after_backward:1:6", "raise_in_first_layer:0:8")
-    job = run(pretrain, options(layout, faults, checkpoint=checkpoint, **blocks), nproc=size)
+    job = run(
+        pretrain, options(layout, faults, checkpoint=checkpoint, inprocess_restart=IN_PROCESS, **blocks), nproc=size
+    )
     assert (resumed_from(job), tracked_step(job)) == ([0, 5, 7], 10)
     periodic = str(job.home / "checkpoints/iter_0000008")
     for home, load in (("control", None), ("continued", periodic)):

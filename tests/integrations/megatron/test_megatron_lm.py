@@ -5,10 +5,11 @@ import shutil
 import signal
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ...faults.test_operating import ask, steps_in
 from ...suites import in_release
-from .jobs import DEADLINE_S, reports, resumed_from, tracked_step, weights
+from .jobs import DEADLINE_S, processes, reports, resumed_from, tracked_step, weights
 from .test_checkpoint_loads import largest_shard
 from .test_checkpoint_writer import lines, steps
 from .test_commands_in_jobs import holds, release, save, saved, wait_before
@@ -20,6 +21,7 @@ SAVES = "--save checkpoints --save-interval 4"
 LOCAL = "--non-persistent-ckpt-type local --non-persistent-local-ckpt-dir local --non-persistent-save-interval 3"
 OVERLAPS = "--overlap-grad-reduce --overlap-param-gather"
 ASYNC = "--async-save --use-persistent-ckpt-worker"
+IN_PROCESS = "--inprocess-restart"
 OWN_WRITER = "--no-ckpt-fully-parallel-save"
 """An option that only Megatron-LM's own writer obeys."""
 _bases = []
@@ -31,9 +33,9 @@ def run(pretrain, given, code=0, **arguments):
     return job
 
 
-def processes(job):
-    """Return the number of processes that have trained."""
-    return len({report["pid"] for report in reports(job, "begin")})
+def steps_in_tensorboard(directory):
+    events = EventAccumulator(str(directory), purge_orphaned_data=False).Reload()
+    return {event.step for event in events.Scalars("lm loss")}
 
 
 @pytest.fixture
@@ -55,18 +57,22 @@ def base(plain, tmp_path_factory):
 def test_a_job_obeys_commands_and_survives_faults_and_plain_megatron_continues(pretrain, plain, tmp_path):
     root = tmp_path / "home" / "checkpoints"
     faults = ["nan:1:2", *holds(3, 6), "raise_in_forward:0:5", "kill:1:7", "preempt:0:10"]
-    given = {"arguments": f"--enable-ft-package {OVERLAPS}", "faults": faults}
+    logs = f"--tensorboard-dir {tmp_path / 'events'} --exit-duration-in-mins 600"
+    given = {"arguments": f"--enable-ft-package {OVERLAPS} {logs}", "faults": faults}
     settings = {"save": root, "save_interval": 6, "active_world_size": 2}
     job = pretrain(given, nproc=3, script=SCRIPT, granularity="rank", recovery_timeout=60, **settings)
     wait_before(job, 3)
     assert "step 3 is committed" in save(job, 3, "--keep")
     wait_before(job, 6)
-    assert (resumed_from(job), processes(job)) == ([0, 4], 2)
+    assert (resumed_from(job), processes(job)) == ([0, 4], 4)
+    assert {1, 2, 3, 4} <= steps_in_tensorboard(tmp_path / "events"), "a replaced process has written its events"
     ask(job, "set", "most_recent_k=1")
     assert "resumes from step 3" in ask(job, "rollback", 3)
     release(job, 6)
     assert job.wait_end(DEADLINE_S) == 128 + signal.SIGTERM, job.output()[-6000:]
     assert resumed_from(job) == [0, 4, 3, 6]
+    assert {each["nvls"] for each in reports(job, "begin")} == {None}
+    assert len({each["start_time"] for each in reports(job, "begin") if each["rank"] == 0}) == 1
     assert {(line["step"], line["verdict"]) for line in job.log("result")} == {(2, "transient")}
     assert (tracked_step(job), steps(job, having="manifest.json")) == (10, steps_in(root))
     assert steps_in(root)[0] == 3
@@ -126,7 +132,8 @@ def test_the_last_step_is_saved_although_a_fault_precedes_the_final_save(pretrai
 
 @pytest.mark.release
 def test_a_feature_that_cannot_be_reset_gets_new_processes_and_the_save_at_a_fault(pretrain):
-    given = {"arguments": f"{SAVES} --train-iters 4 --moe-routing-trace-path traces", "faults": ["raise:0:3"]}
+    arguments = f"{SAVES} {IN_PROCESS} --train-iters 4 --moe-routing-trace-path traces"
+    given = {"arguments": arguments, "faults": ["raise:0:3"]}
     job = run(pretrain, given, nproc=1)
     assert (resumed_from(job), processes(job)) == ([0, 2], 2)
     assert lines(job, "cannot reset moe_routing_trace_path")
@@ -156,7 +163,7 @@ def test_a_release_checkpoint_is_finetuned_in_its_own_directory(pretrain, plain,
 )
 def test_rescues_are_exact_in_parallel_layouts(pretrain, plain, arguments):
     arguments += " --train-iters 6"
-    job = run(pretrain, {"arguments": f"{arguments} {SAVES}", "faults": ["raise:1:3", "raise:0:6"]})
+    job = run(pretrain, {"arguments": f"{arguments} {SAVES} {IN_PROCESS}", "faults": ["raise:1:3", "raise:0:6"]})
     assert (resumed_from(job), processes(job)) == ([0, 2, 5], 2)
     arguments = arguments.replace(LOCAL, "")
     assert weights(job) == weights(plain({"arguments": arguments}, script=SCRIPT))
@@ -180,7 +187,9 @@ def test_an_evaluation_and_another_model_find_the_checkpoint_of_perdures_writer(
 @pytest.mark.parametrize(
     ("first_load", "saves", "faults", "steps"),
     [
-        in_release("--load {} --finetune --no-load-optim", SAVES, ["raise:0:1", "raise:0:6"], [0, 0, 5]),
+        in_release(
+            "--load {} --finetune --no-load-optim", f"{SAVES} {IN_PROCESS}", ["raise:0:1", "raise:0:6"], [0, 0, 5]
+        ),
         (
             "--pretrained-checkpoint {}",
             f"{SAVES} {LOCAL} {OWN_WRITER} --save-interval 8",

@@ -120,6 +120,8 @@ class Faults(Callback):
         facts |= {"weights": hashlib.sha256(weights).hexdigest(), "pid": os.getpid(), "at": time.time()}
         facts["world"] = torch.distributed.get_world_size()
         facts["node"] = os.environ.get("PERDURE_NODE")
+        facts["nvls"] = os.environ.get("NCCL_NVLS_ENABLE")
+        facts["start_time"] = context.state.start_time
         with open("reports.jsonl", "a") as file:
             file.write(json.dumps(facts) + "\n")
 

@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import sys
+import time
 from functools import partial, wraps
 from pathlib import Path
 from types import SimpleNamespace
@@ -57,9 +58,8 @@ def forward_step(batches, model):
 
 def as_in_bridge(callback, context):
     steps = SimpleNamespace(step=context.train_state.iteration)
-    callback(
-        SimpleNamespace(model=context.model, state=SimpleNamespace(train_state=steps, cfg=global_vars.get_run_config()))
-    )
+    state = SimpleNamespace(train_state=steps, cfg=global_vars.get_run_config(), start_time=training._TRAIN_START_TIME)
+    callback(SimpleNamespace(model=context.model, state=state))
 
 
 def report_save(context):
@@ -107,6 +107,7 @@ if __name__ == "__main__":
         perdure.megatron.enable()
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")  # tensor parallelism requires it
     os.chdir(options["home"])
+    training.set_startup_timestamps(program_start=time.time())
     sys.argv[1:] = [*ARGUMENTS.split(), "--data-path", tiny_bridge.corpus(), *options["arguments"].split()]
     faults, callbacks = tiny_bridge.Faults(options.get("faults", ())), CallbackManager()
     callbacks.register("on_train_start", partial(as_in_bridge, partial(faults.report, "begin")))
