@@ -170,7 +170,7 @@ _IN_EVERY_PHASE = (
     Rule(stopping.agree, when=lambda job: job.stop.request or job.stop.planned),
 )
 
-_REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.spent)
+_REPLACE_SPENT = Rule(process_replacement.replace_spent, when=lambda job: job.roster.spent)
 
 _IN_ONE_PHASE: dict[JobPhase, tuple[Rule, ...]] = {
     JobPhase.FORMING: (

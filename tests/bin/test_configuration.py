@@ -186,10 +186,9 @@ def test_needs_rules_use_effective_values_and_cite_their_sources(tmp_path: Path)
     assert read(tmp_path, "replication = 0\nsave_interval = 'off'\n").settings == Settings()
 
 
-def test_only_restart_mode_process_needs_respawn(tmp_path: Path) -> None:
-    assert read(tmp_path, words="--restart-mode=auto --no-respawn").settings == Settings(respawn=False)
-    (found,) = errors(tmp_path, words="--restart-mode=process --no-respawn")
-    assert "restart_mode = process needs respawn" in found
+def test_new_processes_for_a_restart_do_not_need_respawn(tmp_path: Path) -> None:
+    found = read(tmp_path, words="--restart-mode=process --preload=json --no-respawn")
+    assert found.settings == Settings(restart_mode="process", preload="json", respawn=False)
 
 
 def test_needs_rules_skip_an_invalid_directory(tmp_path: Path) -> None:

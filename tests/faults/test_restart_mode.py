@@ -24,7 +24,8 @@ def block(library=ctypes.CDLL):
 
 
 def test_process_mode_gives_every_round_new_processes(launch):
-    job = launch(RAISES, nproc=2, nodes=("n0", "n1"), active_world_size=3, restart_mode="process")
+    """`respawn` concerns only dead processes, so the job keeps its size without it."""
+    job = launch(RAISES, nproc=2, nodes=("n0", "n1"), active_world_size=3, restart_mode="process", respawn=False)
     rounds = [job.wait_round(index) for index in range(3)]
     assert job.finish() == 0
     assert [len(seats) for seats in rounds] == [3, 3, 3]

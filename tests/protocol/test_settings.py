@@ -261,7 +261,6 @@ def test_invalid_strings_are_rejected(name: str, given: str) -> None:
         ({"last_call_wait": 200.0}, "last_call_wait < barrier_timeout"),
         ({"active_world_size": 4, "min_world_size": 5}, "min_world_size <= active_world_size"),
         ({"active_world_size": 6, "world_size_multiple_of": 4}, "active_world_size must be a multiple of"),
-        ({"respawn": False, "preload": "json"}, "preload needs respawn"),
         ({"save_interval": 10}, "save_interval needs save"),
         ({"most_recent_k": 2}, "most_recent_k needs save"),
         ({"most_recent_k": 2, **NODES_OWN}, "most_recent_k needs save"),

@@ -10,6 +10,7 @@ comment.
     crash                  SIGKILL of the controller      return             another controller takes over
     stop AGENT             SIGTERM to an agent            wait SECONDS       time passes
     poison STEP            ranks that resume from this step's checkpoint fail
+    recover                time passes until all ranks have entered the next round
     together               the rest of the block happens without pauses other than `wait`
 """
 
@@ -46,6 +47,7 @@ class ScenarioPlayer:
             "lose": lambda name: self.world.kill_agent(self._agent(name), None),
             "relaunch": lambda name: relaunch(self.world, self._agent(name), len(self._agent(name).ranks)),
             "crash": lambda: self.world.controller.crash(),
+            "recover": self._recover,
             "return": lambda: self.world.start_controller(),
             "poison": lambda step: self._poison(int(step)),
             "stop": lambda name: self._agent(name).stop(143, "SIGTERM"),
@@ -80,6 +82,12 @@ class ScenarioPlayer:
         knobs: dict[str, object] = {name: parse(KNOBS[name], value, text=True) for name, value in given.items()}
         settings: Settings = msgspec.structs.replace(SETTINGS, **knobs)
         self._world = World(7, [slots] * agents, settings, functions=functions, function_s=function_s)
+
+    def _recover(self) -> None:
+        job = self.world.controller.job.state
+        failed = job.round
+        while not self.world.over and (job.round is failed or job.round.times.entered is None):
+            self.world.run(0.01)
 
     def _poison(self, step: int) -> None:
         storage = self.world.storage

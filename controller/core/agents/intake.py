@@ -109,7 +109,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if record.ready_since is None and state.stage is _GATE:
         record.ready_since = job.now
     if record.is_spent:
-        job.spent.append(record)
+        job.roster.spent.append(record)
     if job.phase is JobPhase.RELEASED and record.waits_for(job.completed):
         job.gathered.add(record)
     if agent.has_slot_orders and record.standing in (SlotStatus.CONDEMNED, SlotStatus.AWAITED):

@@ -5,12 +5,22 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.processes import ControllerBackEvent
 from ....protocol.names import NO_ROUND
 from ..agents import configuration, links
-from ..policies import chaos, hangs, operator_settings, overwrite_guard, script_requests, stalls, stopping
+from ..policies import (
+    chaos,
+    hangs,
+    operator_settings,
+    overwrite_guard,
+    process_replacement,
+    script_requests,
+    stalls,
+    stopping,
+)
 from ..saves import fault_rate, progress, shard_replication
 from ..state.commands import Refuse
 from ..state.events import Attached, Opened
 from ..state.job_state import STOP_GRACE_S, JobState
 from ..state.phase import ENDING, IN_THE_FUNCTION, JobPhase, Timer
+from ..state.roster import is_being_renewed
 from . import ending, planning, running
 
 AGE_TICK_S = 10.0
@@ -135,6 +145,8 @@ def _restart_timers(job: JobState) -> None:
         _restart_waits_for_reports(job)
     if job.phase is JobPhase.PLANNING:
         planning.await_ranks(job)
+        if job.roster.has_any(is_being_renewed):
+            process_replacement.await_new_processes(job)
     is_saving = job.stop.request is not None and (job.phase is JobPhase.ABORTING or bool(job.saves.carried))
     if is_saving or (job.stop.holds and job.phase in (*IN_THE_FUNCTION, JobPhase.RELEASED)):
         stopping.start_deadline(job)

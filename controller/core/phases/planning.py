@@ -38,6 +38,7 @@ def start_next_round(job: JobState) -> bool:
     # A rank that stays on its node finds its local checkpoint and its compiled code there.
     if may_wait_for_renewal and job.roster.has_any(is_being_renewed):
         return False
+    job.timers.pop(Timer.RENEWAL, None)  # so that later events need no scan
     # Thousands of reports may arrive during a wait, so scan for candidates only if that can change the result.
     if is_backing_off and (job.closed is None or job.closed.times.staffed is not None):
         return False
@@ -81,7 +82,6 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     if rollback.undo_if_unusable(job):
         return True
     job.timers.pop(Timer.RESPAWN, None)
-    job.timers.pop(Timer.RENEWAL, None)
     resizing.forget_earlier_function(job)
     try:
         size = world_size(len(ready), target, job.settings.min_world_size, *job.script.size_rules(job.settings))

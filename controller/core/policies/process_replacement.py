@@ -86,26 +86,26 @@ def replace_processes(job: JobState) -> bool:
     for record in job.roster.slots():
         if record.standing in ALIVE and not record.dismissed and (is_reload or record.has_run_function):
             _replace(job, record)
-    job.arm(Timer.RESPAWN, job.settings.startup_timeout)
+    await_new_processes(job)
     return True
 
 
 def replace_spent(job: JobState) -> bool:
     """Replace the processes that cannot run another round. Return whether any is replaced."""
-    spent = [record for record in job.spent if record.is_spent]
-    # A drained slot needs no new process, unless the job turns out to be too small without it.
-    job.spent = [record for record in spent if record.dismissed]
+    if job.phase is JobPhase.RUNNING and job.round.faults.findings:
+        return False  # the round is about to be aborted, and its ranks are examined first
+    # A drained slot needs no new process. `Roster.dismiss` lists it again if the drain is cancelled.
+    spent = [record for record in job.roster.spent if record.is_spent and not record.dismissed]
+    job.roster.spent = []
     for record in spent:
-        if not record.dismissed:
-            _replace(job, record)
-    if len(spent) == len(job.spent):
-        return False
-    if job.phase is JobPhase.PLANNING:
-        _await_new_processes(job)
-    return True
+        _replace(job, record)
+    if spent and job.phase is JobPhase.PLANNING:
+        await_new_processes(job)
+    return bool(spent)
 
 
-def _await_new_processes(job: JobState) -> None:
+def await_new_processes(job: JobState) -> None:
+    """Set the deadlines until which the next round waits for the processes that replace healthy ones."""
     job.arm(Timer.RESPAWN, job.settings.startup_timeout)
     job.arm(Timer.RENEWAL, job.settings.recovery_timeout)
 

@@ -176,8 +176,6 @@ class JobState:
     gathered: set[SlotRecord] = field(default_factory=set[SlotRecord])
     """Slots that have reached the restart barrier of the next function. Some may have left it since."""
     deaths: list[Death] = field(default_factory=list[Death])
-    spent: list[SlotRecord] = field(default_factory=list[SlotRecord])
-    """Slots whose processes cannot run another round, and have not been replaced yet."""
     claim: Claim | None = None
     """The death that determines the job's exit code."""
     saves: Saves = field(default_factory=Saves)

@@ -321,8 +321,8 @@ def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
 
 
 def is_being_renewed(record: SlotRecord) -> bool:
-    """Whether the slot waits for the process that replaces a healthy one."""
-    return record.standing in COMING and record.wanted == record.renewed_by
+    """Whether the slot waits for the process that replaces a healthy one, and may then get a rank."""
+    return record.standing in COMING and record.wanted == record.renewed_by and not record.suspect
 
 
 class Roster:
@@ -342,6 +342,8 @@ class Roster:
         """Agents that are disconnected but not yet declared lost."""
         self.without_inventory: set[AgentRecord] = set()
         """Agents that have not reported their checkpoint inventory yet."""
+        self.spent: list[SlotRecord] = []
+        """Slots with a spent process that `replace_spent` has yet to look at."""
         self._scanned_durable: set[AgentRecord] = set()
         self._by_node: dict[str, list[AgentRecord]] = {}
         self._witnesses: dict[Callable[..., bool], list[SlotRecord]] = {}
@@ -489,6 +491,8 @@ class Roster:
         record.dismissed = why
         record.agent.has_slot_orders = True
         self.version += 1
+        if record.is_spent:
+            self.spent.append(record)
 
     def add(self, agent: AgentRecord, state: SlotState) -> SlotRecord:
         """Create the record of a slot that its agent reports for the first time."""

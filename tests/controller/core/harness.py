@@ -21,12 +21,14 @@ from perdure.controller.core.state.events import (
 )
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.retries import AttemptCarryover
+from perdure.controller.core.state.roster import SlotStatus
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.host.process_id import ProcessId
 from perdure.protocol.host.signals import REPEAT_WINDOW_S
 from perdure.protocol.messages.controller_agent import PROTOCOL_VERSION, Directive, ExitRecord, Hello, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot, slot_name
 from perdure.protocol.reports.position import Position
+from perdure.protocol.reports.reuse import Reuse
 from perdure.protocol.settings import Settings
 
 RANK = Settings(granularity="rank", respawn=False, num_job_retries_on_failure=0)
@@ -38,6 +40,9 @@ LATER_S = REPEAT_WINDOW_S + 0.1
 
 class CoreHarness:
     """layout: slots of each agent n0, n1, ...; `per_node` agents share a node, `per_group` nodes a group."""
+
+    is_single_use = False
+    """Whether each process runs only one round, as in a script without a decorator."""
 
     def __init__(
         self,
@@ -126,7 +131,14 @@ class CoreHarness:
             index = (
                 self.state.round.index if self.state.round and self.state.phase is not JobPhase.RUNNING else state.round
             )
-            self.report(slot, stage=Stage.GATE, round=index, port=9000, functions=self.state.completed)
+            self._reach_barrier(slot, round=index)
+
+    def _reach_barrier(self, slot: str, **changes: object) -> None:
+        state = self.states[slot]
+        reuse = state.reuse
+        if self.is_single_use and state.stage is not Stage.GATE:
+            reuse = Reuse.SINGLE_USE if state.stage is Stage.STARTING else Reuse.SPENT
+        self.report(slot, stage=Stage.GATE, port=9000, functions=self.state.completed, reuse=reuse, **changes)
 
     def enter(self, *slots: str) -> None:
         for slot in slots:
@@ -165,7 +177,17 @@ class CoreHarness:
         state = self.states[slot]
         self.states[slot] = SlotState(Slot(slot), state.index, state.generation + 1, Stage.STARTING)
         self.report(slot)
-        self.report(slot, stage=Stage.GATE, port=9000, functions=self.state.completed)
+        self._reach_barrier(slot)
+
+    def renew(self) -> list[str]:
+        """Replace the healthy processes that the controller has ordered to be replaced. Return their slots."""
+        awaited = (record for record in self.state.roster.slots() if record.standing is SlotStatus.AWAITED)
+        slots = [record.slot for record in awaited if record.wanted == record.renewed_by]
+        for slot in slots:
+            self.gone(slot, killed_by="replaced")
+        for slot in slots:
+            self.respawn(slot)
+        return slots
 
     def link_lost(self, agent: str) -> None:
         self.do(LinkLost(AgentName(agent)))
@@ -196,8 +218,9 @@ class CoreHarness:
         return self
 
     def settle(self) -> None:
-        """Let all ranks leave the failed round, wait for any backoff, and let them enter the next one."""
+        """Let all ranks leave the failed round, wait for any renewal and backoff, and let them enter the next one."""
         self.gate(*[self.state.round.assignments[rank].slot for rank in sorted(self.state.round.to_settle)])
+        self.renew()
         while self.state.phase is JobPhase.PLANNING and "backoff" in self.state.timers:
             self.wait()
         if self.state.phase is JobPhase.RUNNING:

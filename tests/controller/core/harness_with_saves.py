@@ -125,3 +125,7 @@ class SavingHarness(CoreHarness):
         """The resume step and the preferred tier."""
         resume = self.resume()
         return None if resume is None else (resume.step, "local" if resume.local else "durable")
+
+
+class SingleUseHarness(SavingHarness):
+    is_single_use = True

@@ -33,7 +33,7 @@ def test_a_good_nccl_environment(level: str) -> None:
 @pytest.mark.parametrize("stack", [GPU, NCCL2])
 def test_an_empty_environment_gets_defaults_that_its_process_groups_accept(stack: Stack) -> None:
     assert check_environment({}, stack, Settings()) == []
-    defaults = nccl_defaults({}, stack, Settings())
+    defaults = nccl_defaults({}, stack, Settings(), is_reusable=True)
     assert defaults == GOOD | {
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
         "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
@@ -50,10 +50,15 @@ def test_values_that_only_slow_down_a_recovery_are_kept_and_accepted() -> None:
 
 
 def test_a_job_that_restarts_processes_may_use_nvls() -> None:
-    settings = Settings(restart_mode="process")
-    assert "NCCL_NVLS_ENABLE" not in nccl_defaults({}, GPU, settings)
-    assert check_environment({"NCCL_NVLS_ENABLE": "1"}, GPU, settings) == []
-    assert check_environment({"NCCL_NVLS_ENABLE": "1"}, GPU, None) == []
+    assert "NCCL_NVLS_ENABLE" not in nccl_defaults({}, GPU, Settings())
+    assert "NCCL_NVLS_ENABLE" not in nccl_defaults({}, GPU, Settings(restart_mode="process"), is_reusable=True)
+
+
+@pytest.mark.parametrize("settings", [None, Settings(), Settings(restart_mode="process")])
+def test_the_users_choice_of_nvls_is_kept_and_accepted(settings: Settings | None) -> None:
+    environ = {"NCCL_NVLS_ENABLE": "1"}
+    assert check_environment(environ, GPU, settings) == []
+    assert "NCCL_NVLS_ENABLE" not in nccl_defaults(environ, GPU, settings or Settings(), is_reusable=True)
 
 
 def test_a_long_hard_timeout_raises_the_timeout_of_torchs_monitor() -> None:
@@ -94,7 +99,6 @@ def test_a_later_task_of_a_node_needs_the_gpus_of_the_earlier_ones() -> None:
     ("environ", "stack", "settings", "rule"),
     [
         ({"TORCH_NCCL_RETHROW_CUDA_ERRORS": "1"}, GPU, Settings(), "TORCH_NCCL_RETHROW_CUDA_ERRORS must be 0"),
-        ({"NCCL_NVLS_ENABLE": "2"}, GPU, Settings(), "NCCL_NVLS_ENABLE must be 0"),
         ({"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "90"}, GPU, Settings(), "hard_timeout < TORCH_NCCL_HEARTBEAT"),
         ({}, Stack(cuda=True, torch="2.7.1", nccl="2.28.9"), Settings(), "torch must be 2.8 or newer"),
         ({}, Stack(cuda=True, torch="2.13.0", nccl="2.26.1"), Settings(), "NCCL must be 2.26.2 or newer"),

@@ -173,10 +173,9 @@ def test_the_next_round_waits_for_all_ranks_and_a_stuck_one_is_killed(respawn):
     core.wait()
     assert "barrier_timeout" in core.order("n1").kill[0].why
     core.gone("n1/0")
-    if respawn:
-        assert core.phase is JobPhase.PLANNING
-        core.respawn("n1/0")
-    assert (core.index, len(core.seats), core.resumed) == (1, 1 + respawn, (10, "durable"))
+    assert core.phase is JobPhase.PLANNING
+    core.respawn("n1/0")
+    assert (core.index, len(core.seats), core.resumed) == (1, 2, (10, "durable"))
 
 
 def test_a_stop_before_the_next_round_misses_no_checkpoint():

@@ -120,7 +120,8 @@ def test_all_processes_are_replaced_if_another_reused_one_fails_too():
     assert [fail(core, slot) for slot in ("n0/1", "n0/1", "n0/2")] == [[], ["n0/1"], ["n0/0", "n0/1", "n0/2"]]
 
 
-def test_no_process_is_replaced_if_none_would_be_started():
+def test_a_failing_process_is_also_replaced_without_respawn():
     core = three_ranks(respawn=False)
     fail(core, "n0/0", error="OSError", reused=False)
-    assert [fail(core, "n0/1") for _ in range(2)] == [[], []]
+    assert [fail(core, "n0/1") for _ in range(2)] == [[], ["n0/1"]]
+    assert len(core.seats) == 3

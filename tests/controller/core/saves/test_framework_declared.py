@@ -28,8 +28,8 @@ def test_the_log_knows_the_frameworks_checkpoints():
 
 
 @pytest.mark.parametrize(("asks", "respawn"), [(True, True), (True, False), (False, True)])
-def test_the_next_restart_replaces_the_processes_if_that_is_possible(asks, respawn):
+def test_the_next_restart_replaces_the_processes_on_request(asks, respawn):
     core = CoreHarness(settings=Settings(respawn=respawn)).form()
     core.do(OwnCheckpointsDeclared(0, asks))
     needs = core.state.budget.recovery.needs_new_processes
-    assert [needs(round, core.state.settings) for round in (0, 1)] == [asks and respawn, False]
+    assert [needs(round, core.state.settings) for round in (0, 1)] == [asks, False]

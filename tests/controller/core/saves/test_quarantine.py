@@ -1,4 +1,7 @@
-"""Whether a checkpoint, a slot or a node is blamed. `policies/test_escalation.py` tests the order of remedies."""
+"""Whether a checkpoint, a slot or a node is blamed. `policies/test_escalation.py` tests the order of remedies.
+
+Each round has new processes, so those are no remedy that is tried first.
+"""
 
 import msgspec
 import pytest
@@ -11,12 +14,12 @@ from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 
-from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
+from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, SingleUseHarness
 
 
 def saved() -> SavingHarness:
     """Return a job with steps 50 (durable) and 100 (both tiers), whose round 1 resumes from step 100."""
-    core = SavingHarness().open()
+    core = SingleUseHarness().open()
     core.published(50)
     core.published(100)
     core.written(100, LOCAL)
@@ -78,7 +81,7 @@ def test_progress_clears_the_checkpoint_of_suspicion() -> None:
 
 @pytest.mark.parametrize(("code", "struck"), [(-9, False), (-11, True)])
 def test_a_crash_counts_against_a_checkpoint_but_a_sigkill_does_not(code: int, struck: bool) -> None:
-    core = SavingHarness((1, 1, 1, 1)).open()
+    core = SingleUseHarness((1, 1, 1, 1)).open()
     core.published(50)
     core.published(100)
     for slot in ("n3/0", "n2/0", "n1/0"):
@@ -110,7 +113,7 @@ def test_a_restore_error_together_with_a_lost_node_quarantines_nothing() -> None
 
 @pytest.mark.parametrize("drained", [False, True])
 def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(drained: bool) -> None:
-    core = SavingHarness((2, 2, 1), msgspec.structs.replace(BOTH, active_world_size=3)).open()
+    core = SingleUseHarness((2, 2, 1), msgspec.structs.replace(BOTH, active_world_size=3)).open()
     if drained:  # no evidence against the other checkpoints
         core.do(OperatorAsked(OperatorRequest("1", Action.DRAIN, "ada", "host2")))
     core.published(50)
@@ -129,7 +132,7 @@ def test_a_replaceable_slot_is_suspected_before_the_last_tier_of_a_checkpoint(dr
 
 def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
     """The spare would be excluded together with its node, so no node is excluded and an older checkpoint is tried."""
-    core = SavingHarness((3,), msgspec.structs.replace(BOTH, granularity="node", active_world_size=2))
+    core = SingleUseHarness((3,), msgspec.structs.replace(BOTH, granularity="node", active_world_size=2))
     core.stock["n0"] = [core.found(50), core.found(100)]
     core.open()
     for _ in range(3):  # the first round reaches a new step
@@ -140,7 +143,7 @@ def test_a_spare_on_the_failing_node_does_not_prevent_the_quarantine() -> None:
 
 def with_spare(*steps: int, layout: tuple[int, ...] = (2, 2, 2), active: int = 4) -> SavingHarness:
     """Return a job with the given steps committed, whose round 1 resumes from the last one."""
-    core = SavingHarness(layout, msgspec.structs.replace(BOTH, active_world_size=active)).open()
+    core = SingleUseHarness(layout, msgspec.structs.replace(BOTH, active_world_size=active)).open()
     for step in steps:
         core.published(step)
     core.restart()

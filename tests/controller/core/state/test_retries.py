@@ -113,7 +113,7 @@ def test_a_failure_that_repeats_in_one_slot_is_requeued(slots: tuple[str, ...], 
     core.report("n0/0", step=3)
     number = 0
     while core.phase is JobPhase.RUNNING:
-        core.fault(slots[number % len(slots)], place="x")
+        core.fault(slots[number % len(slots)], place="x", step=3)
         core.settle()
         number += 1
     assert (number, core.ending[0]) == (3, code)

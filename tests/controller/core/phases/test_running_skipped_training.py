@@ -1,0 +1,55 @@
+"""A round that ends before the loop of an unfinished training is a failure."""
+
+import pytest
+
+from perdure.controller.core.state.phase import JobPhase
+from perdure.protocol.control.script_requests import TrainingStage
+from perdure.protocol.exit_codes import ExitCode
+
+from ..harness_with_saves import SavingHarness, SingleUseHarness
+
+BEGUN, ENDED = TrainingStage(0, has_ended=False), TrainingStage(0, has_ended=True)
+
+
+def restarted(*stages):
+    core = SingleUseHarness().open()
+    for stage in stages:
+        core.do(stage)
+    core.report("n0/0", step=5)
+    core.restart()
+    return core
+
+
+def test_a_restart_that_skips_the_rest_of_the_training_fails():
+    core = restarted(BEGUN)
+    core.returns(*core.seats)
+    code, reason = core.ending
+    assert code == ExitCode.FAILED
+    assert "round 0 has begun is not finished, but round 1 has ended before its loop" in reason
+
+
+@pytest.mark.parametrize("stages", [(), (BEGUN, ENDED)], ids=["without perdure's loop", "finished"])
+def test_a_restart_may_skip_any_other_training(stages):
+    core = restarted(*stages)
+    core.returns(*core.seats)
+    assert core.phase is JobPhase.RELEASED
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_a_restart_that_reaches_the_loop_completes(is_reported):
+    core = restarted(BEGUN)
+    if is_reported:
+        core.do(TrainingStage(1, has_ended=False))
+        core.do(BEGUN)  # sent again after a failover
+    else:
+        core.report("n1/0", step=5)
+    core.returns(*core.seats)
+    assert core.phase is JobPhase.RELEASED
+
+
+def test_the_training_of_an_earlier_function_is_not_missed():
+    core = SavingHarness().open()
+    core.do(BEGUN)
+    core.next_function()
+    core.returns(*core.seats)
+    assert core.phase is JobPhase.RELEASED
