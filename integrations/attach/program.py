@@ -16,7 +16,7 @@ from typing import Any
 from ...protocol.frameworks import FRAMEWORKS, split_python_command
 
 LIBRARIES = {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
-"""The packages that count as libraries even in a clone beside the script, because perdure holds their classes."""
+"""The packages that count as libraries even in a clone beside the script, so that they are imported before the round."""
 
 
 class Program:
@@ -24,7 +24,7 @@ class Program:
 
     def __init__(self, arguments: list[str]) -> None:
         self._option = arguments[0] if arguments[0] in ("-m", "-c") else ""
-        self._name, *self._arguments = arguments[bool(self._option) :]
+        self._name, *rest = arguments[bool(self._option) :]
         self._cwd = os.getcwd()
         self._is_archive = not self._option and pkgutil.get_importer(self._name) is not None
         first = "" if self._option == "-c" else self._cwd if self._option else os.path.abspath(self._name)
@@ -35,7 +35,7 @@ class Program:
             sys.path[:has_entry] = [first]
         given = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
         self._roots = [Path(each).resolve() for each in (first, self._cwd, *given)]
-        sys.argv = [self._option or self._name, *self._arguments]
+        sys.argv = [self._option or self._name, *rest]
         sys.orig_argv = [*split_python_command(sys.orig_argv)[0], *arguments]
 
     def package(self) -> str:
@@ -77,7 +77,6 @@ class Program:
         library: a module whose classes are patched. If the program is that module, it uses those classes.
         """
         main = types.ModuleType("__main__")
-        sys.argv = [self._option or self._name, *self._arguments]
         sys.modules["__main__"] = main
         if "__mp_main__" in sys.modules:  # multiprocessing's alias, for the objects that spawned workers send back
             sys.modules["__mp_main__"] = main
