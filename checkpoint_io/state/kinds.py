@@ -12,7 +12,6 @@
 
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, cast
 
@@ -22,6 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from ...protocol.errors import PerdureError
+from .class_cache import cache_by_class
 
 SCALARS = frozenset({int, float, bool, complex, str, bytes, type(None)})
 PER_RANK = "#per rank"
@@ -183,7 +183,7 @@ def is_attribute_object(value: object) -> bool:
     return has_plain_attributes(type(value)) and not is_stateful(value)
 
 
-@lru_cache(maxsize=256)
+@cache_by_class
 def has_plain_attributes(kind: Any) -> bool:
     """Whether an instance of `kind` is no more than its attributes."""
     base: Any = SimpleNamespace if issubclass(kind, SimpleNamespace) else object

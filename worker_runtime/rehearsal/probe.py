@@ -19,6 +19,7 @@ import msgspec
 
 from ...checkpoint_io.api.observer import CheckpointObserver
 from ...checkpoint_io.saving.handle import Saving
+from ...checkpoint_io.state.class_cache import cache_by_class
 from ...protocol.patching.patches import PERMANENT
 from ...protocol.rehearsal import CheckpointRedirect, activate_redirect
 from . import PLAN_VARIABLE
@@ -86,7 +87,7 @@ class RankProbe(CheckpointObserver):
     def __init__(self, is_user_code: Callable[[CodeType], bool]) -> None:
         self._plan = msgspec.json.decode(Path(os.environ[PLAN_VARIABLE]).read_bytes(), type=RehearsalPlan)
         self._is_user_code = is_user_code
-        self._is_user_class = functools.lru_cache(4096)(self._is_defined_by_user)
+        self._is_user_class = cache_by_class(self._is_defined_by_user)
         self._tracer = LineTracer(is_user_code)
         self._leaks = ModelLeaks()
         paths = CheckpointRedirect(self._plan.redirected)

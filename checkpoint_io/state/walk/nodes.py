@@ -8,7 +8,6 @@ import uuid
 from collections import OrderedDict, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from functools import lru_cache
 from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from xxhash import xxh3_64_hexdigest
 
+from ..class_cache import cache_by_class
 from ..kinds import SCALARS
 
 MISSING: Any = object()
@@ -178,7 +178,7 @@ def is_leaf(value: Any, depth: int = _TUPLE_DEPTH) -> bool:
     return kind not in _CONTAINERS and _is_immutable(kind)
 
 
-@lru_cache(maxsize=256)
+@cache_by_class
 def _is_immutable(kind: type) -> bool:
     return issubclass(kind, _IMMUTABLE)
 
@@ -261,7 +261,7 @@ def items_in(container: Any) -> list[Any]:
     return list(builtin_of(container).__iter__(container))
 
 
-@lru_cache(maxsize=256)
+@cache_by_class
 def has_slots(kind: type) -> bool:
     return any(vars(base).get("__slots__") for base in kind.__mro__)
 
