@@ -230,3 +230,67 @@ client.shutdown_workload_monitoring()
     (line,) = job.log("hang")
     assert "(rank_out_of_section_timeout=2)" in line["text"]
     assert "raise --rank-out-of-section-timeout" in line["text"]
+
+
+COMPILES = """
+from torch._dynamo.backends.common import aot_autograd
+
+def slow_compiler(graph, inputs):
+    if dist.get_rank() == 0:
+        ctypes.CDLL(None).sleep(SECONDS)
+    return graph
+
+@torch.compile(backend=aot_autograd(fw_compiler=lambda graph, inputs: graph, bw_compiler=slow_compiler))
+def slow_backward(weight):
+    return weight.sin().sum()
+
+slow_forward = torch.compile(lambda weight: weight.cos().sum(), backend=slow_compiler)
+
+def train_step(loss_of):
+    weight = torch.ones(2, requires_grad=True)
+    loss_of(weight).backward()
+    dist.barrier()
+    torch.optim.SGD([weight]).step()
+"""
+
+
+@pytest.mark.alone
+def test_a_compilation_is_a_pause_that_the_setup_timeout_limits(launch: Callable[..., Job]) -> None:
+    """The rank on the other node waits for a forward pass, and for a backward pass in a section after a reset."""
+    source = """
+@perdure.resilient
+def train(round):
+    global SECONDS
+    connect(round)
+    train_step(torch.sum)
+    round.ping(1)
+    if round.index == 0:
+        SECONDS = LONG_S
+        train_step(slow_forward)
+        torch.compiler.reset()
+        with round.section("step"):
+            train_step(slow_backward)
+        round.ping(2)
+        emit("compiled", round)
+        SECONDS = 1000
+        train_step(slow_forward)
+train()
+"""
+    limits = {"rank_section_timeouts": "setup=12,step=3", "rank_out_of_section_timeout": 3}
+    job = launch(PRELUDE + COMPILES + source, **TWO_NODES, **limits)
+    assert job.wait_end() == 0
+    assert len(job.events("compiled")) == 2
+    assert "after a pause of 12 s expired" in job.wait_log("hang")["text"]
+
+
+@pytest.mark.alone
+def test_a_compilation_is_no_stall_of_an_unmodified_script(launch: Callable[..., Job]) -> None:
+    source = """
+SECONDS = LONG_S
+dist.init_process_group("gloo")
+train_step(torch.sum)
+train_step(slow_forward)
+"""
+    job = launch(PRELUDE + COMPILES + source, head=SCRIPT, **TWO_NODES)
+    assert job.wait_end() == 0
+    assert job.log("stall") == job.log("fault") == []

@@ -50,7 +50,7 @@ class HeartbeatReader:
         for slot in slots:
             if (process := self._processes.get(slot)) is not None and not process.finished:
                 beat = process.beats.read()
-                pages[slot] = progress_of(beat)
+                pages[slot] = progress_of(beat, compile_s=self._machine.job.limits.activity_s)
                 if not beat.ping_ns or pages[slot].may_wait_for_gpu(time.monotonic()):
                     pages[slot] = replace(pages[slot], stopped=is_stopped(process.pid))
                 advanced_at = self._own_saves.advanced_at.get(process.pid, 0.0)

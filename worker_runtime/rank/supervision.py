@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from ...protocol.errors import PerdureError
 from ...protocol.names import Slot
+from ..collectives.compilations import report_compilations
 from ..shared import death_watch, stacks
 from ..shared.beat_page import W_STACKS, W_STACKS_FILE, BeatPage
 from .exit_watch import ExitWatch, at_exit, record_exit_codes
@@ -57,6 +58,7 @@ class Supervision:
         if threading.current_thread() is threading.main_thread():
             death_watch.hold(page_fd)
             self.page.words[W_STACKS], self.page.words[W_STACKS_FILE] = stacks.register()
+        report_compilations(self.page.words)
         self.exit_watch = ExitWatch(self.socket_fd, self.page)
         self.calls = 0
         """How many resilient functions the process has called."""

@@ -79,6 +79,10 @@ W_IN_COLLECTIVE = 17
 """When the main thread was last probed, if it was in a collective then; otherwise 0. See `wait_probe.py`."""
 W_IN_LOADER = 18
 """1 if the main thread was waiting for a DataLoader when it was last probed."""
+W_COMPILING = 19
+"""When the running compilation of `torch.compile` began, or 0 if there is none. See `compilations.py`."""
+W_COMPILED = 20
+"""When a compilation last ended."""
 W_PAUSE_UNTIL = 24
 W_RESUMED = 25
 """When a pause last ended, or the rank last shadowed an iteration in torch's `Join`."""
@@ -210,7 +214,7 @@ class BeatReading(NamedTuple):
     auto_ns: int
     """The automatic heartbeat: when the main thread was last seen running Python code."""
     pause_until_ns: int
-    """When the latest pause ended or will end. Timeouts count from then."""
+    """When the latest pause ended or will end, or a compilation ended. Timeouts count from then."""
     round: int
     sections: tuple[OpenSection, ...]
     """The open sections, outermost first."""
@@ -237,6 +241,7 @@ class BeatReading(NamedTuple):
     has_trained: bool = False
     active_ns: int = 0
     in_loader: bool = False
+    compiling_ns: int = 0
 
 
 def _nanoseconds(limit_s: float) -> int:
@@ -377,6 +382,8 @@ class BeatPage:
         words[W_PAUSE_UNTIL] = words[W_RESUMED] = words[W_PAUSE_MAX] = words[W_IN_COLLECTIVE] = 0
         words[W_ATOMIC] = words[W_SHIELDED] = words[W_ROUND_OVER] = 0
         words[W_ACTIVE] = words[W_HAS_TRAINED] = words[W_IN_LOADER] = 0
+        words[W_COMPILING] = 0
+        words[W_COMPILED] = 0
         words[W_SAVES] = 0
         for at in range(W_SPENT, W_SPENT_THEN + SPENT_WORDS):
             words[at] = 0
@@ -439,6 +446,7 @@ class BeatPage:
         """Return a snapshot of the heartbeat page. The rank may write meanwhile, so fields may be one update apart."""
         words = self.words
         pause_until = words[W_PAUSE_UNTIL]  # read first: the rank sets W_RESUMED before it clears this word
+        compiling_ns = words[W_COMPILING]  # likewise, with W_COMPILED
         depth = min(max(words[W_DEPTH], 0), SECTIONS_RECORDED)
         left_ns = words[W_LEFT]
         sections = tuple(
@@ -449,7 +457,7 @@ class BeatPage:
             step=words[W_STEP],  # before the saves, which are read last
             ping_ns=words[W_PING],
             auto_ns=words[W_AUTO],
-            pause_until_ns=max(pause_until, words[W_RESUMED]),
+            pause_until_ns=max(pause_until, words[W_RESUMED], words[W_COMPILED]),
             round=round_of(words),
             sections=sections,
             left_ns=left_ns,
@@ -469,6 +477,7 @@ class BeatPage:
             has_trained=bool(words[W_HAS_TRAINED]),  # before W_ACTIVE, which the rank writes first
             active_ns=words[W_ACTIVE],
             in_loader=bool(words[W_IN_LOADER]),
+            compiling_ns=compiling_ns,
         )
 
     def section_name(self, number: int) -> str:

@@ -26,7 +26,7 @@ def test_the_default_timeout_limits_the_time_without_reads(monkeypatch, page, li
     clock, context = trio.testing.MockClock(autojump_threshold=0), mock.Mock()
     limits = context.machine.job.limits = Limits(Settings(rank_section_timeouts=f"setup={limit_s}"))
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
-    monkeypatch.setattr(heartbeats, "progress_of", lambda beat: page)
+    monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
 
     async def main(rank):
         reader = heartbeats.HeartbeatReader(context, {"n0/0": mock.Mock(pid=rank.pid, finished=False)})

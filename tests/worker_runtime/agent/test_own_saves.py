@@ -19,7 +19,7 @@ def test_the_default_timeout_limits_the_time_without_writes(monkeypatch, tmp_pat
     limits = context.machine.job.limits = Limits(Settings(rank_section_timeouts=f"checkpointing={limit_s}"))
     page = RankProgress(0.0, 0.0, 0.0, 7, (RankSection("checkpointing", 0.0),))
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=clock.current_time))
-    monkeypatch.setattr(heartbeats, "progress_of", lambda beat: page)
+    monkeypatch.setattr(heartbeats, "progress_of", lambda beat, compile_s: page)
 
     async def main(rank):
         reader = heartbeats.HeartbeatReader(context, {"n0/0": mock.Mock(pid=rank.pid, finished=False)})

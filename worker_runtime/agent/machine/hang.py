@@ -25,6 +25,8 @@ to the automatic timestamp alone, so a step may take any length of time.
   It also raises the default timeout of `step`.
 - The code after the training is treated like setup, unless the user has set a timeout that covers it.
 
+A compilation of `torch.compile` is a pause with the `setup` timeout as its `max`, wherever it occurs.
+
 Every timeout leads to an interrupt, and to a kill if the interrupt has no effect. `long_work.py` extends the timeouts
 of ranks that wait for another rank's long work.
 """
@@ -145,12 +147,21 @@ class RankProgress:
         return ": executing Python" if self.ping is None else f": no step after step {self.step}, but executing Python"
 
 
-def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
-    """Convert a reading of the page. The observed steps of an unmodified script are left to `idleness.py`."""
+def progress_of(beat: BeatReading, *, stopped: bool = False, compile_s: float = 0.0) -> RankProgress:
+    """Convert a reading of the page. The observed steps of an unmodified script are left to `idleness.py`.
+
+    compile_s: the `max` of the pause that a compilation is
+    """
+    pause_until = beat.pause_until_ns / 1e9
+    pause_max_s = beat.pause_max_ns / 1e9
+    compiles_until = beat.compiling_ns / 1e9 + compile_s
+    if beat.compiling_ns and compiles_until > pause_until:
+        pause_until = compiles_until
+        pause_max_s = compile_s
     return RankProgress(
         auto=beat.auto_ns / 1e9 if beat.auto_ns else None,
         ping=beat.ping_ns / 1e9 if beat.ping_ns and beat.auto_ns else None,
-        pause_until=beat.pause_until_ns / 1e9,
+        pause_until=pause_until,
         step=beat.step if beat.auto_ns else -1,
         sections=tuple(RankSection(each.name, each.entered_ns / 1e9, each.before) for each in beat.sections),
         left=beat.left_ns / 1e9,
@@ -160,7 +171,7 @@ def progress_of(beat: BeatReading, *, stopped: bool = False) -> RankProgress:
         watched=beat.watched_ns / 1e9 if beat.watched_ns else None,
         entered=beat.entered_ns / 1e9 if beat.entered_ns else None,
         collective=beat.in_collective_ns / 1e9 if beat.in_collective_ns else None,
-        pause_max_s=beat.pause_max_ns / 1e9,
+        pause_max_s=pause_max_s,
         stopped=stopped,
         runtime_ran=beat.runtime_ran_ns / 1e9,
         uses_nccl=beat.uses_nccl,
@@ -197,7 +208,7 @@ class Limits:
         configured_setup_s = limits_of(settings.rank_section_timeouts).get("setup", OFF)
         self.setup_is_set = configured_setup_s != limits_of(_DEFAULTS.rank_section_timeouts)["setup"]
         self.activity_s = max(configured_setup_s, settings.soft_timeout)
-        """The timeout between two reports of activity. A learned `setup` timeout does not describe that time."""
+        """The timeout of a compilation, and between two reports of activity. A learned `setup` describes neither."""
         self.soft_is_set = soft_is_set
         settings = settings if learned is None else learned.applied_to(settings)
         self.outside_is_set = outside_is_set

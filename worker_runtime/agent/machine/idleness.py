@@ -1,8 +1,8 @@
 """Measures for how long an agent's ranks of an unmodified script have made no progress. Pure.
 
-A step, a batch of a DataLoader and a finished collective all count as progress, so an evaluation is no stall. A save or
-an export shows none of them. A stall is therefore only logged, unless the user has set a timeout
-(`controller/core/policies/stalls.py`).
+A step, a batch of a DataLoader and a finished collective all count as progress, so an evaluation is no stall. So does a
+compilation within its timeout. A save or an export shows none of them. A stall is therefore only logged, unless the
+user has set a timeout (`controller/core/policies/stalls.py`).
 """
 
 from collections.abc import Mapping
@@ -28,7 +28,7 @@ class RankSample(NamedTuple):
     has_own_timeouts: The script reports to `RankMonitorClient`.
     """
 
-    counters: tuple[int, ...] | None
+    counters: tuple[float, ...] | None
     step: int = -1
     step_s: float = 0.0
     is_stopped: bool = False
@@ -41,7 +41,7 @@ class Idleness:
     def __init__(self, agent: AgentName, round: int, now: float) -> None:
         self.report = StallReport(agent, round)
         self._sampled_at = now
-        self._counters: dict[Slot, tuple[int, ...] | None] = {}
+        self._counters: dict[Slot, tuple[float, ...] | None] = {}
         self._stopped_s: dict[Slot, float] = {}
 
     def sample(self, ranks: Mapping[Slot, RankSample], now: float, soft_s: float, *, soft_is_set: bool) -> bool:

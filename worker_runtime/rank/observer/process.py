@@ -23,6 +23,7 @@ from ....protocol.patching.patches import Decorator, Patches
 from ....protocol.reports.observation import OBSERVED, TrainingSpan
 from ...collectives import hooks
 from ...collectives.backends import C10D, backends
+from ...collectives.compilations import report_compilations
 from ...collectives.waits import Waits
 from ...shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND, W_USES_NCCL, BeatPage
 from ..exit_watch import at_exit
@@ -92,6 +93,7 @@ class ScriptObserver:
         self._optimizers = optimizers = OptimizerHooks(self._on_step, torch.compiler.is_compiling)
         self._patches.callback(optimizer.register_optimizer_step_pre_hook(optimizers.before).remove)
         self._patches.callback(optimizer.register_optimizer_step_post_hook(optimizers.after).remove)
+        report_compilations(self._page.words)
         waits = Waits(self._page)
         makers: dict[tuple[str, str], Decorator] = {
             **waits.makers,
