@@ -135,6 +135,7 @@ _CACHES = Internals(
             "SavePlanner",
             "_cached_all_plans _cached_final_save_plan _cached_global_plan _cached_metadata _cached_save_plan",
         ),
+        "torch._dynamo.convert_frame": ("FRAME_COMPILE_COUNTER",),
         "torch._dynamo.distributed": ("_COMPILE_PG", "_GUARD_PG"),
         "torch.distributed._shard.api": ("_CURRENT_PROCESS_GROUP",),
         "torch.distributed._symmetric_memory": ("_group_name_to_store", "_group_name_to_workspace_tensor"),
@@ -178,6 +179,12 @@ WATCHED = (
             "torch.distributed.utils": ("_sync_params_and_buffers", "_verify_param_shape_across_processes"),
         },
         "The root cause of a hang or a slow step may be missed",
+    ),
+    Internals(
+        "the pause during a compilation",
+        "torch",
+        {"torch._dynamo.callback": members("callback_handler", "register_start_callback register_end_callback clear")},
+        "A long compilation may be taken for a hang",
     ),
     Internals(
         "exit_signal_handler_for_dataloader",

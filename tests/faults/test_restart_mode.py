@@ -33,6 +33,38 @@ def test_process_mode_gives_every_round_new_processes(launch):
     assert {line["rank"] for line in job.log("fault")} == {1}
 
 
+@pytest.mark.fault
+def test_processes_that_have_used_symmetric_memory_save_and_are_replaced_without_blame(launch, tmp_path):
+    source = """
+        import torch, torch.distributed as dist
+        from torch.distributed._symmetric_memory import enable_symm_mem_for_group
+
+        sys.modules["torchcomms"] = type(sys)("torchcomms")
+
+        @perdure.resilient
+        def train(round):
+            dist.init_process_group("gloo")
+            enable_symm_mem_for_group(dist.group.WORLD.group_name)
+            model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            for step, _ in round.steps(4, model=model, optimizer=optimizer):
+                if (round.index, round.rank, step) == (0, 1, 4):
+                    raise RuntimeError("boom")
+                emit("trained", round, number=step, aborts=os.environ["TORCHCOMM_ABORT_ON_ERROR"])
+                model(torch.ones(2)).sum().backward()
+                optimizer.step()
+
+        train()
+        """
+    job = launch(source, nproc=2, torch=True, save=tmp_path / "save", save_interval=100)
+    assert job.wait_end() == 0, job.output()
+    assert [each.more for each in job.events("trained", round=1)] == [{"number": 4, "aborts": "0"}] * 2
+    assert len({each.key for each in job.events("trained")}) == 4
+    assert [line["rank"] for line in job.log("fault")] == [1]
+    (line,) = job.log("restart_mode")
+    assert "torch's symmetric memory, which cannot be reset" in line["text"]
+
+
 @pytest.mark.alone
 def test_a_blocked_rank_is_replaced_and_the_job_falls_back_if_that_repeats(launch):
     source = """

@@ -10,14 +10,17 @@ previous rank's coordinate.
   hit an old entry in the caches that are out of reach: the user's, and those of other threads such as autograd's.
 - Using an expired mesh raises an error if the rank or world size has changed, because its coordinate is wrong.
   Otherwise it logs a warning.
-- Compiled code may contain the rank, the world size and meshes as constants. Recompiling is expensive, so only the code
-  that may be stale is discarded (`compiled_code.py`).
+- Compiled code may contain the rank, the world size and meshes as constants. `compiled_code.py` has the rule for it.
+
+State that cannot be reset is listed in `lasting_state.py`.
 """
 
 import copyreg
 import functools
+import gc
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -30,10 +33,11 @@ from ...protocol.host.versions import numbers
 from ...protocol.patching.patches import Patches, fields_of
 from .compiled_code import DYNAMO, CompiledCode
 from .deepspeed_state import destroy_engines, reset_module_numbers, reset_parameter_numbers
-from .graph_scopes import Scope
-from .teardown import release
+from .teardown import collect_garbage, release
 
 Note = Callable[[str, str], None]
+
+OPTIONAL_INTERNALS = ("_forkserver", "_forkserver_alive_fd", "_forkserver_pid", "_lock")
 
 MESH_MODULE = "torch.distributed.device_mesh"
 KILL_LIMIT_S = 5.0
@@ -166,6 +170,26 @@ def _forget_lightning_rank(module: Any) -> None:
         module.rank_zero_only.rank = int(os.environ["RANK"])
 
 
+def _destroy_user_buffers(module: Any) -> None:
+    if getattr(module, "_ub_communicators", None):  # `destroy_ub` also discards all compiled code
+        module.destroy_ub()
+
+
+def _abandon_fork_server(module: Any) -> None:
+    """Make multiprocessing start a new fork server, because its workers inherit `RANK` from the server's start.
+
+    The old server exits after its last worker. That may be a persistent one, so nothing here waits for it.
+    """
+    server = module._forkserver
+    with server._lock:
+        pid = server._forkserver_pid
+        if pid is None:
+            return
+        os.close(server._forkserver_alive_fd)
+        server._forkserver_pid = None
+    threading.Thread(target=os.waitpid, args=(pid, 0), name="perdure-reap", daemon=True).start()
+
+
 def _reset_megatron(module: Any) -> None:
     # Imported by name, because the runtime does not depend on integrations. The script need not have imported it.
     import_module("perdure.integrations.megatron.resets").reset_global_state()
@@ -199,11 +223,6 @@ CACHES = (
     GlobalCache("random numbers of DTensors", "torch.distributed.tensor._random", _set(None, "_rng_tracker")),
     GlobalCache("the mesh of `with mesh:`", MESH_MODULE, _forget_mesh_context),
     GlobalCache(
-        "stores and buffers of symmetric memory",
-        "torch.distributed._symmetric_memory",
-        _cleared("_group_name_to_store", "_group_name_to_workspace_tensor"),
-    ),
-    GlobalCache(
         "the default group of ShardedTensor", "torch.distributed._shard.api", _set(None, "_CURRENT_PROCESS_GROUP")
     ),
     GlobalCache("default arguments", "torch.distributed.nn.functional", _forget_default_groups),
@@ -233,7 +252,9 @@ CACHES = (
         "perdure.integrations.megatron.rerun_state_machine",
         _called("destroy_rerun_state_machine"),
     ),
-    GlobalCache("userbuffers of Transformer Engine", "transformer_engine.pytorch.module.base", _called("destroy_ub")),
+    # These list each layer's scaling statistics with the group that reduces them. Older versions have only `fp8`.
+    GlobalCache("FP8 tables", "transformer_engine.pytorch.quantization", _called("FP8GlobalStateManager.reset")),
+    GlobalCache("FP8 tables", "transformer_engine.pytorch.fp8", _called("FP8GlobalStateManager.reset")),
     GlobalCache("DeepSpeed's engines", ENGINE_MODULE, destroy_engines),
     GlobalCache("ZeRO's parameter numbers", "deepspeed.runtime.zero.partition_parameters", reset_parameter_numbers),
     GlobalCache("ZeRO's module numbers", "deepspeed.runtime.zero.parameter_offload", reset_module_numbers),
@@ -245,6 +266,13 @@ CACHES = (
         _called("AcceleratorState._reset_state", reset_partial_state=True),
     ),
     GlobalCache("gradient accumulation of accelerate", "accelerate.state", _called("GradientState._reset_state")),
+    # ---- partial resets of `lasting_state.py`, for a process that holds results and so cannot be replaced ----
+    GlobalCache(
+        "stores and buffers of symmetric memory",
+        "torch.distributed._symmetric_memory",
+        _cleared("_group_name_to_store", "_group_name_to_workspace_tensor"),
+    ),
+    GlobalCache("user buffers", "transformer_engine.pytorch.module.base", _destroy_user_buffers),
 )
 """Reset after a round's process groups are destroyed."""
 
@@ -254,6 +282,9 @@ ENTRIES = (
     GlobalCache("Lightning's rank", "lightning.fabric.utilities.rank_zero", _forget_lightning_rank),
 )
 """Updated before each round."""
+
+RANK_CACHES = (GlobalCache("multiprocessing's fork server", "multiprocessing.forkserver", _abandon_fork_server),)
+"""Reset before the first round, and before each round with another rank or world size."""
 
 
 class GlobalCaches:
@@ -268,7 +299,10 @@ class GlobalCaches:
         self._meshes = _Meshes()
         self._assignment: RankAssignment | None = None
         self._is_reset = True
-        self.compiled = CompiledCode()
+        self._compiled = CompiledCode()
+        self._patches = Patches()
+        self._has_frozen = False
+        """Whether the last round has called `gc.freeze`."""
 
     @classmethod
     def of_process(cls, note: Note) -> "GlobalCaches":
@@ -282,15 +316,27 @@ class GlobalCaches:
         """Start tracking new DeviceMesh objects. `module` is torch's `device_mesh`."""
         self._meshes.watch(module)
 
+    def install(self) -> None:
+        """Start tracking process groups and `gc.freeze`, at the beginning of a resilient function."""
+        self._compiled.watch()
+        self._patches.after(gc, "freeze", self._note_freeze)
+
     def unwatch(self) -> None:
-        """Undo the changes to torch at the end of a resilient function."""
+        """Undo all patches at the end of a resilient function."""
         self._meshes.unwatch()
-        self.compiled.unwatch()
+        self._compiled.unwatch()
+        self._patches.close()
+
+    def _note_freeze(self) -> None:
+        self._has_frozen = True
 
     def forget(self) -> None:
         """Reset the global caches of torch and other packages after a round's process groups have been destroyed."""
         self._reset_all(CACHES)
         self._meshes.retire()
+        # No collection would free a frozen model. Without need, the imports of perdure's fork server are not unfrozen.
+        if self._has_frozen:
+            gc.unfreeze()
         self._is_reset = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
@@ -302,8 +348,15 @@ class GlobalCaches:
         assignment = RankAssignment(round, rank, world_size)
         if not self._is_reset:
             self.forget()  # an earlier resilient function completed, so its last round was not cleaned up
+        if self._has_frozen:
+            self._has_frozen = False
+            collect_garbage()  # before this round freezes the last one's garbage again
+        is_same_place = self._assignment is not None and self._assignment.same_place(assignment)
+        if not is_same_place:
+            self._reset_all(RANK_CACHES)
         try:
-            self.compiled.keep_only(self._scope_needed_for(assignment))
+            if self._assignment is not None:
+                self._compiled.begin_round(is_still_valid=is_same_place and not self._meshes.any_made)
         except Exception as error:
             self._log_failure(f"compiled code ({DYNAMO})", error)
         try:
@@ -313,17 +366,9 @@ class GlobalCaches:
         self._reset_all(ENTRIES)
         if self.stale and self._assignment is not None:
             raise RuntimeError(f"this process could not reset {min(self.stale)}, so it is replaced")
-        self.compiled.tag(rank, world_size)
+        self._compiled.tag(rank, world_size)
         self._assignment = assignment
         self._is_reset = False
-
-    def _scope_needed_for(self, assignment: "RankAssignment") -> Scope:
-        """Return the narrowest scope of compiled code that includes the round of `assignment`."""
-        if self._assignment is not None and not self._assignment.same_place(assignment):
-            return Scope.ANY_RANK
-        if self._meshes.any_made:
-            return Scope.SAME_RANK
-        return Scope.SAME_RANK_WITHOUT_MESH
 
     def _reset_all(self, caches: tuple[GlobalCache, ...]) -> None:
         version = numbers(getattr(sys.modules.get("torch"), "__version__", ""))[:2]

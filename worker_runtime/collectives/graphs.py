@@ -49,11 +49,6 @@ class CapturedGraphs:
             self._all.discard(graph)
             graph.reset()
 
-    def destroy_all(self) -> None:
-        """Like `destroy`, but also for the graphs that were captured without a communicator."""
-        self._graphs.update(self._all)
-        self.destroy()
-
     @property
     def any_alive(self) -> bool:
         """Whether a graph exists that may still be replayed."""

@@ -14,6 +14,7 @@ from typing import Any
 
 from ...protocol.faults import RECOVERY_FAILED
 from .backends import POSTPONED
+from .devices import select_device_with_context
 from .gloo_waits import LostWaits
 from .timed_calls import Hook, call_with_timeout, name_of
 
@@ -29,6 +30,8 @@ GROUP_TABLES = (
     "comms",
 )
 """The attributes of `c10d._world` that hold process groups. `destroy_process_group` clears the same ones."""
+
+MEGATRON_GROUPS = "megatron.core.parallel_state"
 
 DESTROY_LIMIT_S = 30.0
 """The timeout for a garbage collection, and for destroying the groups that an earlier function left behind."""
@@ -67,6 +70,8 @@ def destroy_groups(limit_s: float = DESTROY_LIMIT_S) -> None:
     if POSTPONED:
         _destroy(_shut_down_postponed, limit_s, list(POSTPONED))
     if distributed.is_initialized():
+        if MEGATRON_GROUPS in sys.modules:
+            _destroy(_destroy_megatron_groups, limit_s, list(c10d._world.pg_map.items()))
         _destroy(distributed.destroy_process_group, limit_s, list(c10d._world.pg_map.items()))
     else:
         _undo_partial_initialization(c10d)
@@ -84,6 +89,12 @@ def _undo_partial_initialization(c10d: Any) -> None:
     # Functional collectives find groups by name in C++.
     if hasattr(c10d, "_unregister_all_process_groups"):
         c10d._unregister_all_process_groups()
+
+
+def _destroy_megatron_groups() -> None:
+    """Run Megatron's teardown, whose callbacks release their resources on groups that must still exist."""
+    select_device_with_context()
+    sys.modules[MEGATRON_GROUPS].destroy_model_parallel()
 
 
 def _shut_down_postponed() -> None:

@@ -249,7 +249,7 @@ class _SupervisedCall:
         runtime.torch.install()
         runtime.waits.install()
         install_patches()
-        runtime.caches.compiled.watch()
+        runtime.caches.install()
         runtime.stop_signal.take(Settings())
         self._link.open()
         # A single-use rank records until its first step, because each later round repeats the imports of its set-up.
@@ -268,9 +268,9 @@ class _SupervisedCall:
             runtime.stop_signal.restore_handler()
         runtime.first_uses.remove()
         runtime.loader_workers.unwatch()
+        runtime.caches.unwatch()
         runtime.torch.remove()
         runtime.waits.remove()
-        runtime.caches.unwatch()
         runtime.leaks.unwatch()
         runtime.setup.close()
 

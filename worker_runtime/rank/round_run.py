@@ -52,7 +52,7 @@ from ...protocol.names import NO_ROUND
 from ...protocol.reports.model_hash import RequestParameterHashes
 from ...protocol.reports.rescue import AskRescuable, RescueOrder
 from ...protocol.reports.reuse import Reuse
-from ..collectives import deepspeed_state, leaks, peer_aborts
+from ..collectives import deepspeed_state, lasting_state, leaks, peer_aborts
 from ..collectives.abort import RoundAbort
 from ..collectives.compatibility import Compatibility
 from ..collectives.deadlines import StepDeadlines
@@ -177,6 +177,7 @@ class RankRuntime:
             MESH_MODULE: self.caches.watch,
             LOADER_SIGNALS: self.loader_workers.watch,
             leaks.MODULES: self.leaks.watch,
+            "torchcomms": lasting_state.keep_alive_at_abort,
         }
         makers = {
             **self.waits.makers,
@@ -598,7 +599,7 @@ class RoundRun:
         """Return what the process has used that cannot be reset, or an empty string."""
         if os.environ.get(NVLS, "0") != "0" and self._runtime.torch.nccl_backend:
             return f"{NVLS} is not 0, and an abort may leak the memory of NVLink SHARP"
-        return ""
+        return lasting_state.find_lasting_state()
 
     def _retire(self) -> None:
         """Finish a process that is about to be replaced. It needs no teardown, but its node still has to be checked."""

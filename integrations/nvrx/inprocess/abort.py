@@ -12,7 +12,7 @@ class AbortTorchDistributed(Abort):
 
 
 class AbortTransformerEngine(Abort):
-    """Accepted for compatibility: perdure always destroys Transformer Engine's userbuffers."""
+    """Accepted for compatibility: perdure always resets the FP8 tables, and replaces a process with user buffers."""
 
 
 __getattr__ = refuser("abort", {"AbortPersistentCheckpointProcesses": "close the queue in a finalize hook"})

@@ -11,6 +11,7 @@ import warnings
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -301,11 +302,56 @@ def test_no_mesh_keeps_the_threads_of_its_round() -> None:
             assert rank.expect(Raised).fault.message == "ValueError: 0 threads more"
 
 
-def test_symmetric_memory_is_reset() -> None:
-    symmetric = pytest.importorskip("torch.distributed._symmetric_memory")
-    symmetric._group_name_to_workspace_tensor["0"] = torch.zeros(1)
+def test_fp8_tables_are_reset_and_compiled_code_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transformer Engine's `destroy_ub` resets the compiler."""
+    engine = mock.Mock(_ub_communicators=None)
+    for name in ("quantization", "module.base"):
+        monkeypatch.setitem(sys.modules, f"transformer_engine.pytorch.{name}", engine)
     GlobalCaches(_fail).forget()
-    assert not symmetric._group_name_to_workspace_tensor
+    assert engine.mock_calls == [mock.call.FP8GlobalStateManager.reset()]
+
+
+LEAVES_STATE = """
+import gc, json, multiprocessing, types, weakref
+from perdure.checkpoint_io.state.kinds import has_plain_attributes
+from perdure.checkpoint_io.state.walk.nodes import has_slots, is_leaf
+
+megatron = sys.modules["megatron.core.parallel_state"] = types.ModuleType("megatron.core.parallel_state")
+megatron.destroy_model_parallel = lambda: os.write(1, b"teardown with groups: %d\\n" % dist.is_initialized())
+context = multiprocessing.get_context("forkserver")
+torch.earlier, torch.pools = weakref.WeakSet(), []
+
+@perdure.resilient
+def train(round):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    class Model:
+        pass
+    has_plain_attributes(Model), has_slots(Model), is_leaf(Model())
+    alive = len(torch.earlier)
+    torch.earlier.add(Model)
+    gc.freeze()
+    pool = context.Pool(1)
+    torch.pools.append(pool)  # its worker outlives the round
+    raise ValueError(json.dumps([alive, pool.apply(os.getenv, ["RANK"]), pool.apply(os.getppid)]))
+train()
+"""
+
+
+@pytest.mark.slow
+def test_a_round_inherits_no_frozen_objects_and_no_workers_rank() -> None:
+    found = []
+    with trainer(LEAVES_STATE, torch=True) as rank:
+        for index, seat in enumerate((1, 1, 2)):
+            rank.enter(index, seat, 3, rank.expect(Ready).port)
+            assert rank.expect(Entered) == Entered(index)
+            found.append(json.loads(rank.expect(Raised).fault.message.removeprefix("ValueError: ")))
+        rank.expect(Ready)
+        _, stdout, _ = rank.finish()
+    alive, workers_ranks, servers = zip(*found, strict=True)
+    assert alive == (0, 0, 0)
+    assert workers_ranks == ("1", "1", "2")
+    assert servers[0] == servers[1] != servers[2], "the same rank keeps its fork server"
+    assert stdout == "teardown with groups: 1\n" * 3
 
 
 def test_accelerate_is_reset() -> None:
