@@ -27,6 +27,7 @@ from perdure.protocol.messages.agent_rank import (
     ToRank,
 )
 from perdure.protocol.names import NO_ROUND, Slot
+from perdure.protocol.reports.reuse import Reuse
 from perdure.worker_runtime.agent.machine.hang import RankProgress
 
 from .saving import Saver
@@ -61,6 +62,9 @@ class Hang(Enum):
 
 class SimRank:
     """One rank process. `sick` means that killing it is justified; `slow_s` is its time to leave the function."""
+
+    reuse_at_start = reuse_after_round = Reuse.REUSABLE
+    """What the process reports at the restart barrier."""
 
     def __init__(self, agent: SimAgent, slot: Slot, generation: int) -> None:
         self.agent = agent
@@ -140,7 +144,7 @@ class SimRank:
         if not self.alive:
             return
         self.place = Place.GATE
-        self.say(Ready(port=9000 + self.generation))
+        self.say(Ready(port=9000 + self.generation, reuse=self.reuse_at_start))
 
     def _enter(self, order: Enter) -> None:
         assert self.place is Place.GATE, f"{self} was told to enter round {order.round} while {self.place.value}"
@@ -235,7 +239,7 @@ class SimRank:
 
     def _come_back(self, fault: Fault | None) -> None:
         self.place = Place.GATE
-        self.say(Ready(round=self.round, port=9000 + self.generation, fault=fault))
+        self.say(Ready(round=self.round, port=9000 + self.generation, fault=fault, reuse=self.reuse_after_round))
 
     def _finish(self, code: int) -> None:
         if self.place in (Place.GATE, Place.RETURNED) and code == 0:

@@ -5,6 +5,7 @@ python -m tests.simulation.trainings 0 1000
 python -m tests.simulation.trainings 2000000 2000300    # slow storage
 python -m tests.simulation.trainings 3000000 3000300    # also writes that continue across a restart
 python -m tests.simulation.trainings 6000000 6000300    # commands, read-only tiers and replaced nodes
+python -m tests.simulation.trainings 7000000 7000300    # new processes in every round
 """
 
 import sys

@@ -36,6 +36,8 @@ class Attempt(World):
     """Whether writes may continue after their round, and whether each unsaved step is a standby checkpoint."""
     searches = False
     """Whether the script saves trial steps before it restores."""
+    spends_processes = is_single_use = False
+    """Whether a process is spent after one round, and whether it knows that from its start."""
     is_old_release = False
     """Whether the job stores no identity, like the releases before that existed."""
 

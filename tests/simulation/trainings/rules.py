@@ -99,7 +99,7 @@ def _can_be_rescued(attempt: Attempt, round: TrueRound) -> bool:
     """Whether a replica has outlived a fault that casts no doubt on its state, and a fast tier could take that."""
     if round.faults or round.was_unreadable or attempt.slow_write_s is not None:
         return False
-    if attempt.unsteady_at >= round.offered_at or not any(rank.alive for rank in round.survivors):
+    if attempt.unsteady_at >= round.offered_at or not any(rank.alive or rank.is_retired for rank in round.survivors):
         return False
     if attempt.carries_writes and attempt.lost_at >= round.offered_at:
         return False  # the survivors have not waited for their staged shards

@@ -30,6 +30,8 @@ SEARCHING_SEEDS = range(5_000_000, 6_000_000)
 """With these seeds, each round saves trial steps before it restores."""
 OPERATED_SEEDS = range(6_000_000, 7_000_000)
 """With these seeds, an operator also sends commands, tiers turn read-only, and faults strike at checkpoints."""
+SPENT_SEEDS = range(7_000_000, 8_000_000)
+"""With these seeds, each round gets new processes. The even ones have the incidents of OPERATED_SEEDS."""
 
 FAULTY_ATTEMPTS = 4
 """The number of attempts that get new faults. After them, requeued jobs run until they end."""
@@ -90,6 +92,8 @@ class Scenario:
         )
         if self._seed in SLOW_SEEDS:
             settings = msgspec.structs.replace(settings, save_timeout=6.0, save_timeout_mode="stall", preempt_time=60.0)
+        if self._seed in SPENT_SEEDS:
+            settings = msgspec.structs.replace(settings, respawn=chance.random() < 0.8)
         steps, marks_updates, saves_after_loop = (
             chance.choice((25, 33, 40)),
             chance.random() < 0.6,
@@ -136,7 +140,7 @@ class Scenario:
 
     def _draw_incidents(self) -> list[tuple[int, Incident]]:
         """Return the incidents of an attempt, each with the number of steps that precede it."""
-        if self._seed in OPERATED_SEEDS:
+        if self._seed in OPERATED_SEEDS or self._seed in SPENT_SEEDS[::2]:
             kinds, weights = zip(*OPERATED_INCIDENTS, strict=True)
             return [(self._chance.randint(1, 30), kind) for kind in self._chance.choices(kinds, weights, k=7)]
         chance, (kinds, weights) = self._chance, zip(*INCIDENTS, strict=True)
@@ -159,6 +163,10 @@ class Scenario:
             attempt.carries_writes, attempt.has_standbys = True, chance.random() < 0.5
         if self._seed in OPERATED_SEEDS:
             attempt.carries_writes = chance.random() < 0.3
+        if self._seed in SPENT_SEEDS:
+            attempt.carries_writes = chance.random() < 0.5
+            attempt.spends_processes = True
+            attempt.is_single_use = chance.random() < 0.8
         attempt.searches = self._seed in SEARCHING_SEEDS
         attempt.crash_chance = chance.choice((0.0, 0.0, 0.0, 0.003))
         attempt.on_step = injector(attempt, plan)

@@ -17,7 +17,7 @@ from perdure.protocol import training
 from perdure.protocol.checkpoints import Tier
 
 from .rules import Rule, Violation
-from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, Scenario
+from .scenario import OPERATED_SEEDS, PAIRS, SEARCHING_SEEDS, SPENT_SEEDS, Scenario
 
 pytestmark = pytest.mark.slow
 
@@ -48,6 +48,15 @@ def test_rules_hold_with_commands_read_only_tiers_and_replaced_nodes() -> None:
     wanted |= {"required rescue", "further attempt at a rescue", "rescue that starts over", "death in a hand-over"}
     for seed in OPERATED_SEEDS[:SEARCHED_SEEDS]:
         if seed in OPERATED_SEEDS[:30] or wanted:
+            for attempt in Scenario(seed).run().attempts:
+                wanted -= attempt.covered
+    assert not wanted
+
+
+def test_rules_hold_if_each_round_gets_new_processes() -> None:
+    wanted = {"required rescue", "restore from memory", "planned round", "successful rollback", "quarantine"}
+    for seed in SPENT_SEEDS[:SEARCHED_SEEDS]:
+        if seed in SPENT_SEEDS[:30] or wanted:
             for attempt in Scenario(seed).run().attempts:
                 wanted -= attempt.covered
     assert not wanted

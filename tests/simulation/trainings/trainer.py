@@ -56,6 +56,7 @@ from perdure.protocol.messages.agent_rank import (
 )
 from perdure.protocol.names import NO_ROUND, Slot
 from perdure.protocol.reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from perdure.protocol.reports.reuse import Reuse
 from perdure.worker_runtime.agent.processes.staged_shards import _is_wanted
 
 from ..agents import SimAgent
@@ -130,6 +131,8 @@ class Trainer(SimRank):
     order: Enter
     truth: TrueRound
     step_orders: StepOrders
+    is_retired = False
+    """Whether the process has reached the restart barrier as spent, so that its end loses nothing."""
     dies_in_hand_over = False
     """Whether the rank dies after it has announced its next shard, and before its writer has received it."""
 
@@ -215,6 +218,10 @@ class Trainer(SimRank):
     # ---- the script ---------------------------------------------------------------------------------------------
 
     def _started(self) -> None:
+        if self.attempt.is_single_use:
+            self.reuse_at_start = Reuse.SINGLE_USE
+        if self.attempt.spends_processes:
+            self.reuse_after_round = Reuse.SPENT
         if self.training.has_syntax_error:
             self.stderr = '  File "/me/train.py", line 7\n    def train(\n             ^\nSyntaxError: invalid syntax'
             self.die(1)
@@ -224,6 +231,7 @@ class Trainer(SimRank):
         assert self.place is Place.GATE, f"{self} is to enter round {order.round} while {self.place.value}"
         self._reset(order.resume.carried if order.resume else ())
         self._is_reused = self.round != NO_ROUND
+        assert not self._is_reused or self.reuse_after_round is Reuse.REUSABLE, f"{self} is spent, and gets a rank"
         self.order, self.place, self.round, self.rank = order, Place.INSIDE, order.round, order.rank
         self.truth = self.attempt.round_of(order)
         self.step_orders = StepOrders(self)
@@ -556,6 +564,8 @@ class Trainer(SimRank):
     # ---- writes that outlast the round --------------------------------------------------------------------------
 
     def die(self, code: int) -> None:
+        if self.place is Place.GATE and self.round != NO_ROUND:
+            self.is_retired = self.attempt.spends_processes
         if self.attempt.carries_writes and self.alive and self.agent.alive and self.round != NO_ROUND:
             self._offer_shards(with_standby=self.place is Place.INSIDE and self._left is None)
         super().die(code)
