@@ -326,10 +326,13 @@ train_and_save(fault, on_restored=restored, due=True)
 def test_a_local_checkpoint_stays_quarantined_only_if_an_older_one_trains(
     launch: Callable[..., Job], tmp_path: Path, always: bool
 ) -> None:
-    """The same error occurs three steps after restoring step 25 or, with `always`, after every restore."""
+    """The same error occurs three steps after restoring step 25 or, with `always`, after every restore.
+
+    The job retries, then tries a new process, and only then the older checkpoint.
+    """
     source = POISONED.replace("ALWAYS", str(always))
-    job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, num_in_job_restarts=2, respawn=False)
-    first = job.wait_round(0)
+    job = train(launch, tmp_path, source, nodes=("n0",), nproc=1, num_in_job_restarts=3, respawn=False)
+    job.wait_round(0)
     wait_committed(job, DURABLE_EVERY)
     wait_replicated(job, FIRST)
     job.set_flag("go-0")
@@ -337,12 +340,12 @@ def test_a_local_checkpoint_stays_quarantined_only_if_an_older_one_trains(
         assert job.wait_end() == 93, job.reason()
         assert "the checkpoint is not the cause" in job.reason()
     else:
-        last = job.wait_round(3)
-        assert_resumed(job, 3, DURABLE_EVERY, local=True)
-        assert job.survivors(first, last) == 1, "the rank must keep its process"
+        last = job.wait_round(4)
+        assert_resumed(job, 4, DURABLE_EVERY, local=True)
+        assert job.survivors(job.wait_round(3), last) == 1, "the rank must keep its process for the fallback"
         assert job.finish() == 0
     reported = [(each.more["step"], each.more["local"]) for each in job.events("resumed")][1:]
-    assert reported == [(FIRST, True)] * 2 + [(DURABLE_EVERY, True)]
+    assert reported == [(FIRST, True)] * 3 + [(DURABLE_EVERY, True)]
     assert (len(job.log("struck")), len(job.log("quarantine_lifted"))) == (1, always)
     assert (tmp_path / "saves" / f"iter_{DURABLE_EVERY:07d}").exists(), "quarantine must not delete a checkpoint"
 

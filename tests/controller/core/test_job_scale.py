@@ -30,6 +30,8 @@ from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED, SaveEvent, SaveId, S
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
+from perdure.protocol.names import NO_ROUND
+from perdure.protocol.reports.reuse import Reuse
 from perdure.protocol.settings import Settings
 
 from ...suites import in_release
@@ -131,6 +133,20 @@ def planned_restart_with_stragglers(agents: int) -> Any:
     assert (job.phase, job.round.index) == (JobPhase.RUNNING, 1)
 
 
+def new_processes_one_by_one(agents: int) -> Any:
+    """A planned restart in which every process is spent, and an eighth of the slots is drained."""
+    crowd = saving_crowd(agents, min_world_size=1)
+    job = crowd.job.state
+    drained = crowd.agents[: agents // 8]
+    crowd.take([OperatorAsked(OperatorRequest(name, Action.DRAIN, "ada", name)) for name in drained])
+    crowd.take([*crowd.change(passed=7), *crowd.change(stage=Stage.RETURNED, left=True)])
+    yield from one_by_one(crowd, stage=Stage.GATE, port=9000, reuse=Reuse.SPENT)
+    assert job.phase is JobPhase.PLANNING
+    crowd.agents = crowd.agents[len(drained) :]
+    yield from one_by_one(crowd, generation=2, round=NO_ROUND, reuse=Reuse.SINGLE_USE)
+    assert (job.phase, job.round.index, job.round.size) == (JobPhase.RUNNING, 1, 8 * len(crowd.agents))
+
+
 def replicated_checkpoint_and_a_fault(agents: int) -> Any:
     """Each rank reports its shard separately on both tiers, and every shard is replicated to another node."""
     crowd = saving_crowd(agents, replication=1)
@@ -176,6 +192,7 @@ STORMS = (
     all_ranks_raise,
     forming_and_leaving_one_by_one,
     planned_restart_with_stragglers,
+    new_processes_one_by_one,
     replicated_checkpoint_and_a_fault,
     checkpoint_that_one_rank_skips,
 )
@@ -186,6 +203,7 @@ IN_RELEASE = {
     "end_with_a_last_save",
     "forming_and_leaving_one_by_one",
     "local_save_with_copies",
+    "new_processes_one_by_one",
     "planned_restart_with_stragglers",
     "switch_fails_and_comes_back",
 }
