@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from .internals import UnsupportedVersion
+from .signatures import with_parameters
 
 Around = Callable[..., Any]
 """A replacement that receives the original function, followed by the arguments of the call."""
@@ -89,12 +90,15 @@ class Patches(ExitStack):
 
         `also_in` lists top-level packages, or `__main__`, whose modules may have imported the function by name. Their
         references are replaced too.
+
+        The function that `around` receives shows its parameters, even if another library's wrapper hides them.
         """
         original = attribute(owner, name)
+        inner = with_parameters(original, name)
 
         @functools.wraps(original)
         def replacement(*args: Any, **kwargs: Any) -> Any:
-            return around(original, *args, **kwargs)
+            return around(inner, *args, **kwargs)
 
         self.replace(owner, name, replacement)
         if not also_in:
@@ -235,14 +239,22 @@ def fields_of(holder: object) -> dict[str, Any]:
 
 
 def argument(function: Callable[..., Any], name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Return the value that a call of `function` passes for the parameter `name`, or None if it passes none."""
-    at = _position(function, name)
-    return args[at] if at < len(args) else kwargs.get(name)
+    """Return the value that a call of `function` passes for the parameter `name`, or None if it passes none.
 
-
-@functools.cache
-def _position(function: Callable[..., Any], name: str) -> int:
-    return list(inspect.signature(function).parameters).index(name)
+    Raises:
+        UnsupportedVersion: If the value may be among the positional arguments, and its position is unknown. A patch
+            that only observes must not fail for that reason, so it uses `Call.get`.
+    """
+    if name in kwargs or not args:
+        return kwargs.get(name)
+    names = list(inspect.signature(function).parameters)
+    if name not in names:
+        raise UnsupportedVersion(
+            f"perdure needs the argument {name!r} of {function!r}, which shows no such parameter: if that function "
+            "wraps another, decorate it with functools.wraps"
+        )
+    position = names.index(name)
+    return args[position] if position < len(args) else None
 
 
 def ignored(*args: Any, **kwargs: Any) -> None:

@@ -4,7 +4,6 @@ The Nth run that a rank opens in a round is the Nth run that it has opened in ea
 keeps its connection to W&B, because closing a run waits for all uploads. One that is replaced calls `flush`.
 """
 
-import inspect
 import os
 import random
 import secrets
@@ -14,6 +13,7 @@ from contextlib import suppress
 from typing import Any, ClassVar
 from weakref import WeakSet
 
+from ...protocol.patching.patches import Call
 from .record import RunRecord, intercept
 
 OPTIONAL_INTERNALS = ("_auto_end_run",)
@@ -178,14 +178,15 @@ def _find_mlflow_run(client: Any, name: str) -> Any:
 
 def _log_batch(record: RunRecord, original: Any, *args: Any, **kwargs: Any) -> Any:
     """Keep the first value of a continued run's parameter, such as a time. MLflow raises an error for another one."""
-    call = inspect.signature(original).bind(*args, **kwargs)
-    with suppress(KeyError):
-        known = _Process.mlflow_parameters[call.arguments["run_id"]]
-        call.arguments["params"] = [each for each in call.arguments["params"] if each.key not in known]
+    call = Call(original, list(args), kwargs)
+    known = _Process.mlflow_parameters.get(call.get(1, "run_id"))
+    parameters = call.get(3, "params")
+    if known and parameters:
+        call.set(3, "params", [each for each in parameters if each.key not in known])
     return original(*call.args, **call.kwargs)
 
 
 def _log_parameter(record: RunRecord, original: Any, *args: Any, **kwargs: Any) -> Any:
-    given = inspect.signature(original).bind(*args, **kwargs).arguments
-    is_known = given["key"] in _Process.mlflow_parameters.get(given["run_id"], ())
-    return given["value"] if is_known else original(*args, **kwargs)
+    call = Call(original, list(args), kwargs)
+    is_known = call.get(2, "key") in _Process.mlflow_parameters.get(call.get(1, "run_id"), ())
+    return call.get(3, "value") if is_known else original(*args, **kwargs)

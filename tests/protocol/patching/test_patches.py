@@ -1,6 +1,8 @@
 """Applying and undoing patches."""
 
 import ast
+import functools
+import inspect
 import sys
 from importlib import import_module
 from types import SimpleNamespace
@@ -9,7 +11,7 @@ import pytest
 
 from perdure.protocol.patching import internals
 from perdure.protocol.patching.internals import UnsupportedVersion
-from perdure.protocol.patching.patches import Patches, ignored
+from perdure.protocol.patching.patches import Patches, argument, ignored
 
 from ...tree import tracked
 
@@ -68,6 +70,63 @@ def test_an_intercepted_argument_is_read_and_replaced_however_it_is_passed(args,
     with Patches() as patches:
         patches.intercept(module, "save", redirect)
         assert module.save(*args, **kwargs) == (1, ("redirected", seen))
+
+
+def save(step, path=None):
+    return step, path
+
+
+def in_closure(original):
+    return lambda *args, **kwargs: original(*args, **kwargs)
+
+
+def in_global(original):
+    return lambda *args, **kwargs: save(*args, **kwargs)
+
+
+def in_partial(original):
+    return functools.partial(lambda inner, *args, **kwargs: inner(*args, **kwargs), original)
+
+
+class InObject:
+    def __init__(self, original):
+        self.original = original
+
+    def __call__(self, *args, **kwargs):
+        return self.original(*args, **kwargs)
+
+
+@pytest.mark.parametrize("hide", [in_closure, in_global, in_partial, InObject])
+def test_arguments_are_found_behind_the_wrappers_of_other_libraries(hide):
+    seen = []
+
+    def around(original, *args, **kwargs):
+        seen.append(argument(original, "path", args, kwargs))
+        seen.append(inspect.signature(original).bind(*args, **kwargs).arguments["path"])
+        return original(*args, **kwargs)
+
+    module = SimpleNamespace(save=hide(save))
+    with Patches() as patches:
+        patches.wrap(module, "save", around)
+        module.save = in_closure(module.save)
+        patches.wrap(module, "save", around)
+        assert module.save(1, "a") == (1, "a")
+    assert seen == ["a"] * 4
+
+
+def test_arguments_are_found_behind_a_wrapper_in_the_class():
+    trainer = type("Trainer", (), {"save": in_closure(save)})()
+    seen = []
+    with Patches() as patches:
+        patches.intercept(trainer, "save", lambda call: seen.append(call.argument("path")))
+        assert trainer.save("a") == (trainer, "a")
+    assert seen == ["a"]
+
+
+def test_an_argument_whose_position_is_unknown_is_never_guessed():
+    assert argument(ignored, "path", (1,), {"path": "a"}) == "a"
+    with pytest.raises(UnsupportedVersion, match=r"'path'.*functools\.wraps"):
+        argument(ignored, "path", (1, "a"), {})
 
 
 @pytest.mark.parametrize(
