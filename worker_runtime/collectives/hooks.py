@@ -1,7 +1,9 @@
 """Monkey-patches torch while a resilient function runs: these functions, and those in `waits.py` and `graphs.py`.
 
 - `_new_process_group_helper`: records the sockets that an abort must shut down (see `gloo.py`). The group keeps the
-  trainer's timeout. Before NCCL connects for the first time, the ranks wait for each other where an abort can end it.
+  trainer's timeout. Before NCCL connects, the ranks wait for each other where an abort can end the wait.
+- `ProcessGroup.split_group`: the same wait, for the groups that a `DeviceMesh` splits off without that helper.
+- `_register_process_group`: records each finished group, however it was created.
 - `_create_c10d_store`: torch's client tries to connect for 5 to 30 minutes in C++, where no signal handler runs. The
   patch makes a series of short attempts instead, so that an interrupt can be raised between them.
 - `ProcessGroup.barrier`: torch guesses the GPU from the global rank, which is wrong once a hot spare has taken a rank.
@@ -10,7 +12,8 @@
 perdure's own code is excluded from `torch.compile`, which would otherwise trace it when a compiled function calls it.
 
 Each patch is applied once the trainer has imported its module, and is removed afterwards. If another package has
-patched the same function in the meantime, the wrapper stays and only forwards calls. This module never imports torch.
+patched the same function in the meantime, the wrapper stays and only forwards calls. The next patch then wraps that
+package's function, so no patch relies on the signature of what it wraps. This module never imports torch.
 """
 
 import codecs
@@ -28,7 +31,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from ...protocol.config.rules import ConfigurationError
-from ...protocol.patching.patches import Decorator, Patches, argument
+from ...protocol.patching.patches import Call, Decorator, Patches
 from ...protocol.settings import Settings
 from ..shared.environment_rules import LEGACY_BACKENDS, NCCL2_BACKENDS, check_process_group
 from .compatibility import Compatibility
@@ -41,6 +44,8 @@ PIPELINE = re.compile(r"pipeline|(^|_)pp($|_)", re.IGNORECASE)
 """Matches the descriptions of pipeline groups: Megatron's PIPELINE_MODEL_PARALLEL_GROUP, a DeviceMesh's mesh_pp."""
 
 HELPER = ("torch.distributed.distributed_c10d", "_new_process_group_helper")
+SPLIT = (HELPER[0], "ProcessGroup.split_group")
+REGISTER = "_register_process_group"
 STORE = ("torch.distributed.rendezvous", "_create_c10d_store")
 DDP = ("torch.nn.parallel.distributed", "DistributedDataParallel.__init__")
 
@@ -96,9 +101,17 @@ class TorchHooks:
         """Called before the training function creates a process group."""
         self.on_distributed_import: Callable[[], None] | None = None
         """Called if `torch.distributed` is imported during the current round."""
-        self._makers = {HELPER: self._around_helper, STORE: self._around_store, DDP: _around_ddp, **(makers or {})}
+        self._makers = {
+            HELPER: self._around_helper,
+            SPLIT: self._around_split,
+            STORE: self._around_store,
+            DDP: _around_ddp,
+            **(makers or {}),
+        }
         self._has_connected = False
         """Whether `init_process_group` has connected to the round's store, and has not created its group yet."""
+        self._guards_splits = False
+        """Whether the default group may use NCCL, and has the round's store, in which an abort ends a wait."""
         self._patches = Patches()
         self._watchers = {
             COMPILER_RULES: _exclude_from_compile,
@@ -122,8 +135,9 @@ class TorchHooks:
             self._compatibility.watch(self._patches)
         for (module, path), maker in self._makers.items():
             self._patches.when_imported(module, functools.partial(self._patch, path, maker))
-        # This is not among the makers, because `waits.py` wraps the same method.
-        self._patches.when_imported(HELPER[0], functools.partial(self._patch, "ProcessGroup.barrier", _around_barrier))
+        # These are not among the makers, because `waits.py` and `recorder.py` wrap the same functions.
+        for path, maker in (("ProcessGroup.barrier", _around_barrier), (REGISTER, self._around_register)):
+            self._patches.when_imported(HELPER[0], functools.partial(self._patch, path, maker))
         for module, watcher in self._watchers.items():
             self._patches.when_imported(module, watcher)
 
@@ -146,12 +160,9 @@ class TorchHooks:
             if connections is None:
                 return original(*args, **kwargs)
             self.before_new_group()
-            self._await_ranks(original, args, kwargs)
+            self._await_ranks(Call(original, list(args), kwargs))
             with connections.opening():
                 made = original(*args, **kwargs)
-            if (stage := pipeline_stage(args, kwargs)) is not None:
-                self._note_stage(stage)
-            note_group(_group_in(made))
             if timeout_s := check_nccl_group(made, self._hard_s):
                 self._note_nccl(timeout_s)
                 self.nccl_backend = _cuda_backend_of(_group_in(made))
@@ -159,15 +170,52 @@ class TorchHooks:
 
         return helper
 
-    def _await_ranks(self, helper: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Wait for the other ranks if `helper` is about to create a default group that may use NCCL."""
-        uses_round_store = self._has_connected
-        self._has_connected = False
-        if not uses_round_store or argument(helper, "global_ranks_in_group", args, kwargs):
-            return
-        backend = str(argument(helper, "backend", args, kwargs))
-        if sys.modules["torch.distributed"].is_nccl_available() and ("nccl" in backend or backend == "undefined"):
-            await_ranks(argument(helper, "store", args, kwargs), argument(helper, "group_size", args, kwargs))
+    def _await_ranks(self, helper: Call) -> None:
+        """Wait for the other ranks if `_new_process_group_helper` may connect NCCL, and needs all ranks for that."""
+        distributed: Any = sys.modules["torch.distributed"]
+        backend = str(helper.get(3, "backend"))
+        may_use_nccl = distributed.is_nccl_available() and ("nccl" in backend or backend == "undefined")
+        is_subgroup = bool(helper.get(2, "global_ranks_in_group"))
+        if not is_subgroup:
+            self._guards_splits = self._has_connected and may_use_nccl
+            self._has_connected = False
+            if self._guards_splits:
+                await_ranks(helper.get(4, "store"), helper.get(0, "group_size"))
+        elif may_use_nccl and not getattr(helper.get(6, "backend_options"), "lazy_init", False):
+            self._await_split(distributed.group.WORLD)
+
+    def _await_split(self, parent: Any) -> None:
+        """Wait for the ranks of `parent` if it is bound to a GPU, as every NCCL group is from torch 2.15 on.
+
+        torch creates the subgroups of such a group by splitting its communicator, which needs even the ranks that are
+        not members.
+        """
+        if self._guards_splits and parent.bound_device_id is not None:
+            await_ranks(parent.get_group_store(), parent.size())
+
+    def _around_split(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        # For a subclass in Python, pybind11 calls the Python method again unless the calling frame has its name.
+        def split_group(parent: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if self.connections is not None:
+                self._await_split(parent)
+            return original(parent, *args, **kwargs)
+
+        return split_group
+
+    def _around_register(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def register(*args: Any, **kwargs: Any) -> Any:
+            if self.connections is not None:
+                self._note_group(Call(original, list(args), kwargs).get(1, "group"))
+            return original(*args, **kwargs)
+
+        return register
+
+    def _note_group(self, group: Any) -> None:
+        note_group(group)
+        with suppress(AttributeError, RuntimeError):  # a group that is implemented in Python may have no description
+            if PIPELINE.search(group.group_desc):
+                self._note_stage(group.rank())
 
     def _around_store(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)

@@ -6,6 +6,7 @@ import socket
 import sys
 import time
 import warnings
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -93,6 +94,26 @@ def test_the_pipeline_stage_is_taken_from_the_group(name: str | None, stages: li
         hooks.connections.close()
         hooks.remove()
     assert found == stages
+
+
+def test_a_group_is_created_behind_a_wrapper_that_hides_the_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """DeepSpeed wraps the helper in this way."""
+    c10d = sys.modules[HELPER[0]]
+    originals = [getattr(c10d, HELPER[1])]
+    monkeypatch.setattr(c10d, HELPER[1], lambda *args, **kwargs: originals[0](*args, **kwargs))
+    with closing(Port()) as port:
+        store = host_store(port, "127.0.0.1", port.number)
+    hooks = TorchHooks()
+    hooks.install()
+    hooks.connections = GlooConnections(1, 1)
+    hooks.store_port = store.port
+    try:
+        torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{store.port}", rank=0, world_size=1)
+        torch.distributed.new_group([0])
+        torch.distributed.destroy_process_group()
+    finally:
+        hooks.connections.close()
+        hooks.remove()
 
 
 def test_another_packages_patch_is_kept_and_ours_forwards(monkeypatch: pytest.MonkeyPatch) -> None:
