@@ -7,12 +7,20 @@ Each abort runs in its own thread, because one may wait for another. All share o
 With `device_id=`, torch connects a backend before it registers the group. Such a backend is found in the main thread's
 stack, and is aborted repeatedly, because an abort has no effect on a communicator that is created after it.
 
+`ProcessGroupNCCL2` holds a lock during NCCL's abort, and shares it with the groups that were split from it, which from
+torch 2.15 on are all subgroups. NCCL's abort first ends the communicator's own kernels. Then it frees memory, which
+waits for all kernels of the GPU. So one abort could wait for a kernel that only another can end, and hold the lock that
+the other needs. Inside an NCCL group the freeing is deferred to the group's end, so that it happens outside the lock.
+
 gloo's `abort` does nothing, so gloo is aborted through its sockets (see `gloo.py`).
 """
 
+import ctypes
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from time import monotonic
 from types import FrameType
 from typing import Any, NamedTuple
@@ -122,6 +130,31 @@ def can_abort(backend: Any) -> bool:
     return True
 
 
+def _abort_nccl2(backend: Any) -> None:
+    select_device_with_context()  # unlike ProcessGroupNCCL, it aborts on the thread's device
+    nccl = _nccl_library()
+    if nccl is None:
+        backend.abort()
+        return
+    nccl.ncclGroupStart()
+    try:
+        backend.abort()
+    finally:
+        result = nccl.ncclGroupEnd()
+    if result != 0:
+        raise RuntimeError(f"NCCL's abort has returned the error code {result}")
+
+
+def _nccl_library() -> ctypes.CDLL | None:
+    """Return the NCCL that torch calls, or None if it is hidden in torch. `ProcessGroupNCCL2` cannot open a group."""
+    for name in (None, "libtorch_cuda.so", "libtorch_hip.so"):  # a preloaded library comes first, as for torch
+        with suppress(OSError):
+            library = ctypes.CDLL(name, mode=os.RTLD_NOLOAD | os.RTLD_LAZY)
+            if hasattr(library, "ncclGroupStart"):
+                return library
+    return None
+
+
 class BackendAborts:
     """Aborts one round's process group backends. Failures are reported, because they can leave the rank blocked."""
 
@@ -149,9 +182,10 @@ class BackendAborts:
 
     def _abort(self, each: Backend) -> None:
         try:
-            if _name(each.backend) in NCCL2_BACKENDS:  # unlike ProcessGroupNCCL, it aborts on the thread's device
-                select_device_with_context()
-            each.backend.abort()
+            if _name(each.backend) in NCCL2_BACKENDS:
+                _abort_nccl2(each.backend)
+            else:
+                each.backend.abort()
         except BaseException as error:
             self._fail(each.key, f"{type(error).__name__}: {error}")
 
