@@ -80,7 +80,9 @@ def _check_gpu(torch: Any, index: int, nccl_backend: str) -> None:
         total = (values * values).sum()
         _expect(total.item(), SUM_OF_SQUARES, f"a sum on GPU {index}")
         if nccl_backend:
-            distributed.init_process_group(nccl_backend, store=distributed.HashStore(), rank=0, world_size=1)
+            # Without `device_id`, torch 2.15 and later would bind the group to the GPU `LOCAL_RANK`.
+            store = distributed.HashStore()
+            distributed.init_process_group(nccl_backend, store=store, rank=0, world_size=1, device_id=values.device)
             _send_to_self(values.detach())
             values.register_hook(_send_to_self)
         total.backward()

@@ -22,9 +22,13 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from ...protocol.host.text import size
+from ...protocol.host.versions import numbers
 from .devices import has_memory_statistics, used_devices, uses_cuda
 
 OPTIONAL_INTERNALS = ("_cuda_clearCublasWorkspaces", "_get_work_registry_size", "_c10d_functional")
+
+WORKSPACES_FREED_SINCE = (2, 15)
+"""From this version on, torch frees the workspace of cuBLAS after each operation."""
 
 IGNORED_SHARE = 0.001
 """The share of a GPU's memory that is not worth a new process."""
@@ -110,7 +114,8 @@ class GpuMemory:
     def _collect(self, *, has_graphs: bool) -> None:
         gc.collect()
         _cuda().ipc_collect()  # frees the tensors that other processes have stopped using
-        self._free_workspaces(has_graphs=has_graphs)
+        if numbers(str(sys.modules["torch"].__version__)) < WORKSPACES_FREED_SINCE:
+            self._free_workspaces(has_graphs=has_graphs)
 
     def _has_leftovers(self, devices: Sequence[int]) -> bool:
         cached = self._cached or {}
