@@ -3,6 +3,8 @@
 import os
 import sys
 import time
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +14,7 @@ import torch
 from ..rank.entry import resilient
 from ..rank.round import Round
 from ..results.device import kind_of, name_of
+from ..shared.environment_rules import NVLS
 from .cases import SelftestJob, schedule
 from .scenarios import BEFORE_GROUP, SCENARIOS, VERIFICATIONS
 from .trial import Trial, dist
@@ -25,9 +28,7 @@ def run_round(round: Round, job: SelftestJob) -> None:
     """Run one round of a self-test: verify the test case that has just ended, then run a part of the next one."""
     began = time.monotonic()
     rounds = schedule(job.cases)
-    if "leaks-nvls" in job.cases:
-        os.environ["NCCL_NVLS_ENABLE"] = "1"
-    with round.section("case"):
+    with _nvls() if "leaks-nvls" in job.cases else nullcontext(), round.section("case"):
         trial = Trial(round, job)
         case, is_last = rounds[round.index] if round.index < len(rounds) else (None, False)
         if case is None or not (is_last and case.scenario in BEFORE_GROUP):
@@ -43,6 +44,16 @@ def run_round(round: Round, job: SelftestJob) -> None:
         else:
             scenario = "item" if case.scenario in BEFORE_GROUP else case.scenario
             trial.fail(replace(case, fault="exception"), SCENARIOS[scenario](trial))
+
+
+@contextmanager
+def _nvls() -> Generator[None]:
+    """Turn NVLS on for one round. A process in which it is still on afterwards would be replaced, and show no leak."""
+    os.environ[NVLS] = "1"
+    try:
+        yield
+    finally:
+        os.environ[NVLS] = "0"
 
 
 def _connect(trial: Trial, began: float) -> None:
