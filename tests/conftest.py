@@ -14,7 +14,8 @@ from hypothesis import HealthCheck, settings
 from .costs import Costs
 from .cpu_sharing import ALONE, CpuSharing, runs_alone
 from .faults.conftest import launch, pytest_runtest_makereport  # noqa: F401
-from .gpu.fixtures import gpus, launch_on_gpus, run_on_gpus  # noqa: F401
+from .gpu.fixtures import gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa: F401
+from .gpu.machines import uses_newest
 from .gpu.report import GpuReport
 from .leftovers import orphaned_files, remove_new_orphans
 from .s3.fixtures import s3, s3_server  # noqa: F401
@@ -47,6 +48,7 @@ def _freeze_imports() -> Iterator[None]:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins. Child processes get a private temporary directory, because killed ones leave files."""
+    config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
     if config.getoption("--strict-skips"):
         config.pluginmanager.register(StrictSkips())
     if costs := config.getoption("--costs"):
@@ -80,6 +82,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=SUITES, default="all", help="the tests to run: see tests/suites.py")
     parser.addoption("--strict-skips", action="store_true", help="fail a test that is skipped unexpectedly")
     parser.addoption("--real-gpus", action="store_true", help="run the GPU tests without the stub drivers")
+    parser.addoption("--newest-torch", action="store_true", help="run all GPU tests as if they were marked newest")
     parser.addoption("--costs", metavar="FILE", help="write each test's CPU and wall time to this file")
 
 
@@ -145,7 +148,7 @@ def assign_worker_group(item: pytest.Item) -> None:
             item.add_marker(pytest.mark.xdist_group(marker))
     # Each worker builds its own templates, and those of the CUDA build are the most expensive.
     if item.get_closest_marker("cuda") and not item.get_closest_marker("xdist_group"):
-        item.add_marker(pytest.mark.xdist_group("cuda"))
+        item.add_marker(pytest.mark.xdist_group("cuda-newest" if uses_newest(item) else "cuda"))
 
 
 def select_suite(config: pytest.Config, items: list[pytest.Item]) -> None:

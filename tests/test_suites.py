@@ -140,6 +140,7 @@ def test_only_another_architecture_excuses_a_skipped_gpu_test(
 
 ROOT = Path(__file__).resolve().parents[1]
 CUDA_INSTALLERS = ["tests/gpu/install.sh", "tests/stubcuda/install.sh", "tests/integrations/megatron/install.sh"]
+NEWEST_INSTALLER = "tests/gpu/newest/install.sh"
 OTHER_PROGRAMS = ["bin/setup", "tests/integrations/install.sh", "tests/s3/install.sh", "build/cuda/bin/python"]
 OTHER_PROGRAMS += [".venv/bin/python", ".venv/bin/ruff", ".venv/bin/pyright"]
 
@@ -149,7 +150,7 @@ class MockCheckout:
 
     def __init__(self, directory):
         self.directory = directory
-        for name in [*CUDA_INSTALLERS, *OTHER_PROGRAMS]:
+        for name in [*CUDA_INSTALLERS, NEWEST_INSTALLER, *OTHER_PROGRAMS]:
             self.mock(name)
         self.mock("tools/uname", "echo x86_64")
         self.mock("tools/id", "echo 0")
@@ -203,6 +204,7 @@ def test_the_cuda_build_is_installed_only_for_tests_that_need_it(checkout, words
     checkout.add_compiler()
     assert checkout.run(*words).returncode == 0
     assert checkout.cuda_installations() == installed
+    assert checkout.calls(NEWEST_INSTALLER) == []
 
 
 def test_the_whole_suite_installs_a_missing_compiler(checkout):
@@ -210,6 +212,7 @@ def test_the_whole_suite_installs_a_missing_compiler(checkout):
     assert checkout.run("--all").returncode == 0
     assert checkout.calls("tools/apt-get")[-1].endswith("g++ make")
     assert checkout.cuda_installations() == CUDA_INSTALLERS
+    assert checkout.calls(NEWEST_INSTALLER)
 
 
 def test_a_failed_installation_leaves_the_verdict_to_the_tests(checkout):

@@ -5,8 +5,10 @@ import textwrap
 
 import pytest
 
+from perdure.worker_runtime.shared.environment_rules import NCCL2_SINCE
+
 from ..warm import run_warm
-from .machines import KITS, CudaPopen, machine_for
+from .machines import KITS, NEWEST_PYTHON, CudaPopen, machine_for, torch_version, uses_newest
 
 STUB_HEAD = "from stubcuda import machine"
 """Lets the script of a test with the marker `stub` inject faults."""
@@ -18,9 +20,18 @@ def init_alone(**options):
 
 
 @pytest.fixture
-def gpus(request, tmp_path):
+def gpus(request, tmp_path, monkeypatch):
     """Return the machine with GPUs: a `StubMachine`, or a `RealMachine` with `--real-gpus`."""
+    if uses_newest(request.node):
+        monkeypatch.setattr(CudaPopen, "python", str(NEWEST_PYTHON))
     return machine_for(request.node, tmp_path / "gpus")
+
+
+@pytest.fixture
+def older_torch(gpus):
+    """Skip a test of what only torch 2.14 and older do, such as `ProcessGroupNCCL`."""
+    if torch_version(CudaPopen.python) >= NCCL2_SINCE:
+        pytest.skip("examines what only torch 2.14 and older do")
 
 
 @pytest.fixture

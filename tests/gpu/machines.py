@@ -1,7 +1,8 @@
 """Where the GPU tests run: on the stub drivers, or on this machine's GPUs with `--real-gpus`.
 
 pytest itself stays in `.venv`. Jobs and scripts run with the Python of build/cuda, which has the CUDA build of torch,
-or with the Python that the variable TESTS_CUDA_PYTHON names.
+or with the Python that the variable TESTS_CUDA_PYTHON names. On the stub, tests with the marker `newest` use
+build/cuda-newest instead, which has the newest release of torch.
 """
 
 import functools
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from perdure.protocol.host.versions import numbers
+
 from ..stubcuda.machine import StubMachine, unavailable_reason
 from ..warm import DEADLINE_S, WITH_TORCH, PreloadingPopen
 
@@ -20,6 +23,8 @@ OWN_PYTHON = os.environ.get("TESTS_CUDA_PYTHON")
 """The Python of the user's own environment, which may lack frameworks."""
 PYTHON = Path(OWN_PYTHON or TESTS.parent / "build" / "cuda" / "bin" / "python")
 PERDURE = PYTHON.with_name("perdure")
+NEWEST_PYTHON = TESTS.parent / "build" / "cuda-newest" / "bin" / "python"
+NEWEST_STUB = TESTS.parent / "build" / "stubcuda-newest"
 KITS = (TESTS / "gpu", TESTS / "faults")
 """The directories of the modules that the tests' trainers import."""
 USUAL_GPUS = 2
@@ -58,24 +63,31 @@ class CudaPopen(PreloadingPopen):
     imports = WITH_TORCH  # not inherited, because some tests replace the imports of `WarmPopen`
     python = str(PYTHON)
     requires: tuple[str, ...] = ()
-    """The frameworks that the programs need besides `imports`. In the user's own environment, a test may lack them."""
+    """The frameworks that the programs need besides `imports`. Only build/cuda is sure to have them."""
 
     def __init__(self, command, **options):
-        if OWN_PYTHON:
+        if OWN_PYTHON or self.python == str(NEWEST_PYTHON):
             paths = (options.get("env") or os.environ).get("PYTHONPATH", "")
             packages = {name.partition(".")[0] for name in self.imports if not os.path.isabs(name)}
-            if missing := missing_modules(frozenset({*packages, *self.requires}), paths):
+            if missing := missing_modules(self.python, frozenset({*packages, *self.requires}), paths):
                 pytest.skip(f"this environment lacks {', '.join(missing)}")
         super().__init__(command, **options)
 
 
 @functools.cache
-def missing_modules(names, paths):
-    """Return those of the modules `names` that the CUDA environment cannot find with `paths` as PYTHONPATH."""
-    command = [PYTHON, "-P", "-c", PRINT_MISSING, *sorted(names)]
+def missing_modules(python, names, paths):
+    """Return those of the modules `names` that `python` cannot find with `paths` as PYTHONPATH."""
+    command = [python, "-P", "-c", PRINT_MISSING, *sorted(names)]
     return subprocess.check_output(
         command, env=os.environ | {"PYTHONPATH": paths}, text=True, timeout=DEADLINE_S
     ).split()
+
+
+@functools.cache
+def torch_version(python):
+    """Return the numbers of the version of torch that `python` has."""
+    command = [python, "-P", "-c", "from importlib.metadata import version; print(version('torch'))"]
+    return numbers(subprocess.check_output(command, text=True, timeout=DEADLINE_S))
 
 
 @functools.cache
@@ -95,6 +107,13 @@ def last_gpus(machine, count):
     return ",".join(names[-count:])
 
 
+def uses_newest(test):
+    """Return whether a test runs with the newest torch. Real GPUs and the user's own environment have only one."""
+    if OWN_PYTHON or test.config.getoption("--real-gpus"):
+        return False
+    return test.config.getoption("--newest-torch") or any(test.iter_markers("newest"))
+
+
 def machine_for(test, directory):
     """Return the machine for a test, or skip the test with the reason."""
     needed = max([USUAL_GPUS, *(marker.args[0] for marker in test.iter_markers("gpus"))])
@@ -106,6 +125,10 @@ def machine_for(test, directory):
         pytest.skip(NOT_INSTALLED)
     machine = StubMachine(directory)
     machine.gpus = max(machine.gpus, needed)
+    if uses_newest(test):
+        if unavailable_reason(NEWEST_STUB):
+            pytest.skip("the newest torch or its stub drivers are not installed; bin/test --all installs them")
+        machine.built = NEWEST_STUB
     return machine
 
 

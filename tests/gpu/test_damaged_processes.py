@@ -51,6 +51,7 @@ def finish(job):
 
 
 @BACKENDS
+@pytest.mark.usefixtures("older_torch")
 def test_an_open_nccl_group_never_reaches_the_next_round(launch_on_gpus, env):
     """Rank 1 is interrupted in a batch, then fails in one, and then autograd's thread is left in one."""
     source = """
@@ -277,6 +278,7 @@ def test_memory_that_the_next_round_may_reuse_never_ends_a_job(launch_on_gpus):
     assert [line["rank"] for line in job.log() if "the process is kept" in line["text"]] == [1]
 
 
+@pytest.mark.usefixtures("older_torch")  # ProcessGroupNCCL2 itself crashes with such an allocator
 def test_a_job_with_a_pluggable_allocator_recovers(launch_on_gpus):
     source = """
         import ctypes

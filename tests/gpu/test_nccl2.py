@@ -119,6 +119,7 @@ def recover(launch_on_gpus, tmp_path, faults):
     return job
 
 
+@pytest.mark.newest
 def test_a_job_recovers_with_the_same_bits_and_names_each_cause(launch_on_gpus, tmp_path):
     job = recover(launch_on_gpus, tmp_path, ["exception", "hang", "sigkill", "sticky"])
     causes = job.log("recovered")
@@ -127,6 +128,49 @@ def test_a_job_recovers_with_the_same_bits_and_names_each_cause(launch_on_gpus, 
     assert "COMM_ERROR" not in job.output()
     (hang,) = job.log("hang")
     assert "rank 1 (n0/1) never entered all_reduce" in hang["text"]
+
+
+SUBGROUPS = """
+from gpu_trainer import announce_when_blocked
+from torch.distributed.device_mesh import init_device_mesh
+
+def meet_fault(round, index, function):
+    if round.index != index:
+        return
+    if round.rank == 0:
+        return announce_when_blocked(round, {function})
+    wait_flag(f"blocked-{index}-0")
+    raise ValueError("planned")
+
+def read_sum(group):
+    values = torch.ones(1, device="cuda")
+    dist.all_reduce(values, group=group)
+    return values.item()
+
+@perdure.resilient
+def train(round):
+    emit("entered", round)
+    connect(device_id=torch.device("cuda", round.local_rank))
+    round.ping(round.index + 1)
+    meet_fault(round, 0, "new_group")
+    dist.new_group([0])
+    meet_fault(round, 1, "split_group")
+    group = init_device_mesh("cuda", (1, 2, 1), mesh_dim_names=("a", "b", "c")).get_group("b")
+    last = dist.new_group([0, 1])
+    assert read_sum(group) == read_sum(last) == 2
+    meet_fault(round, 2, "read_sum")
+    read_sum(last)
+train()
+"""
+
+
+@pytest.mark.newest
+def test_a_rank_that_creates_a_subgroup_or_waits_in_one_keeps_its_process(launch_on_gpus):
+    """Subgroups are split from the default group. That cannot be aborted, and makes all their aborts share a lock."""
+    job = launch_on_gpus(IMPORTS + SUBGROUPS, env=NCCL2)
+    assert job.wait_end() == 0, job.output()
+    job.assert_rounds(4)
+    assert len({each.pid for each in job.events("entered")}) == 2, job.output()
 
 
 @pytest.mark.stub
@@ -203,7 +247,9 @@ def train(ping):
         in_release("future", False),
     ],
 )
-def test_a_rank_with_a_slow_gpu_is_named(launch_on_gpus, kind, is_unmodified):
+def test_a_rank_with_a_slow_gpu_is_named(request, launch_on_gpus, kind, is_unmodified):
+    if kind == "future":  # later versions wait in the future, which is not measured
+        request.getfixturevalue("older_torch")
     source = f"KIND = {kind!r}" + IMPORTS + SLOW
     if is_unmodified:
         job = launch_on_gpus(source + "train(lambda step: None)", head=SCRIPT, env=NCCL2)
@@ -276,6 +322,7 @@ values[0].item()
 """
 
 
+@pytest.mark.usefixtures("older_torch")
 def test_the_first_pending_operation_of_an_unmodified_script_is_known(launch_on_gpus):
     job = launch_on_gpus(
         IMPORTS + RECORDED, head=SCRIPT, env=NCCL2, num_in_job_restarts=0, soft_timeout=5, hard_timeout=60

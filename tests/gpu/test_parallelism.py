@@ -21,6 +21,7 @@ def test_ddp_on_two_nodes_and_a_hot_spare(launch, tmp_path, memory, gpus):
 
 
 @pytest.mark.gpus(3)
+@pytest.mark.newest
 def test_fsdp2_on_two_nodes_and_a_hot_spare(launch, tmp_path, gpus):
     run = GpuScript(launch, tmp_path, gpus, "cuda_loop", parallelism="fsdp2")
     resumed = run.survive(FAULTS, **nodes_with_a_spare(gpus))

@@ -76,7 +76,8 @@ def test_survivors_keep_their_processes_wherever_they_wait(run_plans, nproc, fau
     assert replaced(job) == [[culprit] if fault == "sigkill" else [] for culprit in culprits]
     if fault == "hang":
         named = re.findall(r"never entered (\w+)", " ".join(line["text"] for line in job.log("hang")))
-        assert named == ["all_reduce_barrier", *["all_reduce"] * 3]
+        assert named[0] in ("barrier", "all_reduce_barrier")  # the name depends on the backend
+        assert named[1:] == ["all_reduce"] * 3
 
 
 @pytest.mark.smoke
@@ -108,6 +109,7 @@ def test_a_hang_is_explained_without_the_flight_recorder(run_plans):
         in_release("sigkill", "lazy init", {}),
     ],
 )
+@pytest.mark.usefixtures("older_torch")
 def test_ranks_whose_connect_cannot_be_aborted_are_replaced(run_plans, fault, place, env):
     job = run_plans([(fault, place, 1)], env=env, recovery_timeout=5)
     assert blamed(job) == [1]
@@ -150,6 +152,7 @@ def test_the_trainer_is_interrupted_before_the_abort_returns(launch_on_gpus, gpu
     assert job.finish() == 0
 
 
+@pytest.mark.usefixtures("older_torch")
 def test_gloo_and_nccl_in_one_group_are_counted_separately(run_on_gpus):
     run_on_gpus(
         """

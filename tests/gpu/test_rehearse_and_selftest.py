@@ -61,6 +61,11 @@ def test_the_selftest_survives_faults_and_a_lost_node(selftest):
     assert survivors == [2, 3, 2]
 
 
+@pytest.mark.newest
+def test_the_whole_selftest_passes_with_the_newest_torch(selftest):
+    selftest(nodes=2, nproc=1)
+
+
 @pytest.mark.release
 @pytest.mark.gpus(4)
 def test_the_whole_selftest_passes_on_two_nodes(selftest):

@@ -7,6 +7,7 @@ from ..faults.rescue_results import assert_same_bits, lost_steps, reasons
 pytestmark = pytest.mark.fault
 
 
+@pytest.mark.newest
 def test_no_step_is_lost_unless_a_device_has_failed(launch_on_gpus, tmp_path):
     plans = [[(place, "kill", 1)] for place in ("forward", "backward", "gate", "sent")]
     plans += [[("forward", "raise", 0)], [("passed", "late", 1)], [("forward", "device", 1)]]

@@ -15,16 +15,8 @@ import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-BUILT = HERE.parents[1] / "build" / "stubcuda"
-
-LOADS_THE_STUB = {
-    "LD_PRELOAD": str(BUILT / "libstubcuda.so"),
-    "LD_LIBRARY_PATH": str(BUILT),
-    "PYTHONPATH": str(HERE / "site"),
-    "TORCH_DISABLE_NATIVE_JIT": "1",
-    "USE_PYTORCH_KERNEL_CACHE": "0",
-}
-"""The variables that a process must start with. The stub reads all others when CUDA is first used."""
+BUILT = Path(os.environ.get("STUBCUDA_BUILD") or HERE.parents[1] / "build" / "stubcuda")
+"""The directory of the libraries. They work only with the torch that they were built for."""
 
 
 def unbuildable_reason():
@@ -36,9 +28,10 @@ def unbuildable_reason():
     return ""
 
 
-def unavailable_reason():
-    """Return why no test can run on the stub, or "" if tests can."""
-    if (BUILT / "libstubcuda.so").exists() and (BUILT / "libstubkernels.so").exists():
+def unavailable_reason(built=None):
+    """Return why no test can run on the stub in the directory `built`, by default BUILT, or "" if tests can."""
+    built = built or BUILT
+    if (built / "libstubcuda.so").exists() and (built / "libstubkernels.so").exists():
         return ""
     return unbuildable_reason() or "the stub drivers are not built"
 
@@ -60,6 +53,7 @@ class StubMachine:
     """
 
     is_real = False
+    built = BUILT
 
     def __init__(self, directory, gpus=4, memory_mb=1024, *, kernel_us=0, network=False, shared_gpus=False):
         self.directory = Path(directory)
@@ -84,14 +78,21 @@ class StubMachine:
 
     def environment(self, *paths):
         """Return the variables that put a process and its children on this machine. PYTHONPATH also gets `paths`."""
-        return LOADS_THE_STUB | {
+        return {
+            # A process must start with these. The stub reads the others when CUDA is first used.
+            "LD_PRELOAD": str(self.built / "libstubcuda.so"),
+            "LD_LIBRARY_PATH": str(self.built),
+            "PYTHONPATH": os.pathsep.join(map(str, [HERE / "site", *paths])),
+            "TORCH_DISABLE_NATIVE_JIT": "1",
+            "USE_PYTORCH_KERNEL_CACHE": "0",
+        } | {
+            "STUBCUDA_BUILD": str(self.built),
             "STUBCUDA_DIR": str(self.directory),
             "STUBCUDA_GPUS": str(self.gpus),
             "STUBCUDA_MEMORY_MB": str(self.memory_mb),
             "STUBCUDA_KERNEL_US": str(self.kernel_us),
             "STUBCUDA_NETWORK": str(int(self.network)),
             "STUBCUDA_SHARED_GPUS": str(int(self.shared_gpus)),
-            "PYTHONPATH": os.pathsep.join([LOADS_THE_STUB["PYTHONPATH"], *map(str, paths)]),
         }
 
     def uuid(self, gpu):

@@ -178,6 +178,7 @@ def test_the_host_runs_ahead_of_a_stuck_collective_and_an_abort_ends_it_without_
     )
 
 
+@pytest.mark.usefixtures("older_torch")
 def test_an_open_group_holds_back_collectives_unless_they_have_a_single_rank(run_two_ranks):
     run_two_ranks(
         """
@@ -220,6 +221,7 @@ def test_a_communicator_holds_device_memory_outside_the_allocator_until_its_abor
 
 @pytest.mark.stub
 @pytest.mark.parametrize(("mode", "rethrow", "code"), [("1", "0", 0), ("3", "1", -signal.SIGABRT)])
+@pytest.mark.usefixtures("older_torch")
 def test_the_watchdog_aborts_the_communicator_or_ends_the_process(run_on_gpus, mode, rethrow, code):
     run_on_gpus(
         """
@@ -240,6 +242,7 @@ def test_the_watchdog_aborts_the_communicator_or_ends_the_process(run_on_gpus, m
 
 
 @pytest.mark.stub
+@pytest.mark.usefixtures("older_torch")
 def test_each_node_has_its_own_gpus_and_faults(run_on_gpus, gpus):
     run_on_gpus(
         """
