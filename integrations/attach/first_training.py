@@ -80,6 +80,8 @@ class FirstTraining:
     def __init__(self) -> None:
         self._path = ""
         self._writes = False
+        self._copies = False
+        """Whether this process keeps its node's copy in the run directory."""
         self._calls: list[Call] = []
         """The first training if it has ended, and the second if it has begun."""
         self._has_script_ended = False
@@ -134,7 +136,7 @@ class FirstTraining:
         self._has_script_ended = False
         if self._writes:
             remove_file(self._path)
-            remove_file(_copy_path())
+        self._write_copy()
 
     def end_script(self) -> None:
         if len(self._calls) == 1:
@@ -146,9 +148,9 @@ class FirstTraining:
         try:
             content = read_file(path)
         except OSError:
-            if round.index == 0:
-                raise
             content = read_file(_copy_path())  # a restart must work during an outage of the storage
+            if content is None or round.index == 0:
+                raise
         stored = json.loads(content or "{}")
         if stored.get("format", FORMAT) != FORMAT:
             raise ValueError(f"{path} has format {stored['format']}, not {FORMAT}: upgrade perdure")
@@ -156,16 +158,24 @@ class FirstTraining:
         self._has_script_ended = stored.get("script_ended", False)
         self._path = path
         self._writes = round.rank == 0
+        self._copies = round.local_rank == 0 and path != _copy_path()
+        self._write_copy()
 
     def _write(self) -> None:
         if (round := current_round()) is not None:
             self._path = _path_of(round)  # an operator may have changed `save`
-        if not self._writes:
-            return
+        if self._writes:
+            self._write_to(self._path)
+        self._write_copy()
+
+    def _write_copy(self) -> None:
+        if self._copies:
+            self._write_to(_copy_path())
+
+    def _write_to(self, path: str) -> None:
         stored = {"format": FORMAT, "calls": self._calls, "script_ended": self._has_script_ended}
-        for path in {self._path, _copy_path()}:
-            with suppress(OSError):  # the job's own saves report that the storage fails
-                write_file(path, json.dumps(stored).encode())
+        with suppress(OSError):  # the job's own saves report that the storage fails
+            write_file(path, json.dumps(stored).encode())
 
 
 def _path_of(round: Round) -> str:

@@ -16,7 +16,7 @@ from typing import Any
 from ...protocol.frameworks import FRAMEWORKS, split_python_command
 
 LIBRARIES = {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
-"""The packages that count as libraries even in a clone beside the script, so that they are imported before the round."""
+"""The packages that count as libraries even in a clone beside the script, so that they are imported early."""
 
 
 class Program:

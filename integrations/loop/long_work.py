@@ -6,6 +6,9 @@ from typing import Any
 from ..common.updates import LongWork
 from .batches import StepBatches
 
+FORMAT = 1
+"""The version of `Evaluations.record`."""
+
 
 @dataclass(slots=True)
 class _Series:
@@ -46,11 +49,14 @@ class Evaluations:
         self.series.setdefault(ends_epoch, _Series(self.first_step)).note(step)
 
     def record(self) -> tuple[Any, ...]:
-        return self.first_step, [(kind, series.last_step, series.spacing) for kind, series in self.series.items()]
+        stored = [(kind, series.last_step, series.spacing) for kind, series in self.series.items()]
+        return FORMAT, self.first_step, stored
 
     def restore(self, record: tuple[Any, ...]) -> None:
         """Add what a checkpoint knows. A series that this process has seen itself is newer."""
-        self.first_step, stored = record
+        if record[0] != FORMAT:
+            return  # only a prediction is lost
+        _, self.first_step, stored = record
         for kind, last_step, spacing in stored:
             self.series.setdefault(kind, _Series(last_step, spacing))
 

@@ -19,7 +19,7 @@ def emit(event, **more):
 """
 
 CHANGES_ITS_LIBRARIES = """
-import time, installed_config
+import concurrent.futures, time, installed_config
 
 round = perdure.current_round()
 torch.nn.functional.relu = lambda x, inplace, original=torch.nn.functional.relu: original(x) + 1
@@ -31,6 +31,15 @@ emit("entered", values=[torch.nn.ReLU()(torch.zeros(())).item(), installed_confi
 dist.init_process_group("gloo")
 sys.stdout.reconfigure(line_buffering=False, write_through=False)
 file = open(f"written-{round.rank}", "a")
+
+def write_when_the_round_is_over():
+    while perdure.current_round() is not None and not file.closed:
+        time.sleep(0.01)
+    time.sleep(0.3)  # a slow save
+    print(round.index, file=open(f"background-{round.rank}", "a"), flush=True)
+
+pool = concurrent.futures.ThreadPoolExecutor()
+pool.submit(write_when_the_round_is_over)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 loop = perdure.steps(10, model=model, optimizer=optimizer)
@@ -79,6 +88,7 @@ def test_each_round_begins_like_the_first_and_each_step_is_logged_once(launch, t
     assert re.findall(r"rank 0 has printed (\d+)", job.output()) == steps
     assert (job.folder / "written-0").read_text().split() == steps
     assert (job.folder / "logged-0").read_text().split() == steps
+    assert (job.folder / "background-0").read_text().split() == ["0", "1", "2", "3"]
 
 
 UNSEEDED = """

@@ -161,9 +161,6 @@ class RankSupervisor:
         context = self._context
         job = self._machine.job
         index = self._machine.slots[action.slot].state.index
-        fork_server = None
-        if action.spare:
-            fork_server = self.forks.server_for(action.slot)
         if action.environ:  # an unmodified script
             while action.slot in self.processes:
                 await context.changed.wait()  # children of the previous process may still hold a device or a port
@@ -182,6 +179,9 @@ class RankSupervisor:
             **self._store_variables(),
             **self.environment.of_rank(index, log.error_file),
         }
+        fork_server = None
+        if action.spare:
+            fork_server = self.forks.server_for(action.slot)
         return await spawn(
             context.options.command_of(index),
             action.slot,

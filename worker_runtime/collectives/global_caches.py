@@ -334,10 +334,13 @@ class GlobalCaches:
         """Reset the global caches of torch and other packages after a round's process groups have been destroyed."""
         self._reset_all(CACHES)
         self._meshes.retire()
-        # No collection would free a frozen model. Without need, the imports of perdure's fork server are not unfrozen.
+        self.unfreeze()
+        self._is_reset = True
+
+    def unfreeze(self) -> None:
+        """Undo the script's `gc.freeze`, which hides its objects from the collector. The fork server's can stay."""
         if self._has_frozen:
             gc.unfreeze()
-        self._is_reset = True
 
     def enter(self, round: int, rank: int, world_size: int) -> None:
         """Reset stale caches and expire old device meshes before a round. Its environment variables must be set.

@@ -14,7 +14,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from .backends import C10D
+from ..shared.environment_rules import NVLS
+from .backends import C10D, backends
 
 OPTIONAL_INTERNALS = (
     *("_symm_mem_pools", "_use_implicit_mempool", "_ub_communicators", "_BOOTSTRAPPED", "_comms_"),
@@ -55,6 +56,11 @@ def _has_nvshmem() -> bool:
         return False
 
 
+def _has_nvls() -> bool:
+    """Whether the user has overruled perdure's default. An abort may leak the memory of NVLink SHARP."""
+    return os.environ.get(NVLS, "0") != "0" and bool(backends())
+
+
 def _has_deep_ep_buffer() -> bool:
     """Whether a buffer of DeepEP or HybridEP exists. The package keeps no list of them."""
     kinds = [_find("deep_ep", name) for name in ("Buffer", "ElasticBuffer", "HybridEPBuffer")]
@@ -92,6 +98,7 @@ LASTING_STATE: dict[str, Callable[[], bool]] = {
     "Megatron's flex token dispatcher": _holds(
         f"{CORE}.transformer.moe.fused_a2a", "_buffer", "_elastic_buffer", "_hybrid_ep_buffer"
     ),
+    f"NVLink SHARP ({NVLS})": _has_nvls,
     "DeepEP": _has_deep_ep_buffer,
     "NVSHMEM": _has_nvshmem,
     "Transformer Engine's user buffers": _holds(f"{ENGINE}.module.base", "_ub_communicators"),

@@ -26,7 +26,7 @@ from ..collectives.timed_calls import Hook
 from ..identity import install_patches, same_run
 from ..shared import beat_page as beats
 from ..shared.stderr import print_line
-from ..shared.torchrun_variables import FIRST_PORT, SPARE, size_variables
+from ..shared.torchrun_variables import FIRST_PORT, size_variables
 from .checkpoints import Checkpoints
 from .imports import end_recording
 from .initial_random import InitialRandom
@@ -252,9 +252,8 @@ class _SupervisedCall:
         runtime.caches.install()
         runtime.stop_signal.take(Settings())
         self._link.open()
-        # A single-use rank records until its first step, because each later round repeats the imports of its set-up.
-        if not runtime.is_single_use or SPARE in os.environ:
-            end_recording()
+        # A later import may depend on what the script has done before it, such as a patch of another library.
+        end_recording()
 
     def _close(self) -> None:
         runtime = self._runtime

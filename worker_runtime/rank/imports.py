@@ -5,8 +5,8 @@ from typing import Any
 
 
 def end_recording() -> None:
-    """Stop reporting the script's imports to the agent. Any thread may call this. A forked process reports none."""
-    finders: list[Any] = list(sys.meta_path)
-    for finder in finders:
-        if type(finder).__name__ == "ImportWatch":
-            finder.finish()
+    """Stop reporting the script's imports to the agent. A forked process has reported none."""
+    watch: Any = next((finder for finder in sys.meta_path if type(finder).__name__ == "ImportWatch"), None)
+    if watch is not None:
+        sys.meta_path.remove(watch)
+        watch.finish()

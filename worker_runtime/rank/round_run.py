@@ -70,10 +70,11 @@ from ..collectives.teardown import ProcessUnusable, collect_garbage, destroy_gro
 from ..collectives.timed_calls import Hook
 from ..collectives.wait_probe import WaitProbe
 from ..collectives.waits import Waits
+from ..identity import trackers
 from ..rehearsal import PLAN_VARIABLE
 from ..shared import beat_page as beats
 from ..shared.beat_page import W_STEP, note_save
-from ..shared.environment_rules import NVLS, nccl_monitor_timeout_s
+from ..shared.environment_rules import nccl_monitor_timeout_s
 from ..shared.stderr import print_line
 from ..shared.torchrun_variables import SPARE, round_variables
 from .agent_link import AgentLink, RuntimeOrder
@@ -82,8 +83,7 @@ from .checkpoints import Checkpoints
 from .data_loaders import renew_workers
 from .failure import FaultFactory, exit_status, forget
 from .first_uses import FirstUsesReporter
-from .flushing import flush_files
-from .imports import end_recording
+from .flushing import THREADS_LIMIT_S, await_threads, flush_files
 from .interrupt import AllLeave, FunctionCall, RoundInterrupted
 from .leftover_groups import LeftoverGroups
 from .network_errors import NetworkErrorWatch
@@ -253,8 +253,6 @@ class RankRuntime:
 
     def poll(self) -> None:
         self.stop_signal.watch()
-        if self.is_single_use and self.pinged_step() >= 0:
-            end_recording()
         self._probe.probe()
         self._network.poll(self.link.interrupter.call, self.pinged_step())
         self.hooks.health.note_progress(self.pinged_step(), monotonic())
@@ -589,25 +587,18 @@ class RoundRun:
             return Reuse.SPENT
         if not self._is_replaceable or self.enter.settings.restart_mode == "process":
             return Reuse.REUSABLE
-        reason = self._why_not_reusable()
+        reason = lasting_state.find_lasting_state()
         if not reason:
             return Reuse.REUSABLE
         self._runtime.link.send(LogLine.of(RestartModeEvent(f"restarts use new processes: {reason}"), once=True))
         return Reuse.SPENT
-
-    def _why_not_reusable(self) -> str:
-        """Return what the process has used that cannot be reset, or an empty string."""
-        if os.environ.get(NVLS, "0") != "0" and self._runtime.torch.nccl_backend:
-            return f"{NVLS} is not 0, and an abort may leak the memory of NVLink SHARP"
-        return lasting_state.find_lasting_state()
 
     def _retire(self) -> None:
         """Finish a process that is about to be replaced. It needs no teardown, but its node still has to be checked."""
         runtime = self._runtime
         health = runtime.hooks.health
         runtime.stop_signal.take_back(self.enter.settings)
-        with self._deadlines.step("the flush of its files"):
-            flush_files()
+        self._finish_output()
         run_finalize(runtime.hooks.finalize)
         # The CUDA context may be broken or busy forever, which a new process does not inherit.
         nvml = self.enter.settings.gpu_health_check
@@ -615,6 +606,16 @@ class RoundRun:
         health.run_users()
         if not self._has_own_fault:  # a flap must not hide the rank's own fault
             health.run_links()
+
+    def _finish_output(self) -> None:
+        runtime = self._runtime
+        trackers.flush()  # first, because a tracker may need a thread pool
+        if names := await_threads():
+            text = f"a restart has waited {THREADS_LIMIT_S:g} s for the script's thread {names[0]!r:.80}, and ends it"
+            runtime.link.warn_once(f"{text}: give a thread that never ends daemon=True")
+        with self._deadlines.step("the flush of its files"):
+            runtime.caches.unfreeze()
+            flush_files()
 
     def _prepare_reuse(self, timings: dict[str, float]) -> None:
         """Tear the round down and check the process. Add the seconds of each part to `timings`."""

@@ -2,8 +2,8 @@
 
 The interpreter runs this module before the script, because the agent prepends its directory to PYTHONPATH. The module
 removes the directory again, runs the `sitecustomize` that it shadowed, and installs a recording finder in
-`sys.meta_path`. That reports each import to the agent until the runtime ends the recording (`rank/imports.py`). An
-unmodified script is also observed (`observing.py`).
+`sys.meta_path`. That reports each import to the agent until the first restart barrier (`rank/imports.py`). An
+unmodified script never reaches that barrier, and is also observed (`observing.py`).
 
 The fork server replays the recorded imports (see `agent/processes/preload.py`). Imports made by the user's modules are
 recorded. Imports made by a library are not, because importing the library repeats them.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 else:
     import _signal  # `signal` is not loaded yet
 
-ALWAYS = ("numpy", "torch", "torch._dynamo")
+ALWAYS = ("numpy", "torch")
 """Recorded even when a library imports them, because the variables that they read at import affect results."""
 
 LIMIT = 10_000

@@ -144,7 +144,7 @@ def _with_round(directive: Directive, job: JobState, round: RoundState) -> Direc
         group_world_size=len(round.groups),
         master_addr=round.assignments[0].agent.address,
         master_port=round.master_port,
-        restarts_processes=job.budget.recovery.restarts_processes(job.settings) and not round.rescue.is_possible,
+        restarts_processes=_has_nothing_to_finish(job),
         rescue=round.rescue.order,
         plain=job.unmodified_script,
         called_off=round.checkpoints.called_off,
@@ -330,3 +330,11 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
         keep = tuple(record.save for record in ours if record.local.complete and not record.local.dropped)
         sweeps.append(Sweep(job.epoch, Tier.LOCAL, keep))
     return tuple(sweeps)
+
+
+def _has_nothing_to_finish(job: JobState) -> bool:
+    """Whether the round's processes will be replaced, and have neither a rescue to write nor files to flush."""
+    recovery = job.budget.recovery
+    if recovery.is_single_use or job.round.rescue.is_possible:
+        return False
+    return recovery.restarts_processes(job.settings)

@@ -17,7 +17,7 @@ def _run_directory(tmp_path_factory, monkeypatch):
 
 
 def is_first(folder, call, process=None, index=0):
-    round = MagicMock(rank=0, index=index, settings=MagicMock(save=str(folder)))
+    round = MagicMock(rank=0, local_rank=0, index=index, settings=MagicMock(save=str(folder)))
     return (process or FirstTraining()).is_same(round, call)
 
 
@@ -98,6 +98,18 @@ def test_only_the_first_round_needs_the_storage(tmp_path):
     assert not is_first(tmp_path, A, index=1)
     with pytest.raises(IsADirectoryError):
         is_first(tmp_path, A)
+
+
+def test_a_restart_during_an_outage_knows_what_an_earlier_job_has_trained(tmp_path, monkeypatch):
+    after(tmp_path, A, B)
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path / "next job"))
+    assert not is_first(tmp_path, A)
+    (tmp_path / "first-training.json").unlink()
+    (tmp_path / "first-training.json").mkdir()
+    assert not is_first(tmp_path, A, index=1)
+    monkeypatch.setenv("PERDURE_RUN_DIR", str(tmp_path / "another node"))
+    with pytest.raises(IsADirectoryError):
+        is_first(tmp_path, A, index=1)
 
 
 def test_directories_that_differ_only_in_a_date_or_a_hash_are_different():

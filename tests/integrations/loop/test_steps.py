@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import json
 import pickle
 import sys
 import weakref
@@ -16,6 +17,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import perdure
+from perdure.integrations.loop.long_work import Evaluations
 from perdure.protocol.settings import Settings
 
 
@@ -268,6 +270,12 @@ def test_a_stored_record_of_format_1_resumes():
     saved = Run(breaks).saved
     saved[3]["perdure_loop"] = pickle.loads((Path(__file__).parents[2] / "stored" / "loop-1.pickle").read_bytes())
     assert Run(breaks, saved, 3).result[1] == 3
+
+
+def test_a_stored_record_of_evaluations_predicts_the_next_one():
+    evaluations = Evaluations(first_step=None)
+    evaluations.restore(json.loads((Path(__file__).parents[2] / "stored" / "evaluations-1.json").read_text()))
+    assert [step for step in range(7, 11) if evaluations.has_one_between(step - 1, step)] == [9]
 
 
 @pytest.mark.parametrize("handle", [lambda loop: None, lambda loop: sys.exit(0), None])

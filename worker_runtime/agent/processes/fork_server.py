@@ -33,7 +33,7 @@ from ....protocol.host.children import shared_stdin, start
 from ....protocol.host.syscalls import pidfd_open
 from ...shared.late_imports import is_late
 from .fork_child import BOOT, INITIALISES_CUDA, LIMIT, MARK_NAME, MARK_ROOM, TITLE_ROOM, target_of
-from .preload import Preload, PreloadStep
+from .preload import BASE, Preload, PreloadStep
 from .reaper import claim_child, reap
 from .tree import read_entry, send
 
@@ -224,8 +224,9 @@ class ForkServer:
         if step.module == "torch":
             raise _TorchRejected(f"torch {why}")
         dropped = step.module
-        if not step.base and (has_raised or why == INITIALISES_CUDA):
-            dropped = step.module.partition(".")[0]
+        package = step.module.partition(".")[0]
+        if not step.base and package not in BASE and (has_raised or why == INITIALISES_CUDA):
+            dropped = package
         self._rejected.append(dropped)
         self._log(f"fork server: {step.module} {why}; {dropped} is not preloaded")
         if len(self._rejected) == REJECTIONS:

@@ -110,7 +110,7 @@ def disagreement(preload: Preload, reported: ScriptImports) -> str:
             return reported.cut or "the script had not imported torch"
         if names := _differences(step, reported):
             return f"the script had different values of {_listed(names)} when {step.module} was imported"
-    # A process with fewer entries has not got as far, as a hot spare has not.
+    # A process with fewer entries has not got as far yet.
     if any(ours != theirs for ours, theirs in zip(preload.paths, reported.paths, strict=False)):
         return "the script had a different sys.path"
     return ""

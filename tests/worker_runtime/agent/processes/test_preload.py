@@ -291,6 +291,12 @@ def test_a_package_that_needs_the_scripts_patches_is_left_out_whole(
     assert lines[0].endswith("No module named 'patched_in'); package is not preloaded")
 
 
+def test_a_failing_optional_import_does_not_cost_its_base_package(run, env, tmp_path):
+    """Scripts try `torch.utils.tensorboard`, which raises without TensorBoard."""
+    sources = {"numpy/__init__": "", "numpy/optional": "import not_installed", "numpy/other": ""}
+    assert "numpy.other" in preloaded(run, env, tmp_path, sources, [])
+
+
 def test_rejections_are_limited(run: Run, env: dict[str, str], tmp_path: Path) -> None:
     sources = {"heavy": "", **{f"bad{n}": "1/0" for n in range(REJECTIONS + 1)}}
     lines: list[str] = []
