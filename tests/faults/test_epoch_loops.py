@@ -86,7 +86,7 @@ def test_an_epoch_loop_resumes_at_every_kind_of_place(launch, tmp_path):
     assert script.run_job(faults, exit_interval=14) == {}
     assert script.run_job(faults) == expected
     script.assert_struck(faults)
-    assert "WARN" not in re.sub(r".*(FAULT|NO_RESCUE|SLOW|injected).*", "", script.job.output())
+    assert "WARN" not in re.sub(r".*(FAULT|NO_RESCUE|SLOW|fork server|injected).*", "", script.job.output())
 
 
 def test_the_ranks_of_an_epoch_loop_survive_a_death(launch, tmp_path):

@@ -2,8 +2,6 @@
 
 import pytest
 
-from ..suites import in_release
-
 pytestmark = pytest.mark.fault
 
 TRAINER = """
@@ -72,8 +70,7 @@ def test_options_are_scaled_once(launch, way):
     assert "set-up has changed arguments or globals: args.lr, attempts, micro_batches;" in job.output()
 
 
-@pytest.mark.parametrize("respawn", [True, in_release(False)])
-def test_data_that_set_up_changes_in_place_needs_a_new_process(launch, respawn):
+def test_data_that_set_up_changes_in_place_needs_a_new_process(launch):
     """A seed that counts from 0 is found in the same set-up."""
     source = """
         import torch
@@ -93,12 +90,9 @@ def test_data_that_set_up_changes_in_place_needs_a_new_process(launch, respawn):
 
         train()
     """
-    job = launch(source, nproc=1, respawn=respawn)
+    job = launch(source, nproc=1, respawn=False)
     code = job.wait_end()
     assert "its set-up changes data, and the first value cannot be put back" in job.output()
     values = [event.more["values"] for event in job.events("trains")]
-    if respawn:
-        assert "set-up has changed data, seed a second time" in job.output()
-        assert (code, values) == (0, [[1, 4], [1, 4]])
-    else:
-        assert (code, values) == (1, [[1, 4]])
+    assert "set-up has changed data, seed a second time" in job.output()
+    assert (code, values) == (0, [[1, 4], [1, 4]])

@@ -132,6 +132,7 @@ CASES = {
         {
             "epoch % 2 == 1": "epoch % 9 == 8",
             "toy.mlp()\n": "toy.mlp()\n        import atexit; atexit.register(model.cpu)\n",
+            "Trainer().fit()": "perdure.resilient(lambda round: Trainer().fit())()",  # only a reused process can leak
         },
         "exact",
         options=("--sweeps=1",),
