@@ -27,7 +27,7 @@ class SetupHistory:
     def __init__(self, call: partial[Any], inherited: Container[Key] = ()) -> None:
         """call: the function with its arguments. inherited: what `counters` has returned for earlier functions."""
         self._call = call
-        self._own = OwnCode(functions_in(call))
+        self._own = OwnCode(_functions_in(call))
         self._inherited = inherited
         self._changes: dict[Key, Change] = {}
         self._seed: int | None = None
@@ -165,11 +165,11 @@ def _kept(variable: Variable) -> Remembered:
     return KeptObject(value)
 
 
-def functions_in(call: partial[Any]) -> list[object]:
+def _functions_in(call: partial[Any]) -> list[object]:
     """Return the training function, and any function that an adapter passes to it in a `partial`."""
     functions: list[object] = []
     values: list[Any] = [call.func, *call.args]
     for value in values:
         if is_a(value, partial):
-            functions += functions_in(value)
+            functions += _functions_in(value)
     return [call.func, *functions]

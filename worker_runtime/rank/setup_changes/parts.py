@@ -311,7 +311,7 @@ def parts_of(value: Any, own: OwnCode) -> list[Part]:
         return []
     if is_a(value, ModuleType):
         return []  # the snapshot starts from each of the user's modules
-    if is_generator(value):
+    if _is_generator(value):
         return [GENERATOR_STATE]
     return list(_parts_of_instance(value, own))
 
@@ -355,7 +355,7 @@ def _parts_of_instance(value: Any, own: OwnCode) -> Iterator[Part]:
         yield PUBLIC_ATTRIBUTES
 
 
-def is_generator(value: Any) -> bool:
+def _is_generator(value: Any) -> bool:
     """Python's global generator is left to `initial_random.py`. `from random import randint` leads to it."""
     if type(value) is random.Random:
         return value is not getattr(random.seed, "__self__", None)
