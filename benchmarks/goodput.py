@@ -98,8 +98,6 @@ def outcome(case: Case, results: Results) -> str:
         facts.append(f"goodput {goodput_tables.spread_text(job.goodput, '%', 100)}")
     if job and job.lost_ms:
         facts.append(f"lost {goodput_tables.spread_text(job.lost_ms, 'ms', form='.0f')} in {len(job.faults)} faults")
-    if job and job.system == goodput_tables.WARM and job.fault in (Fault.DEATH, Fault.NODE):
-        facts.append(f"{sum(cost['warm_spare'] for cost in job.faults)} met a warm spare")
     return ", ".join(facts)
 
 

@@ -28,7 +28,7 @@ class Injected(NamedTuple):
 class Observed(NamedTuple):
     """What the benchmark saw of a job. The times are those of the monotonic clock.
 
-    events: the trainers' events and the ends of the spares' warm-ups, in time order.
+    events: the trainers' events, in time order.
     settled, began: the start of the quiet steps, and of the first stretch. A step was finished at both times.
     failure: why the job did not report its weights.
     """
@@ -67,19 +67,6 @@ def progress(finished: dict[int, float], moment: float) -> float:
         return steps[-1]
     share = (moment - times[after - 1]) / (times[after] - times[after - 1])
     return steps[after - 1] + share * (steps[after] - steps[after - 1])
-
-
-def has_warm_spare(events: Sequence[Event], entered: float, resumed: float) -> bool:
-    """Return whether a process that had warmed up took a rank between these times."""
-    warm_slots: set[str] = set()
-    for event in events:
-        if event["kind"] == "warm":
-            warm_slots.add(event["slot"])
-        elif event["kind"] == "enter" and event["slot"] in warm_slots:
-            if entered <= event["t"] < resumed:
-                return True
-            warm_slots.remove(event["slot"])
-    return False
 
 
 def cost_of(events: Sequence[Event], fault: float, until: float, step_s: float) -> dict[str, Any] | None:
@@ -123,7 +110,6 @@ def cost_of(events: Sequence[Event], fault: float, until: float, step_s: float) 
         "builds": kinds["built"],
         "graphs": sum(event.get("graphs", 0) for event in own),
         "repeated_steps": sum(step <= before for step in finish_times(own)),
-        "warm_spare": has_warm_spare(events, entered, resumed),
     }
 
 

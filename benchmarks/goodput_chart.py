@@ -40,7 +40,7 @@ def cell(job: Figures, goodput: Spread, x: float, y: float, full: float, *, is_b
     yield text(x, y + 13, f"{goodput.median:.1%}{marks(job)}", "strong" if is_best else "")
     yield text(x + full, y + 13, range_text(goodput, 100), "note range")
     yield bar(x, y + 19, full, "track")
-    yield bar(x, y + 19, median, "ours" if job.system in OURS else "peer")
+    yield bar(x, y + 19, median, "ours" if job.system == OURS else "peer")
     left, right, top = x + low, x + high, y + 21
     yield f'<path d="M{left:.1f} {top}v6m0 -3H{right:.1f}m0 -3v6" class="seeds"/>'
 

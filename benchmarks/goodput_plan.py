@@ -127,18 +127,17 @@ class Group(NamedTuple):
     periods: int = 1
 
 
-CLOSEST = ("perdure-warm", "torchft", "nvrx")
-OTHER_PERDURES = (BASELINE, "perdure")
+CLOSEST = ("perdure", "torchft", "nvrx")
 RESTARTERS = ("lm-resiliency", "torchrun")
 
 GROUPS = (
     *(Group(CLOSEST, [workload], Fault.DEATH, periods=2) for workload in (DDP, FSDP, LARGE)),
-    Group((*CLOSEST, "perdure", *RESTARTERS), [DDP], Fault.NONE),
+    Group((*CLOSEST, *RESTARTERS), [DDP], Fault.NONE),
     Group(CLOSEST, [SLOW], Fault.DEATH),
-    Group(("perdure-warm", *OTHER_PERDURES), [COMPILED], Fault.DEATH),
-    *(Group(OTHER_PERDURES, workloads, Fault.DEATH) for workloads in ([DDP, SLOW], [FSDP], [LARGE])),
-    Group(("perdure-warm",), [DDP], Fault.EXCEPTION),  # no spare takes part; NVRx may stay in a collective of gloo
-    Group(("perdure-warm", "perdure"), [DDP], Fault.NODE),
+    Group(("perdure", BASELINE), [COMPILED], Fault.DEATH),
+    *(Group((BASELINE,), workloads, Fault.DEATH) for workloads in ([DDP, SLOW], [FSDP], [LARGE])),
+    Group(("perdure",), [DDP], Fault.EXCEPTION),  # no spare takes part; NVRx may stay in a collective of gloo
+    Group(("perdure",), [DDP], Fault.NODE),
     *(Group(RESTARTERS, workloads, Fault.DEATH) for workloads in ([DDP, SLOW], [FSDP], [LARGE])),
     Group(("ft_launcher",), [DDP], Fault.DEATH),
 )

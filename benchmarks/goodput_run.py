@@ -4,7 +4,6 @@ A job starts, settles, and trains its quiet steps. Then come the stretches of it
 seconds, so a slow system takes no longer than a fast one. Last, the ranks report their weights, and the job is killed.
 """
 
-import json
 import os
 import shutil
 import signal
@@ -13,7 +12,6 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from datetime import datetime
 from pathlib import Path
 
 from goodput_accounting import Injected, Observed, finish_times, latest_weights
@@ -73,16 +71,6 @@ def kill(pids: Sequence[int]) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def warm_ups(job: Job) -> Iterator[Event]:
-    """Yield an event for each warm-up that perdure has logged as complete."""
-    offset_s = time.time() - time.monotonic()
-    for log in job.folder.glob("run/perdure.jsonl"):
-        for line in map(json.loads, log.read_text().split("\n")[:-1]):
-            if line["event"] == "warm_up" and "is warm" in line["text"]:
-                t = datetime.fromisoformat(line["time"]).timestamp() - offset_s
-                yield {"t": t, "kind": "warm", "slot": line.get("slot")}
-
-
 class Driver:
     """Takes a started job through its stages. `patience` multiplies the limits, for a slow or busy machine."""
 
@@ -110,8 +98,7 @@ class Driver:
             self.order_weights()
         except BenchmarkFailed as error:
             failure = str(error)
-        events = sorted([*self.job.events(), *warm_ups(self.job)], key=lambda event: event["t"])
-        return Observed(events, self.injected, settled, began, time.monotonic(), failure)
+        return Observed(self.job.events(), self.injected, settled, began, time.monotonic(), failure)
 
     def limit(self, seconds: float) -> float:
         return seconds * self.patience

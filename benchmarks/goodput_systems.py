@@ -83,7 +83,7 @@ class System(NamedTuple):
 
     @property
     def is_perdure(self) -> bool:
-        return self.name in (*OURS, BASELINE)
+        return self.name in (OURS, BASELINE)
 
     def can_run(self, workload: Workload, fault: Fault) -> bool:
         if workload.is_compiled and not self.is_perdure:  # the peers' trainers do not restore a loader
@@ -111,9 +111,9 @@ def plain(job: Job, setup: Setup) -> None:
     job.essential += job.processes
 
 
-def perdure(job: Job, setup: Setup, flags: Sequence[str] = (), revision: Revision | None = None) -> Aftermath | None:
+def perdure(job: Job, setup: Setup, revision: Revision | None = None) -> Aftermath | None:
     """Start perdure with one spare process, or with reserve nodes if nodes are to be lost."""
-    settings = [f"--active-world-size={RANKS}", f"--non-persistent-local-ckpt-dir={setup.checkpoints}", *flags]
+    settings = [f"--active-world-size={RANKS}", f"--non-persistent-local-ckpt-dir={setup.checkpoints}"]
     interval = setup.interval
     if setup.durable is not None:
         settings += [f"--save={setup.durable}", f"--save-interval={setup.workload.durable_interval}"]
@@ -215,8 +215,8 @@ def torchft(job: Job, setup: Setup) -> Aftermath:
     return replace
 
 
-def perdure_system(name: str, label: str, flags: Sequence[str] = (), revision: Revision | None = None) -> System:
-    start = partial(perdure, flags=flags, revision=revision)
+def perdure_system(name: str, label: str, revision: Revision | None = None) -> System:
+    start = partial(perdure, revision=revision)
     return System(name, label, start, 6.5, 0.04, revision, tuple(Fault), fallback_share=0.05)
 
 
@@ -226,14 +226,13 @@ def baseline(revision: str) -> System:
 
 
 BASELINE = "baseline"
-OURS = ("perdure-warm", "perdure")
+OURS = "perdure"
 ONLY_DEATHS = (Fault.NONE, Fault.DEATH)
 PLAIN = System("plain", "no fault tolerance", plain, 2)
 SYSTEMS = {
     system.name: system
     for system in (
-        perdure_system("perdure-warm", "perdure, warm spare", ["--warm-spares"]),
-        perdure_system("perdure", "perdure, hot spare"),
+        perdure_system(OURS, "perdure, hot spare"),
         System("torchft", "torchft 0.2.0", torchft, 4, package=TORCHFT, faults=ONLY_DEATHS, needs_replicas=True),
         System("nvrx", "NVRx 0.7.0, in process", nvrx_in_process, 3, 0.06, NVRX, uses_up_spares=True),
         System("ft_launcher", "NVRx 0.7.0, ft_launcher", ft_launcher, 4, 0.06, NVRX, ONLY_DEATHS),

@@ -8,7 +8,6 @@ from goodput_workloads import COLUMNS, COMPILED, DDP, FAULT_TITLES, FSDP, LARGE,
 
 Rows = list[list[str]]
 
-WARM = "perdure-warm"
 GOODPUT_AIMS = {DDP: 0.96, FSDP: 0.92, LARGE: 0.86}
 ADDED_AIM = 0.01
 """The share of a step that perdure may add without faults."""
@@ -100,15 +99,13 @@ COUNTS = {"builds": "builds", "graphs": "graphs", "repeated_steps": "repeated st
 
 def lost_rows(table: Table, fault: Fault) -> Rows:
     """The parts are those of the median seed, in milliseconds. The counts are means over all faults."""
-    rows = [["workload", "system", "time lost", *PARTS.values(), *COUNTS.values(), "faults", "met a warm spare"]]
+    rows = [["workload", "system", "time lost", *PARTS.values(), *COUNTS.values(), "faults"]]
     for workload in WORKLOADS.values():
         jobs = [job for job in table.values() if (job.workload, job.fault) == (workload, fault) and job.lost_ms]
         for job in sorted(jobs, key=lambda job: job.lost_ms or ()):
             parts = [f"{mean_of(job.median_faults, key):,.0f}" for key in PARTS]
             counts = [f"{mean_of(job.faults, key):.1f}" for key in COUNTS]
-            has_warm_spare = job.system == WARM and fault is not Fault.EXCEPTION
-            warm = str(sum(cost["warm_spare"] for cost in job.faults)) if has_warm_spare else ""
-            rows.append([workload.title, job.label, lost_text(job), *parts, *counts, str(len(job.faults)), warm])
+            rows.append([workload.title, job.label, lost_text(job), *parts, *counts, str(len(job.faults))])
     return rows
 
 
@@ -119,11 +116,11 @@ Check = tuple[bool, str] | None
 
 
 def is_first(table: Table, column: Column) -> Check:
-    """Check that the worst seed with a warm spare is better than the best seed of every peer that was measured."""
+    """Check that perdure's worst seed is better than the best seed of every peer that was measured."""
     jobs = {job.system: job for job in table.values() if (job.workload, job.fault) == column}
     peers = [(job.goodput.high, job.system) for job in jobs.values() if job.goodput and job.system in SYSTEMS]
-    peers = [(high, system) for high, system in peers if system not in OURS]
-    ours = jobs.get(WARM)
+    peers = [(high, system) for high, system in peers if system != OURS]
+    ours = jobs.get(OURS)
     if ours is None or ours.goodput is None or not peers:
         return None
     high, system = max(peers)
@@ -144,13 +141,6 @@ def halves(job: Figures | None, baseline: Figures | None) -> Check:
     return job.is_complete and share <= 0.5, f"{share:.2f}: {lost_text(job)}; {baseline.label}: {lost_text(baseline)}"
 
 
-def compiles_nothing(job: Figures | None) -> Check:
-    if job is None or not job.faults:
-        return None
-    graphs = sum(cost["graphs"] for cost in job.faults)
-    return job.is_complete and graphs == 0, f"{graphs} graphs in {len(job.faults)} deaths"
-
-
 def adds_little(job: Figures | None) -> Check:
     if job is None or job.added_ms is None or job.reference_ms is None:
         return None
@@ -159,13 +149,13 @@ def adds_little(job: Figures | None) -> Check:
 
 
 def is_exact(table: Table) -> Check:
-    jobs = [job for job in table.values() if job.system in OURS]
+    jobs = [job for job in table.values() if job.system == OURS]
     exact = sum(job.is_exact is True for job in jobs)
     return (exact == len(jobs), f"{exact} of {len(jobs)} jobs") if jobs else None
 
 
 def aims(table: Table) -> Iterator[tuple[str, Check]]:
-    deaths = {workload: table.get((WARM, workload, Fault.DEATH)) for workload in WORKLOADS.values()}
+    deaths = {workload: table.get((OURS, workload, Fault.DEATH)) for workload in WORKLOADS.values()}
     for column in COLUMNS:
         yield f"{column.title}: first, with no overlap of the seeds", is_first(table, column)
     for workload, goodput in GOODPUT_AIMS.items():
@@ -173,8 +163,7 @@ def aims(table: Table) -> Iterator[tuple[str, Check]]:
     for workload, job in deaths.items():
         baseline = table.get((BASELINE, workload, Fault.DEATH))
         yield f"{workload.title}: at most half of the baseline's time lost per death", halves(job, baseline)
-    yield f"{COMPILED.title}: no graph is compiled anew", compiles_nothing(deaths[COMPILED])
-    yield f"Under {100 * ADDED_AIM:.0f} % added to a step", adds_little(table.get((WARM, DDP, Fault.NONE)))
+    yield f"Under {100 * ADDED_AIM:.0f} % added to a step", adds_little(table.get((OURS, DDP, Fault.NONE)))
     yield "Bit-identical weights", is_exact(table)
 
 
@@ -195,7 +184,7 @@ def tables(table: Table) -> dict[str, Rows]:
     found = {f"Time lost per {FAULT_TITLES[fault]}, in ms": lost_rows(table, fault) for fault in faults}
     found["Time added per step"] = added_rows(table)
     found["Goodput"] = goodput_rows(table)
-    found["Aims with a warm spare"] = aim_rows(table)
+    found["Aims"] = aim_rows(table)
     return {title: rows for title, rows in found.items() if len(rows) > 1}
 
 

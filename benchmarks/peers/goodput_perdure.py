@@ -1,4 +1,4 @@
-"""The training of `goodput.py` under perdure. It also runs under releases that have no warm spares."""
+"""The training of `goodput.py` under perdure."""
 
 import argparse
 
@@ -11,8 +11,7 @@ import perdure
 
 @perdure.resilient
 def train(round: perdure.Round, options: argparse.Namespace, events: Events) -> None:
-    is_warming_up = getattr(round, "warming_up", False)
-    training = Training(options, None if is_warming_up else events, round.rank)
+    training = Training(options, events, round.rank)
     dist.init_process_group("gloo")
     training.build()
     loop = round.steps(

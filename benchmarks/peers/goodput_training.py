@@ -75,24 +75,20 @@ def compiled_graphs() -> int:
 
 
 class Training:
-    """One rank's model and optimizer. It reports each stage of its start and each finished step.
+    """One rank's model and optimizer. It reports each stage of its start and each finished step."""
 
-    Without `events`, as in a spare's warm-up, it reports nothing and takes no orders.
-    """
-
-    def __init__(self, options: argparse.Namespace, events: Events | None, rank: int) -> None:
+    def __init__(self, options: argparse.Namespace, events: Events, rank: int) -> None:
         self.options, self.events, self.rank = options, events, rank
         self.last_step: int = max(options.steps)
         self.loader: DataLoader[Tensor] | None = None
         self.earlier_graphs = compiled_graphs()
-        self.report("enter", slot=os.environ.get("PERDURE_SLOT"))
+        self.report("enter")
 
     def report(self, kind: str, **fields: Any) -> None:
-        if self.events is not None:
-            self.events.emit(kind, rank=self.rank, **fields)
+        self.events.emit(kind, rank=self.rank, **fields)
 
     def is_ordered(self, order: str) -> bool:
-        return self.events is not None and self.options.events.with_name(order).exists()
+        return self.options.events.with_name(order).exists()
 
     def build(self, parallelize: Callable[..., nn.Module] = DistributedDataParallel) -> None:
         """Build the model, the optimizer and the loader. Call this once the process group exists."""

@@ -34,10 +34,10 @@ def both(t: float, kind: str, **fields: Any) -> list[dict[str, Any]]:
 def observed_fault(until: float = 20.0) -> Any:
     """Steps take 1 s. Rank 1 is killed at 4.1 s in its update of step 4, and both ranks resume from step 1."""
     accounting = sys.modules["goodput_accounting"]
-    events = [*both(0.0, "enter", slot="a"), {"t": 0.5, "kind": "warm", "slot": "b"}]
+    events = both(0.0, "enter")
     events += [event for step in (1, 2, 3) for event in both(step, "step", step=step, graphs=1)]
     events += both(4.2, "step", step=4)[:1]
-    events += [*both(4.5, "enter", slot="b"), *both(4.6, "joined"), *both(4.8, "built")]
+    events += [*both(4.5, "enter"), *both(4.6, "joined"), *both(4.8, "built")]
     events += [*both(5.1, "restored", step=1), *both(6.5, "step", step=2, graphs=2)]
     events += [event for step in range(3, 12) for event in both(step + 4.5, "step", step=step)]
     events += both(15.5, "weights", step=11, digest="right")
@@ -64,7 +64,7 @@ def test_the_parts_of_the_lost_time_add_up_and_only_the_recovery_is_counted(good
     assert (record["step_ms"], first["steps"], second["steps"], second["faults"]) == (1000, 1.5, 6, [])
     parts = {"system_ms": 800, "build_ms": 200, "warm_up_ms": 400, "repeated_ms": 3100}
     others = {"lost_ms": sum(parts.values()), "restore_ms": 300, "later_ms": 0, "next_step_ms": 2400}
-    assert first["faults"] == [parts | others | {"builds": 2, "graphs": 4, "repeated_steps": 2, "warm_spare": True}]
+    assert first["faults"] == [parts | others | {"builds": 2, "graphs": 4, "repeated_steps": 2}]
     assert record["weights"] == {"step": 11, "digests": ["right", "right"]}
 
 
@@ -87,7 +87,7 @@ def test_a_failing_job_ends_no_invocation_and_is_the_only_one_that_is_missing(
 
     def invoke(options: str) -> tuple[int, list[str]]:
         started.clear()
-        chosen = "--workloads ddp --faults death --seeds 0 --systems perdure torchrun"
+        chosen = "--workloads ddp --faults death --seeds 0 --periods 1 --systems perdure torchrun"
         arguments = [f"--results={tmp_path / 'results.json'}", *chosen.split(), *options.split()]
         monkeypatch.setattr(sys, "argv", ["goodput.py", *arguments])
         return goodput.main(), started
@@ -118,9 +118,9 @@ def run_of(system: str, workload: str, percents: list[int], lost_ms: float = 100
 
 @pytest.fixture
 def table(goodput: ModuleType) -> Any:
-    runs = [run_of("plain", "ddp", []), run_of("perdure-warm", "ddp", [97, 93, 98]), run_of("torchft", "ddp", [92])]
+    runs = [run_of("plain", "ddp", []), run_of("perdure", "ddp", [97, 93, 98]), run_of("torchft", "ddp", [92])]
     runs += [run_of("baseline", "ddp", [80], lost_ms=199), run_of("plain", "fsdp", [])]
-    runs += [run_of("perdure-warm", "fsdp", [90, 85, 91]), run_of("nvrx", "fsdp", [80, 81, 86], digest="wrong")]
+    runs += [run_of("perdure", "fsdp", [90, 85, 91]), run_of("nvrx", "fsdp", [80, 81, 86], digest="wrong")]
     runs += [run_of("plain", "ddp", []) | {"step_ms": 50}, run_of("torchrun", "ddp", [100])]
     weights = {"5": ["right"]}
     return goodput.evaluate({"runs": runs, "weights": {"ddp": weights, "fsdp": weights}})
@@ -137,7 +137,7 @@ def test_an_aim_is_met_only_beyond_the_spread_and_never_without_figures(goodput:
 def test_the_chart_has_all_columns_with_ranges_and_marks_wrong_weights(goodput: ModuleType, table: Any) -> None:
     chart = ElementTree.fromstring(goodput.goodput_chart.draw(table))
     texts = [element.text for element in chart.findall("{*}text") if element.text]
-    assert texts[3:9] == ["perdure-warm", "torchft", "torchrun", "nvrx", "No faults", "DDP"]
+    assert texts[3:9] == ["perdure", "torchft", "torchrun", "nvrx", "No faults", "DDP"]
     assert texts[13:19] == ["DDP", "SIGKILL every 10 s", "97.0%", "93.0 to 98.0", "92.0%", "50.0%"]
     assert {"needs replicas", "81.0%*", "480 MB of state", "Slow storage"} <= set(texts)
     widths = {element.get("class"): float(element.attrib["width"]) for element in chart.findall("{*}rect")}
