@@ -24,6 +24,7 @@ SCRIPTS = [
     "stragglers.py",
     "validation.py",
     "trace.py",
+    "compilation.py",
 ]
 ROW_FIELDS = {"case", "metric", "unit", "ours", "peer", "peer_name", "ratio", "runs", "ours_spread", "peer_spread"}
 
