@@ -297,7 +297,7 @@ def took(call: Any) -> float:
 def test_this_torch_has_the_classes_that_we_know(monkeypatch: pytest.MonkeyPatch) -> None:
     check_against_torch()
     monkeypatch.delattr("torch.distributed.checkpoint.filesystem._StorageInfo")
-    with pytest.raises(TorchDiffers, match=r"use torch 2\.13 to 2\.14.*_StorageInfo"):
+    with pytest.raises(TorchDiffers, match=r"use torch 2\.13 to 2\.16.*_StorageInfo"):
         check_against_torch()
 
 
