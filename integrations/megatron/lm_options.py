@@ -17,24 +17,6 @@ SAME_BLOCKS = (
     *("ddp", "dist", "rng", "logger"),
 )
 """The blocks that have the same name in both frameworks."""
-_OFF = (None, False)
-REUSABLE: dict[str, tuple[object, ...]] = {
-    "model.cuda_graph_impl": (None, "none"),
-    "model.enable_cuda_graph": _OFF,
-    "model.external_cuda_graph": _OFF,
-    "model.tp_comm_overlap": _OFF,
-    "model.moe_token_dispatcher_type": (None, "allgather", "alltoall", "alltoall_seq"),
-    "model.gtp_weight_remat_size": (None, 1),
-    "model.expert_gtp_weight_remat_size": (None, 1),
-    "optimizer.optimizer_cuda_graph": _OFF,
-    "ddp.nccl_ub": _OFF,
-    "logger.log_straggler": _OFF,
-    "logger.moe_routing_trace_path": _OFF,
-}
-"""The values with which a process can run another round, by field.
-
-With others, megatron-core or Transformer Engine keeps graphs, communication buffers or its rank for the process's life.
-"""
 
 
 class MegatronOptions:
@@ -69,15 +51,6 @@ def as_bridge_config(args: object, container: Any) -> SimpleNamespace:
     blocks["dataset"] = getattr(getattr(container, "data", None), "dataloader", None)
     blocks["ft"] = getattr(container, "fault_tolerance", None)
     return SimpleNamespace(peft=None, **{name: MegatronOptions(args, block) for name, block in blocks.items()})
-
-
-def lasting_feature(config: Any) -> str:
-    """Describe an option that rules out another round in the same process, or return an empty string."""
-    for path, values in REUSABLE.items():
-        block, name = path.split(".")
-        if (value := getattr(getattr(config, block), name, None)) not in values:
-            return f"{name} = {value}"
-    return ""
 
 
 def global_variable(name: str) -> Any:

@@ -29,11 +29,11 @@ from .checkpoint_stage import RoundCheckpoints, StageCheckpoints
 from .commands import LIVE_SETTINGS, SAVE_NOW, LoopCommands, declare_limits
 from .data_order import BUILD_LOADERS, Loaded, check_data_order, first_world_size
 from .lm_checkpoints import MegatronLM, is_frozen, stage_of
-from .lm_options import TRAINING, as_bridge_config, global_variable, lasting_feature
+from .lm_options import TRAINING, as_bridge_config, global_variable
 from .progress import EVAL_HOOKS, SAVE_HOOKS, SIGNAL_HANDLER, STEP_HOOKS, LoopProgress, refuse_nesting, refuse_own_group
 from .reruns import install_reruns
 from .save_workers import kill_workers, schedule_async_save, tracking_workers
-from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings, warn_once
+from .settings import Blocks, adopt_job_settings, first_start_time, in_rounds, is_enabled, script_settings
 from .snapshots import ConfigSnapshot, GlobalsSnapshot
 from .training_fields import FIELDS, TrainingFields
 from .world_sizes import allowed_sizes
@@ -133,8 +133,7 @@ class _Pretraining:
         if not is_frozen(config):
             self._stage = stage_of(config, self._container, given, self._callbacks)
             self.settings |= self._stage.settings()
-        self._lasting_feature = lasting_feature(config)
-        if self._lasting_feature or global_variable("_GLOBAL_TIMERS") is not None:
+        if global_variable("_GLOBAL_TIMERS") is not None:
             self.settings["restart_mode"] = "process"
         self._snapshots = GlobalsSnapshot(TRAINING), ConfigSnapshot(self._container)
 
@@ -151,8 +150,6 @@ class _Pretraining:
 
         self._restore()  # `resets.py` has cleared the arguments and the configuration
         self._fields.check(round)
-        if self._lasting_feature and round.settings.restart_mode == "process":
-            warn_once(round, f"restarts use new processes, because Megatron-LM cannot reset {self._lasting_feature}")
         given = dict(self._given)
         callbacks = None
         if self._callbacks is not None:

@@ -12,7 +12,7 @@ from perdure.checkpoint_io.format.names import TRACKER
 from perdure.integrations.megatron import checkpoint_saves, megatron_lm
 from perdure.integrations.megatron.checkpoint_origin import Origin
 from perdure.integrations.megatron.lm_checkpoints import is_frozen
-from perdure.integrations.megatron.lm_options import as_bridge_config, lasting_feature
+from perdure.integrations.megatron.lm_options import as_bridge_config
 from perdure.protocol.patching.patches import Patches
 
 
@@ -82,15 +82,3 @@ def test_each_round_of_an_older_version_gets_a_new_queue(monkeypatch):
     call._context_fields = {}
     call._restore()
     assert saves._async_calls_queue is not first
-
-
-@pytest.mark.parametrize(
-    ("arguments", "feature"),
-    [
-        ({"cuda_graph_impl": "none", "moe_token_dispatcher_type": "alltoall", "nccl_ub": False}, ""),
-        ({"cuda_graph_impl": "full_iteration"}, "cuda_graph_impl = full_iteration"),
-        ({"tp_comm_overlap": True}, "tp_comm_overlap = True"),
-    ],
-)
-def test_the_features_that_need_new_processes(arguments, feature):
-    assert lasting_feature(as_bridge_config(Namespace(**arguments), None)) == feature

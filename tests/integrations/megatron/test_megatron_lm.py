@@ -136,7 +136,7 @@ def test_a_feature_that_cannot_be_reset_gets_new_processes_and_the_save_at_a_fau
     given = {"arguments": arguments, "faults": ["raise:0:3"]}
     job = run(pretrain, given, nproc=1)
     assert (resumed_from(job), processes(job)) == ([0, 2], 2)
-    assert lines(job, "cannot reset moe_routing_trace_path")
+    assert lines(job, "moe_routing_trace_path, which cannot be reset")
 
 
 @pytest.mark.release
