@@ -21,7 +21,7 @@ LATE_NAMES = frozenset(
         "CUDA_VISIBLE_DEVICES",
     }
 )
-LATE_PREFIXES = ("PERDURE_", "ROLE_", "TORCHELASTIC_")
+LATE_PREFIXES = ("PERDURE_", "_PERDURE_", "ROLE_", "TORCHELASTIC_")
 """Variables that may differ between a rank and the server, because no library reads them at import."""
 
 

@@ -14,6 +14,7 @@ import pytest
 import trio
 import trio.testing
 
+from perdure.protocol.control.script_requests import SCRIPT_SAVE
 from perdure.protocol.names import Slot
 from perdure.worker_runtime.agent.processes import fork_server, tree
 from perdure.worker_runtime.agent.processes.fork_child import target_of
@@ -188,7 +189,7 @@ def test_a_different_environment_falls_back_to_exec(env: dict[str, str], tmp_pat
     (tmp_path / "a.py").touch()
     server = ForkServer(env, print, preloading(), str(tmp_path))
     command = [sys.executable, "a.py"]
-    assert server.can_fork(command, {**env, "PERDURE_SLOT": "x", "RANK": "1"})
+    assert server.can_fork(command, {**env, "PERDURE_SLOT": "x", "RANK": "1", SCRIPT_SAVE: "1"})
     assert not server.can_fork(command, {**env, "OMP_NUM_THREADS": "3"})
     assert not server.can_fork(command, {k: v for k, v in env.items() if k != "PATH"})
 
