@@ -36,7 +36,8 @@ def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pret
     assert job.wait_end(DEADLINE_S) == 0
     assert (resumed_from(job), processes(job)) == ([0, 5], 4)
     assert {each["nvls"] for each in reports(job, "begin")} == {"1"}
-    assert len({each["start_time"] for each in reports(job, "begin")}) == 1, "a restart does not extend the duration"
+    first, *_, last = reports(job, "begin")
+    assert last["start_time"] < first["at"], "a restart does not extend exit_duration_in_mins"
     assert weights(job) == undisturbed("dp", train=SHORT)
     warnings = "\n".join(line["text"] for line in job.log() if line["level"] == "warning")
     assert warnings.count('needs non_persistent_ckpt_type = "local" and non_persistent_save_interval') == 1

@@ -208,7 +208,8 @@ def test_bridge_survives_every_kind_of_fault_with_the_bits_of_plain_bridge(env, 
     assert "the job's value wins" not in job.output.read_text()
 
 
-@pytest.mark.parametrize(("script", "in_process"), [(MEGATRON_LM, True), in_release(BRIDGE, False)])
+@pytest.mark.release
+@pytest.mark.parametrize(("script", "in_process"), [(MEGATRON_LM, True), (BRIDGE, False)])
 def test_faults_and_a_preemption_in_evaluations_lose_at_most_one_step(env, tmp_path, script, in_process):
     job = job_in(tmp_path / "job", script)
     job_env = env | {"IN_PROCESS": str(int(in_process))}

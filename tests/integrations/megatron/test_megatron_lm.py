@@ -192,7 +192,7 @@ def test_an_evaluation_and_another_model_find_the_checkpoint_of_perdures_writer(
         ),
         (
             "--pretrained-checkpoint {}",
-            f"{SAVES} {LOCAL} {OWN_WRITER} --save-interval 8",
+            f"{SAVES} {LOCAL} {OWN_WRITER} {IN_PROCESS} --save-interval 8",
             ["raise_after_local_save:0:6"],
             [0, 3],
         ),
