@@ -87,6 +87,8 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
         size = world_size(len(ready), target, job.settings.min_world_size, *job.script.size_rules(job.settings))
     except CannotPlace as error:
         return _handle_too_few(job, ready, resizing.explained(job, error, len(ready)))
+    if len(ready) > size and job.budget.recovery.restarts_processes(job.settings):
+        ready = _prefer_spares(job, ready, size)
     assignments = place(ready, job.round.assignments, size)
     if write_policy.begin_wait_for_write(job, assignments):
         return False
@@ -97,6 +99,22 @@ def _plan(job: JobState, ready: list[SlotRecord], target: int) -> bool:
     write_policy.keep_writes_for(job, plan)
     _open_round(job, index, assignments, plan)
     return True
+
+
+def _prefer_spares(job: JobState, ready: list[SlotRecord], size: int) -> list[SlotRecord]:
+    """Leave out the slots whose ranks have died, if hot spares can take their place. A death may mean a bad node.
+
+    While the job has waited for the survivors' new processes, such a slot may have got a new one too.
+    """
+    ranks = job.round.assignments.values()
+    died = {record for record in ranks if record.state.generation not in (record.served, record.renewed_by)}
+    others = [record for record in ready if record not in died]
+    if job.settings.granularity == "node":
+        nodes = {record.node for record in died}
+        others = [record for record in others if record.node not in nodes]
+    if len(others) < size:
+        return ready
+    return others
 
 
 def _choose_checkpoint(job: JobState, index: int, assignments: dict[int, SlotRecord]) -> ResumePlan | None:

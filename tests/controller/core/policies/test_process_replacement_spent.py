@@ -83,6 +83,17 @@ def test_a_hot_spare_takes_the_rank_of_a_dead_process_at_once(is_spent, respawn)
     assert bool(core.order("n1").generations) is respawn
 
 
+@pytest.mark.parametrize("granularity", ["rank", "node"])
+@pytest.mark.parametrize(("nodes", "successor"), [(3, "n2/0"), (2, "n1/0")])
+def test_a_hot_spare_comes_before_the_successor_of_a_dead_process(nodes, successor, granularity):
+    core = running(nodes=nodes, respawn=True, granularity=granularity)
+    core.gone("n1/0")
+    core.gate("n0/0")
+    core.respawn("n1/0")
+    assert core.renew() == ["n0/0"]
+    assert core.seats == ["n0/0", successor]
+
+
 def test_a_process_that_cannot_finish_its_round_is_replaced_without_respawn():
     core = running(nodes=2, respawn=False, min_world_size=1)
     core.fault("n0/0")
