@@ -321,8 +321,12 @@ class _TrainerAdapter:
         if not getattr(model, "peft_config", None):
             return objects
         saved = {name for name, _ in chain(model.named_parameters(), model.named_buffers())} - self._frozen
-        weights = objects["model"].state_dict()
-        return objects | {"model": {name: tensor for name, tensor in weights.items() if name in saved}}
+        weights = {name: tensor for name, tensor in objects["model"].state_dict().items() if name in saved}
+        # A state dict may have other names than the parameters, as after a script has replaced that method.
+        for name, parameter in model.named_parameters():
+            if name in saved and name not in weights:
+                weights[name] = parameter.detach()
+        return objects | {"model": weights}
 
     def _stateful_callbacks(self) -> list[Any]:
         callbacks = self._trainer.callback_handler.callbacks

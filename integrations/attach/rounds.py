@@ -179,6 +179,8 @@ class _Attachment:
         self._first.end_script()
         if self.training.has_trained or self._stage is _Stage.DETACHED:
             return
+        if self.training.round.index > 0:
+            return  # an earlier round may have trained, which the controller knows
         if self._framework == LOOP:
             self.training.log("the script has ended without a loop over perdure.steps or perdure.epochs")
         else:

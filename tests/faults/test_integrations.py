@@ -156,13 +156,19 @@ CONFIGURATIONS = {
     "huggingface-fsdp-sharded-stream": {"fsdp": True, "stream": True, "args": SHARDED | {"save_strategy": "no"}},
     "huggingface-by-length-best-workers": {"patience": 2, "args": BY_LENGTH | BEST | WORKERS},
     "huggingface-lora-stream": {"lora": True, "stream": True, "args": {"eval_strategy": "steps", "eval_steps": 4}},
+    "huggingface-lora-renamed": {"lora": "renamed", "args": {"save_strategy": "no"}},
     "lightning-fsdp-workers": {"fsdp": True, "loader": LOADER, "args": EPOCHS},
     "lightning-stream": {"stream": True, "package": "pytorch_lightning", "scaler": True},
     "lightning-cycle": {"combined": "max_size_cycle", "average": True, "args": {"val_check_interval": 4}},
     "lightning-longest": {"combined": "max_size", "patience": 2},
 }
 """The scripts' options. A name begins with its framework. Independent options share a job."""
-USUAL_CONFIGURATIONS = ("huggingface-fsdp-sharded-stream", "lightning-fsdp-workers", "lightning-stream")
+USUAL_CONFIGURATIONS = (
+    "huggingface-fsdp-sharded-stream",
+    "huggingface-lora-renamed",
+    "lightning-fsdp-workers",
+    "lightning-stream",
+)
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,10 @@ def build_model():
     if OPTIONS.get("lora"):
         import peft
 
-        return peft.get_peft_model(model, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True))
+        model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True))
+        if OPTIONS["lora"] == "renamed":  # as many scripts for LoRA do, so that the trainer saves only the adapter
+            state_dict = model.state_dict
+            model.state_dict = lambda *_, **__: peft.get_peft_model_state_dict(model, state_dict())
     return model
 
 
