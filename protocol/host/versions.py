@@ -3,7 +3,7 @@
 import re
 from functools import cache
 
-TESTED_TORCH = ((2, 13), (2, 14), (2, 16))
+TESTED_TORCH = ((2, 13), (2, 14), (2, 15), (2, 16))
 """Other versions run, but log a warning and have their checkpoint format checked at the first save."""
 TESTED_PYTHON = ((3, 11), (3, 12), (3, 13))
 
@@ -28,5 +28,5 @@ def untested_python(version: str) -> str:
 def _untested(name: str, version: str, tested: tuple[tuple[int, int], ...]) -> str:
     if not version or numbers(version)[:2] in tested:
         return ""
-    listed = ", ".join(".".join(map(str, each)) for each in tested)
-    return f"perdure was tested with {name} {listed}, and not with {name} {version}"
+    oldest, newest = (".".join(map(str, each)) for each in (tested[0], tested[-1]))
+    return f"perdure was tested with {name} {oldest} to {newest}, and not with {name} {version}"

@@ -1,4 +1,4 @@
-"""Records the operations of `ProcessGroupNCCL2` in torch 2.14, whose Flight Recorder has no entries for them.
+"""Records the operations of `ProcessGroupNCCL2` before torch 2.16. The Flight Recorder of torch 2.14 lacks them.
 
 torch calls a process group's pre-hook and post-hook around each operation, also those that C++ issues for DDP and
 DTensor. torch 2.14 builds `FlightRecorderHook` on the same hooks, but retires an entry as soon as it is queued, so
@@ -26,7 +26,8 @@ from ...protocol.patching.patches import Decorator
 from ..shared.environment_rules import NCCL2_BACKENDS
 from .backends import C10D
 
-RECORDED_BY_TORCH_SINCE = (2, 15)
+NEEDLESS_SINCE = (2, 16)
+"""torch 2.15 records the operations by itself, but `bucket_waits.py` still needs the pre-hook there."""
 
 HOOK_ID = int.from_bytes(b"perdure")
 """The key of perdure's hooks in a process group, which must differ from the keys of other packages."""
@@ -149,7 +150,7 @@ def makers(before_async: Callable[[], None]) -> Mapping[tuple[str, str], Decorat
 
 def _around_register(before_async: Callable[[], None], original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the function that `init_process_group`, `new_group` and `split_group` all call with the finished group."""
-    if numbers(str(sys.modules["torch"].__version__)) >= RECORDED_BY_TORCH_SINCE:
+    if numbers(str(sys.modules["torch"].__version__)) >= NEEDLESS_SINCE:
         return original
 
     @functools.wraps(original)
