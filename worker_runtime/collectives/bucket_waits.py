@@ -1,8 +1,8 @@
 """Measures how long a GPU waits for DistributedDataParallel's buckets in the middle of a backward pass.
 
 DDP's reducer is a C++ hook on the autograd node that accumulates a parameter's gradient. For the last parameter of a
-bucket it starts the all-reduce and calls `Work.get_future`. With `ProcessGroupNCCL2` of torch 2.14 that call makes the
-compute stream wait at once, so nothing is left of the wait when the backward pass ends.
+bucket it starts the all-reduce and calls `Work.get_future`. With `ProcessGroupNCCL2` before torch 2.16 that call makes
+the compute stream wait at once, so nothing is left of the wait when the backward pass ends.
 
 The measurement begins in the process group's pre-hook (`recorder.py`), and ends in a hook that follows the reducer's on
 the same node. With a torch that does not wait there, it measures nothing.

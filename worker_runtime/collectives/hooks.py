@@ -24,7 +24,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from types import ModuleType
@@ -205,14 +205,14 @@ class TorchHooks:
     def _around_register(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
         def register(*args: Any, **kwargs: Any) -> Any:
-            if self.connections is not None:
-                self._note_group(Call(original, list(args), kwargs).get(1, "group"))
+            self._note_group(Call(original, list(args), kwargs).get(1, "group"))
             return original(*args, **kwargs)
 
         return register
 
     def _note_group(self, group: Any) -> None:
-        note_group(group)
+        if self.connections is not None:
+            note_group(group)
         with suppress(AttributeError, RuntimeError):  # a group that is implemented in Python may have no description
             if PIPELINE.search(group.group_desc):
                 self._note_stage(group.rank())
@@ -245,12 +245,6 @@ class TorchHooks:
                 return store
 
         return create
-
-
-def pipeline_stage(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int | None:
-    """Return this rank's pipeline stage from the arguments of `_new_process_group_helper`; None for another group."""
-    is_pipeline = PIPELINE.search(str(kwargs.get("group_desc") or ""))
-    return args[1] if is_pipeline and len(args) > 1 and isinstance(args[1], int) else None
 
 
 def _group_in(made: Any) -> Any:

@@ -3,7 +3,7 @@
 These functions of torch are wrapped to measure that:
 
 - `Work.wait`: gloo's collectives end there, as do asynchronous ones of NCCL, and each `send` and `recv`.
-- `Work.get_future`: with `ProcessGroupNCCL2` of torch 2.14 it makes the current stream wait at once.
+- `Work.get_future`: with `ProcessGroupNCCL2` of torch 2.14 and 2.15 it makes the current stream wait.
 - The collectives of `ProcessGroup`: NCCL runs a synchronous one on the current stream and returns no `Work`.
 - `Stream.wait_event` and `Stream.wait_stream`, when FSDP calls them: it communicates on streams of its own.
 - `_broadcast_coalesced`: DistributedDataParallel begins each step with it if the model has buffers, and waits in C++.

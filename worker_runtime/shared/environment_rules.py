@@ -30,6 +30,7 @@ NCCL_MONITOR_TIMEOUT = 480.0
 NCCL2_SINCE = (2, 15)
 """From this torch version on, `nccl` means ProcessGroupNCCL2. In NCCL2_OFFERED it is opt-in."""
 NCCL2_OFFERED = (2, 14)
+ONLY_NCCL2_SINCE = (2, 16)
 
 LEGACY_BACKENDS = frozenset({"nccl"})
 NCCL2_BACKENDS = frozenset({"nccl2", "nccl-lazy"})
@@ -89,7 +90,7 @@ def nccl_defaults(
         ERROR_HANDLING: "0",
         RETHROW: "0",
         # After an NCCL error the watchdog sleeps four times this long, and destroy_process_group waits for it.
-        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
+        _dump_wait_variable(environ, stack): "100",
         # After a dump the monitor thread sleeps for MONITOR_TIMEOUT, and the group's destructor waits for it.
         "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     }
@@ -98,6 +99,14 @@ def nccl_defaults(
     if NCCL_MONITOR_TIMEOUT <= settings.hard_timeout < OFF:
         wanted[MONITOR_TIMEOUT] = str(int(settings.hard_timeout * 2))
     return {name: value for name, value in wanted.items() if name not in environ}
+
+
+def _dump_wait_variable(environ: Mapping[str, str], stack: Stack) -> str:
+    """torch 2.16 warns of the former name, and would prefer the new one to a value that the user has given there."""
+    former = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"
+    if former in environ or numbers(stack.torch or "") < ONLY_NCCL2_SINCE:
+        return former
+    return "TORCH_FR_WAIT_TIMEOUT_DUMP_MILSEC"
 
 
 def add_missing(environ: MutableMapping[str, str], defaults: Mapping[str, str]) -> None:
@@ -141,7 +150,11 @@ def nccl2(environ: Mapping[str, str], torch: str | None) -> bool:
     """Whether `nccl` means ProcessGroupNCCL2, whose watchdog reads different variables than the legacy class."""
     version = numbers(torch or "")[:2]
     chosen = environ.get("TORCH_DIST_USE_NCCL2")
-    return chosen != "0" if version >= NCCL2_SINCE else version >= NCCL2_OFFERED and chosen == "1"
+    if version >= ONLY_NCCL2_SINCE:
+        return True
+    if version >= NCCL2_SINCE:
+        return chosen != "0"
+    return version >= NCCL2_OFFERED and chosen == "1"
 
 
 def _variable(environ: Mapping[str, str], name: str, is_right: bool, rule: str, fix: str) -> list[Violation]:

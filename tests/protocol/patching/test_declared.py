@@ -12,6 +12,7 @@ from ...tree import ROOT, tracked
 
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 NOT_OF_FRAMEWORKS = {
+    "_PERDURE_",  # the prefix of perdure's private variables
     # The standard library and numpy.
     *("_asdict", "_codecs", "_core", "_current_frames", "_exit", "_fields", "_find_and_load", "_getframe", "_local"),
     *("_initializing", "_manager", "_reconstruct", "_reconstructor", "_register_atexit", "_replace", "_send_signal"),

@@ -84,14 +84,12 @@ def test_the_pipeline_stage_is_taken_from_the_group(name: str | None, stages: li
     found: list[int] = []
     hooks = TorchHooks(note_stage=found.append)
     hooks.install()
-    hooks.connections = GlooConnections(1, 1)
     store = torch.distributed.HashStore()  # pyright: ignore[reportPrivateImportUsage]
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:
         torch.distributed.new_group([0], group_desc=name)
     finally:
         torch.distributed.destroy_process_group()
-        hooks.connections.close()
         hooks.remove()
     assert found == stages
 

@@ -205,3 +205,10 @@ def test_the_heartbeat_monitor_of_nccl2_outlasts_hard_timeout(torch: str, has_mo
     environ = {"TORCH_DIST_USE_NCCL2": "1", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"}
     found = check_environment(environ, Stack(cuda=True, torch=torch, nccl="2.28.9"), Settings())
     assert ["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC=60" in each.given for each in found] == [True] * has_monitor
+
+
+def test_torch_2_16_gets_the_new_name_of_a_variable_unless_the_user_has_set_the_old_one():
+    old, new = (f"TORCH_{part}_WAIT_TIMEOUT_DUMP_MILSEC" for part in ("NCCL", "FR"))
+    stack = Stack(cuda=True, torch="2.16.0+cu130")
+    assert nccl_defaults({}, stack, Settings()).keys() & {old, new} == {new}
+    assert nccl_defaults({old: "5"}, stack, Settings()).keys() & {old, new} == set()

@@ -102,7 +102,9 @@ class ScriptObserver:
             (C10D, "ProcessGroup.shutdown"): self._around_shutdown,
             ("torch.optim.optimizer", "Optimizer.load_state_dict"): self._around_load,
         }
-        patched = hooks.TorchHooks({hooks.COMPILER_RULES: _exclude_from_compile}, makers=makers)
+        patched = hooks.TorchHooks(
+            {hooks.COMPILER_RULES: _exclude_from_compile}, makers=makers, note_stage=self._page.note_stage
+        )
         patched.install()
         self._patches.callback(patched.remove)
         self._page.words[W_OBSERVED_PID], self._page.words[W_OBSERVED_ROUND] = self._pid, self._round + 1
@@ -135,8 +137,6 @@ class ScriptObserver:
         @functools.wraps(original)
         def helper(*args: Any, **kwargs: Any) -> Any:
             self._note_recovered()
-            if (stage := hooks.pipeline_stage(args, kwargs)) is not None:
-                self._page.note_stage(stage)
             made = original(*args, **kwargs)
             if not self._page.words[W_USES_NCCL] and any(each.key[1] == "cuda" for each in backends()):
                 self._page.words[W_USES_NCCL] = 1
