@@ -44,7 +44,7 @@ class ImportWatch:
         self._count = 0
         self._latest: tuple[str, dict[bytes, bytes]] | None = None
         """The module that was looked up last and the environment at that time, until that is reported."""
-        self._environ = dict(os.environb)
+        self._environ: dict[bytes, bytes] = dict(os.environb)
         """The environment of the last report."""
         self._base = list(sys.path)
         self._cwd = os.getcwd()
