@@ -1,8 +1,7 @@
 """Measure the time from a fault until every agent has the new plan, with thousands of ranks on loopback.
 
 The controller is real and uses encryption. The agents speak the real protocol but run no ranks. They share this
-machine's cores with the controller, so a dedicated controller would be faster. The `--ranks` job runs with and without
-relays. Relays offload the controller, but here they compete for the same cores.
+machine's cores with the controller, so a dedicated controller would be faster.
 
 `--ranks 102400` needs 13,000 open files, and its agents keep two cores mostly busy. Larger jobs are therefore also
 simulated (`peers/scale_simulated.py`) with the same controller but no socket. The cost of socket and encryption per
@@ -25,7 +24,7 @@ AGENTS_PER_PROCESS = 320
 FULL_PACE = 10_240
 """Up to this many ranks, agents send a heartbeat every second. Above it, the interval and all pauses scale up."""
 SETTLED_BEATS = 5
-"""Heartbeat intervals to wait after the first plan, until all agents have answered and connected to their relays."""
+"""Heartbeat intervals to wait after the first plan, until all agents have answered."""
 JOIN_S = 180.0
 ROUND_S = 60.0
 SMALL = 1_024
@@ -75,13 +74,12 @@ class Cluster:
 
     crowd_program = "scale_agents.py"
 
-    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False, relays: bool = False) -> None:
+    def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False) -> None:
         self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
         self.beat_interval_s = max(ranks / FULL_PACE, 1.0)
         self.run_dir = job.folder / "run"
         where = [f"--run-dir={self.run_dir}", f"--agents={self.agents}", "--host=127.0.0.1"]
-        where += [f"--relay-min-agents={2 if relays else 'off'}"]
         self.controller = job.start([*PERDURE, "controller", *where, f"--heartbeat-interval={self.beat_interval_s}"])
         job.essential = job.processes  # the same list, so later processes are included
         job.wait_for("controller", (self.run_dir / "endpoint.json").exists, 30.0)
@@ -125,10 +123,10 @@ class Cluster:
         return (aborted - fault) * 1e3, (planned - fault) * 1e3
 
 
-def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool, steady_s: float) -> Figures:
-    case = f"ranks={ranks} {'relayed' if relays else 'direct'}"
+def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, steady_s: float) -> Figures:
+    case = f"ranks={ranks}"
     with Job() as job:
-        cluster = Cluster(job, ranks, ranks_per_agent, apart, relays)
+        cluster = Cluster(job, ranks, ranks_per_agent, apart)
         joined = cluster.wait_received("run", 0, JOIN_S) - cluster.started
         wire_s = sum(libzmq_cpu_s(each.pid) for each in (cluster.controller, *cluster.crowds))
         progress(f"{case}: {cluster.agents} agents joined in {joined:.2f} s; libzmq took {wire_s:.1f} s of CPU")
@@ -159,15 +157,14 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: 
         )
 
 
-def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, relays: bool = False) -> dict[str, float]:
+def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> dict[str, float]:
     progress(f"ranks={ranks}: simulated")
     command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
     command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
-    command += ["--relays"] if relays else []
     return json.loads(subprocess.check_output(command, timeout=SIMULATION_S))
 
 
-def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures, how: str) -> dict[str, object]:
+def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures) -> dict[str, object]:
     """Project the cost of a round for each size, adding the socket cost measured in the real job of `ranks` ranks."""
     socket_ms = max(real.cpu_per_round_ms - simulated[ranks]["cpu_ms"], 0.0) / simulated[ranks]["messages"]
     table = {
@@ -182,8 +179,7 @@ def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures
     }
     most = np.interp(AIM_MS, [0.0, *(row["to_plan_ms"] for row in table.values())], [0, *simulated])
     name = f"projected_ranks_within_{AIM_MS:g}_ms{'_at_least' if most >= max(simulated) else ''}"
-    found = {"socket_us_per_message": digits(1e3 * socket_ms), **table, name: int(most)}
-    return {f"{how}_{name}": value for name, value in found.items()}
+    return {"socket_us_per_message": digits(1e3 * socket_ms), **table, name: int(most)}
 
 
 def rows_of(case: str, large: Figures, small: Figures) -> list[Row]:
@@ -207,16 +203,12 @@ def main() -> int:
     parser.add_argument("--apart", action="store_true", help="send one report per rank instead of one per agent")
     parser.add_argument("--steady", type=float, default=10.0, help="seconds for which to measure heartbeat CPU load")
     options = parse_options(parser, ranks=2_048, rounds=3, simulate=[10_240], steady=2.0)
-    small = measure(SMALL, options.ranks_per_agent, options.rounds, options.apart, False, options.steady)
-    rows: list[Row] = []
-    costs: dict[str, object] = {}
-    for how, relays in (("direct", False), ("relayed", True)):
-        terms = (options.ranks_per_agent, options.rounds, options.apart, relays)
-        large = measure(options.ranks, *terms, options.steady)
-        rows += rows_of(f"ranks={options.ranks} {how}", large, small)
-        simulated = {size: simulate(size, *terms) for size in sorted({SMALL, options.ranks, *options.simulate})}
-        costs |= projection(simulated, options.ranks, large, how)
-    report("scale", rows, options.json, **costs)
+    terms = (options.ranks_per_agent, options.rounds, options.apart)
+    small = measure(SMALL, *terms, options.steady)
+    large = measure(options.ranks, *terms, options.steady)
+    rows = rows_of(f"ranks={options.ranks}", large, small)
+    simulated = {size: simulate(size, *terms) for size in sorted({SMALL, options.ranks, *options.simulate})}
+    report("scale", rows, options.json, **projection(simulated, options.ranks, large))
     return 0
 
 

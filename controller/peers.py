@@ -38,10 +38,6 @@ class Peer:
     reports: ReceiveWindow = field(default_factory=lambda: ReceiveWindow(ordered=True))
     owes_ack: bool = False
     """Whether a report has arrived since the last message was sent to this peer."""
-    relay: "Peer | None" = None
-    """The relay that carried the peer's last report or acknowledgement. Replies take the same route; None is direct."""
-    is_member: bool = False
-    """Whether the peer was assigned a relay. If so, only one heartbeat per half timeout is sure to arrive."""
     identity: ProcessId | None = None
     """The agent's process, as given in its Hello."""
     process: ProcessId | None = None
@@ -70,8 +66,6 @@ class Peers:
         """Peers that have not acknowledged their order yet."""
         self._next_resend_at: float | None = None
         """The earliest resend deadline in `_awaiting_ack`."""
-        self.version = 0
-        """Incremented whenever a peer is accepted or dropped."""
 
     def __len__(self) -> int:
         return len(self._by_agent)
@@ -143,7 +137,6 @@ class Peers:
         if former is not None and former is not peer and self._by_id.get(former.routing_id) is former:
             del self._by_id[former.routing_id]
         self._by_agent[peer.agent] = peer
-        self.version += 1
 
     def drop_timed_out(self, now: float, interval_s: float, timeout_s: float) -> list[Peer]:
         """Drop and return the agent sessions (peers) that have sent nothing for `timeout_s`, longest silence first.
@@ -154,10 +147,7 @@ class Peers:
         latest = max((peer.last_received_at for peer in self._by_agent.values()), default=now)
         overdue = [peer for peer in self._by_agent.values() if now - peer.last_received_at >= timeout_s]
         if len(overdue) < len(self._by_agent):
-            max_gap_s = {False: interval_s, True: max(interval_s, timeout_s / 2)}
-            overdue = [
-                peer for peer in overdue if peer.last_received_at + max_gap_s[peer.is_member] * BEAT_SLACK < latest
-            ]
+            overdue = [peer for peer in overdue if peer.last_received_at + interval_s * BEAT_SLACK < latest]
         for peer in overdue:
             self.drop(peer.routing_id)
         return sorted(overdue, key=lambda peer: peer.last_received_at)
@@ -173,7 +163,6 @@ class Peers:
         if peer is None or self._by_agent.get(peer.agent) is not peer:
             return None
         del self._by_agent[peer.agent]
-        self.version += 1
         return peer.agent
 
     # ---- timers -----------------------------------------------------------------------------------------------

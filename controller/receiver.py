@@ -1,7 +1,5 @@
 """Turns incoming frames, closed connections and silent agents into events for the core."""
 
-from collections.abc import Mapping
-
 from ..protocol.checkpoints import ControllerTerm, UnusableDirectory
 from ..protocol.control.chaos import ChaosPlan
 from ..protocol.control.operator_request import Action, OperatorRequest
@@ -9,7 +7,6 @@ from ..protocol.messages.codec import (
     BadMessage,
     Envelope,
     OtherVersion,
-    decode_beats,
     decode_from_agent,
     unpack,
 )
@@ -21,8 +18,6 @@ from ..protocol.messages.controller_agent import (
     Hello,
     InProgress,
     Refused,
-    Relayed,
-    RelayOpen,
     Report,
     Unknown,
     Unwritable,
@@ -51,9 +46,8 @@ from .journal.replay import ReplayedJob
 from .log.logbook import Logbook
 from .monitor import JobMonitor
 from .options import ControllerOptions
-from .peers import Peer, Peers
+from .peers import Peers
 from .refusals import REASONS_LIMIT, Refusals
-from .relays import Relays
 from .sender import MessageSender
 from .stack_requests import StackRequests
 
@@ -67,7 +61,6 @@ class MessageReceiver:
         memory: ReplayedJob,
         sender: MessageSender,
         peers: Peers,
-        relays: Relays,
         clock: Clock,
         logbook: Logbook,
         refusals: Refusals,
@@ -79,7 +72,6 @@ class MessageReceiver:
         self._memory = memory
         self._sender = sender
         self._peers = peers
-        self._relays = relays
         self._clock = clock
         self._log = logbook
         self._refusals = refusals
@@ -131,73 +123,30 @@ class MessageReceiver:
             return []
         if not self._peers.is_accepted(peer):
             return []  # its Hello was refused, or is not answered yet
-        if envelope.seq or isinstance(message, Acknowledge):
-            peer.relay = None
-        return self._accept_message(peer, envelope.seq, envelope.ack, message, now)
-
-    def _accept_message(self, peer: Peer, seq: int, ack: int, message: FromAgent, now: float) -> list[Event]:
-        """Update the peer's session with a direct or relayed message. Return its events, or none for a duplicate."""
         peer.last_received_at = now
-        peer.orders.acknowledge(ack)
-        if seq:
+        peer.orders.acknowledge(envelope.ack)
+        if envelope.seq:
             self._peers.owe(peer, now)
-            if not peer.reports.accept(seq):
-                return []
-        return self._events_of(peer, message, now)
+            if not peer.reports.accept(envelope.seq):
+                return []  # a duplicate, or an earlier report is missing
+        return self._events_of(peer.agent, message, now)
 
-    def _accept_relayed(self, relay: Peer, relayed: Relayed, now: float) -> list[Event]:
-        """Return the events for the messages and heartbeats that a relay has collected from its members."""
-        members = self._relays.members_of(relay)
-        events: list[Event] = []
-        for forwarded in relayed.members:
-            member = members.get(forwarded.session)
-            if member is not None and self._peers.is_accepted(member):
-                member.relay = relay
-                events += self._accept_message(member, forwarded.seq, forwarded.ack, forwarded.message, now)
-        if relayed.beating:
-            events += self._accept_heartbeats(members, relayed, now)
-        return events
-
-    def _accept_heartbeats(self, members: Mapping[int, Peer], relayed: Relayed, now: float) -> list[Event]:
-        """Note that the members are alive. Their heartbeats are decoded only if the contents are needed."""
-        beating = list(map(members.get, relayed.beating))
-        for member in filter(None, beating):
-            member.last_received_at = now
-        job = self._memory.job
-        if not (job.wants_beats or self._stragglers.wants_times(job.state, now)):
-            return []
-        try:
-            beats = zip(beating, decode_beats(relayed.beats), strict=False)
-        except BadMessage as error:
-            self._refusals.message(str(error))
-            return []
-        events: list[Event] = []
-        for member, beat in beats:
-            if member is not None and self._peers.is_accepted(member):
-                events += self._events_of(member, beat, now)
-        return events
-
-    def _events_of(self, peer: Peer, message: FromAgent, now: float) -> list[Event]:
+    def _events_of(self, agent: AgentName, message: FromAgent, now: float) -> list[Event]:
         """Return the events for `message`.
 
         Every event is journaled. Heartbeats and model hashes arrive by the thousand, so they are analysed here, and
         usually only the findings become events.
         """
-        agent = peer.agent
         if type(message) is Report:  # fast path: nearly all messages of a restart are reports
             return [Reported(agent, message.slots)]
         event: Event | None = None
         match message:
             case Heartbeat():
                 return self._on_heartbeat(agent, message, now)
-            case Relayed():
-                return self._accept_relayed(peer, message, now)
             case ModelHash() | HashedParameters():
                 event = self._on_hash(agent, message)
             case AgentStacks():
                 self.stacks.receive(agent, message)
-            case RelayOpen():
-                self._sender.announce_relay(peer, message.address)
             case RoundProgress() | RanksStopped():
                 self._monitor.progressed(agent, message)
             case LogLine():

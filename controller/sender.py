@@ -1,27 +1,20 @@
-"""Sends the controller's messages to agents, directly or through relays, and resends unacknowledged directives."""
+"""Sends the controller's messages to agents, and resends unacknowledged directives."""
 
 import time
 from collections.abc import Callable
 
 from ..protocol.checkpoints import ControllerTerm
 from ..protocol.host.process_id import this_process
-from ..protocol.host.text import counted
-from ..protocol.log_events.processes import RefusedEvent, RelaysEvent
-from ..protocol.messages.codec import (
-    BadMessage,
-    encode_body,
-    pack,
-)
+from ..protocol.log_events.processes import RefusedEvent
+from ..protocol.messages.codec import encode_body, pack
 from ..protocol.messages.controller_agent import (
     Acknowledge,
-    BeRelay,
     Directive,
     Done,
     FromController,
     InProgress,
     Refused,
     Unknown,
-    UseRelay,
     Welcome,
 )
 from ..protocol.names import AgentName
@@ -30,11 +23,9 @@ from ..protocol.transport.router import AuthenticatedRouter
 from ..protocol.transport.trio_socket import UnknownPeer
 from ..protocol.transport.wire import Disconnected
 from .clock import Clock
-from .core.state import wording
 from .log.logbook import Logbook
 from .options import ControllerOptions
 from .peers import Peer, Peers
-from .relays import Relays
 
 ACKNOWLEDGE = encode_body(Acknowledge())
 
@@ -48,7 +39,6 @@ class MessageSender:
         incarnation: int,
         wire: AuthenticatedRouter,
         peers: Peers,
-        relays: Relays,
         clock: Clock,
         logbook: Logbook,
         on_lost: Callable[[Disconnected], None],
@@ -60,7 +50,6 @@ class MessageSender:
         self.term = ControllerTerm(options.attempt, incarnation, time.time_ns() // 1_000_000)
         self._wire = wire
         self._peers = peers
-        self._relays = relays
         self._clock = clock
         self._log = logbook
         self._on_lost = on_lost
@@ -68,19 +57,16 @@ class MessageSender:
         """The last directive and its encoding, because many agents often get the same object."""
 
     def direct(self, agent: AgentName, directive: Directive) -> None:
-        """Send `directive` to `agent`, replacing any unacknowledged one. A relayed one waits for `flush_relays`."""
+        """Send `directive` to `agent`, replacing any unacknowledged one."""
         peer = self._peers.agent(agent)
         if peer is None:
             return  # the agent gets the newest directive when it reconnects
-        seq = peer.orders.sent(directive, self._clock.now())
+        peer.orders.sent(directive, self._clock.now())
         self._peers.expect(peer)
-        if peer.relay is None:
-            self._send_order(peer)
-        else:
-            self._relays.add(peer.relay, peer, seq, directive)
+        self._send_order(peer)
 
     def _send_order(self, peer: Peer) -> None:
-        """Send the unacknowledged directive of `peer`, if any, on its direct connection."""
+        """Send the unacknowledged directive of `peer`, if any."""
         directive = peer.orders.order
         if directive is None:
             return
@@ -90,46 +76,11 @@ class MessageSender:
             self._encoded = (directive, body)
         self._send(peer, peer.orders.seq, body)
 
-    def flush_relays(self) -> None:
-        """Send the messages that are queued for relays."""
-        for relay, forward in self._relays.take():
-            try:
-                self._send(relay, 0, encode_body(forward))
-            except BadMessage:  # too large, because the members' directives have little in common
-                for member in self._relays.members_of(relay).values():
-                    self._send_order(member)
-
-    def _dissolve_lost_relays(self, now: float, *, ending: bool) -> None:
-        """Return the members of lost relays to their direct connections."""
-        members = self._relays.dissolve(now)
-        if members and not ending:
-            self._log.line(RelaysEvent(f"lost a relay; communicating directly with {counted(len(members), 'agent')}"))
-        for member in members:
-            self._send(member, 0, encode_body(UseRelay()))
-            self._send_order(member)
-
-    def _appoint_relays(self, now: float) -> None:
-        relays = self._relays.appoint(now)
-        if not relays:
-            return
-        member_count = 0
-        for relay in relays:
-            size = len(self._relays.members_of(relay))
-            member_count += size
-            self._send(relay, 0, encode_body(BeRelay(size, self._options.settings.heartbeat_interval)))
-        names = wording.listing(relay.agent for relay in relays)
-        self._log.line(RelaysEvent(f"relaying the messages of {counted(member_count, 'agent')} through {names}"))
-
     def send_once(self, agent: AgentName, message: FromController) -> None:
         """Send `message` if `agent` is connected. It is not resent if it is lost."""
         peer = self._peers.agent(agent)
         if peer is not None:
             self._send(peer, 0, encode_body(message))
-
-    def announce_relay(self, relay: Peer, address: str) -> None:
-        """Send the agents in the group of `relay` the address on which it listens for them."""
-        for member in self._relays.members_of(relay).values():
-            self._send(member, 0, encode_body(UseRelay(address)))
 
     def welcome(self, agent: AgentName, settings: Settings, origin: float) -> None:
         """Accept the session of an agent whose Hello the core has accepted."""
@@ -166,18 +117,12 @@ class MessageSender:
         except UnknownPeer:
             pass  # the peer starts a new session when it reconnects
 
-    def send_due(self, *, ending: bool) -> None:
-        """Update the relay groups, send overdue acknowledgements, and resend unacknowledged directives."""
+    def send_due(self) -> None:
+        """Send overdue acknowledgements, and resend unacknowledged directives."""
         now = self._clock.now()
-        self._dissolve_lost_relays(now, ending=ending)
-        self._appoint_relays(now)
         for peer in self._peers.owed(now):
-            if peer.relay is None:
-                self._send(peer, 0, ACKNOWLEDGE)
-            else:
-                self._relays.add(peer.relay, peer)
+            self._send(peer, 0, ACKNOWLEDGE)
         for peer in self._peers.overdue(now):
             peer.orders.sent_again(now)
             self._peers.expect(peer)
             self._send_order(peer)
-        self.flush_relays()

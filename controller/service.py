@@ -77,7 +77,7 @@ from .core.state.events import (
     StopAsked,
     Tick,
 )
-from .core.state.phase import ENDING, JobPhase
+from .core.state.phase import JobPhase
 from .exporter.keeper import ExporterKeeper
 from .garbage import collect_garbage
 from .journal.cases_file import CasesFile
@@ -92,7 +92,6 @@ from .options import ControllerOptions
 from .peers import Peers
 from .receiver import MessageReceiver
 from .refusals import Refusals
-from .relays import Relays
 from .sender import MessageSender
 from .time_limits import StopTiming, enforce_time_limits
 from .views.words import describe_goodput
@@ -162,7 +161,6 @@ class Controller:
         self._woke_at = self._clock.now()
         self._inbox = _Inbox()
         self._peers = Peers()
-        self._relays = Relays(self._peers, options.settings.relay_min_agents)
         self._finished: Finished | None = None
         self._learned: tuple[LearnedLimits, ...] = ()
         """Learned timeouts for the next job."""
@@ -187,7 +185,6 @@ class Controller:
             incarnation=self._incarnation,
             wire=self._wire,
             peers=self._peers,
-            relays=self._relays,
             clock=self._clock,
             logbook=logbook,
             on_lost=self._inbox.put,
@@ -197,7 +194,6 @@ class Controller:
             memory=memory,
             sender=self._sender,
             peers=self._peers,
-            relays=self._relays,
             clock=self._clock,
             logbook=logbook,
             refusals=self._refusals,
@@ -343,7 +339,7 @@ class Controller:
             events = self._with_case_searches(self._drain_inbox(), nursery)
             events += self._receiver.detect_silence(now)
             await self._decide(events, now)
-            self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
+            self._sender.send_due()
             self._refusals.connections(self._wire.refusals)
 
     def _opened(self) -> Opened:
@@ -395,7 +391,7 @@ class Controller:
         # The process may also have been suspended while working, for example during a journal sync.
         suspended = self._detect_suspension(self._woke_at)
         now = self._clock.checked_at
-        deadlines = (self._memory.job.deadline(), self._peers.deadline(), self._relays.deadline)
+        deadlines = (self._memory.job.deadline(), self._peers.deadline())
         until = min(now + IDLE_S, self._receiver.next_silence_check, *(at for at in deadlines if at is not None))
         with trio.move_on_after(max(until - now, 0.0)):
             await self._inbox.nonempty.wait()
@@ -505,7 +501,6 @@ class Controller:
     def _execute_all(self, commands: list[Command]) -> None:
         for command in commands:
             self._execute(command)
-        self._sender.flush_relays()
 
     def _execute(self, command: Command) -> None:
         match command:
@@ -584,4 +579,4 @@ class Controller:
             while any(peer.orders.order is not None for peer in self._peers.all()):
                 await self._wait()
                 self._drain_inbox()
-                self._sender.send_due(ending=self._memory.job.state.phase in ENDING)
+                self._sender.send_due()

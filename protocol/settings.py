@@ -83,11 +83,8 @@ class Settings(msgspec.Struct, frozen=True):
     ] = "refuse"
     relay_min_agents: Annotated[
         int | None,
-        Knob(
-            "In jobs with at least N agents, let one agent in 64 relay the others' messages to the controller.",
-            off="no relays",
-        ),
-    ] = 1024
+        Knob("Accepted and ignored: every agent communicates directly with the controller.", off="no relays"),
+    ] = None
     network_interface: Annotated[
         str | None,
         Knob(

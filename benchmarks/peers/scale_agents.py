@@ -34,19 +34,15 @@ from perdure.protocol.messages.controller_agent import (
     PROTOCOL_VERSION,
     SAVES_REMEMBERED,
     Acknowledge,
-    BeRelay,
     Directive,
-    Forward,
     FromAgent,
     Heartbeat,
     Hello,
     Phase,
     RankBeat,
-    RelayOpen,
     Report,
     SlotState,
     Stage,
-    UseRelay,
     abridged,
 )
 from perdure.protocol.names import AgentName, slot_name
@@ -56,8 +52,7 @@ from perdure.protocol.run_files.keys import JobKeys, load_keys
 from perdure.protocol.transport.beat_times import until_next_beat_s
 from perdure.protocol.transport.delivery import ReceiveWindow, ReliableQueue
 from perdure.protocol.transport.listener import ensure_descriptors
-from perdure.protocol.transport.relay import BeatRoute, Relay
-from perdure.protocol.transport.wire import new_context, ping_peer, probe_peers, set_common_options
+from perdure.protocol.transport.wire import new_context, ping_peer, set_common_options
 
 PORT = 29_500
 """An arbitrary port; no store is ever opened on it."""
@@ -66,19 +61,16 @@ RESEND_AFTER_S = 1.0
 CALM_S = 30.0
 HEARTBEAT_TIMEOUT_S = 60.0
 STEP_US = 1_000_000
-READABLE, MORE = int(zmq.POLLIN), int(zmq.SNDMORE)
+READABLE = int(zmq.POLLIN)
 
 
 Send = Callable[[bytes], object]
 
 
 class Wires(Protocol):
-    """The agents' transport. Received frames go to `Agent.take` or, in a relay, to `Relay.gather`."""
+    """The agents' transport. Received frames go to `Agent.take`."""
 
     def to_controller(self, agent: "Agent") -> Send: ...
-    def to_relay(self, agent: "Agent", address: str) -> Send: ...
-    def listen(self, relay: "Agent") -> str: ...
-    def to_member(self, relay: "Agent", routing_id: bytes, frame: bytes) -> None: ...
 
 
 class Agent:
@@ -87,12 +79,8 @@ class Agent:
     def __init__(self, number: int, ranks: int, job: str, wires: Wires, apart: bool = False) -> None:
         """With `apart`, send one report per rank, as if the ranks responded at very different times."""
         self.name = AgentName(f"node{number:05d}")
-        self.number, self.job, self.wires, self.apart = number, job, wires, apart
-        self.direct = self.routed = wires.to_controller(self)
-        self.relay: Relay | None = None
-        self.beat_route = BeatRoute(1.0, HEARTBEAT_TIMEOUT_S)
-        # Stagger the direct heartbeats, as in a job that has been running for a while.
-        self.beat_route.may_be_relayed(Heartbeat(), time.monotonic() - number % (HEARTBEAT_TIMEOUT_S / 2))
+        self.number, self.job, self.apart = number, job, apart
+        self.send_frame = wires.to_controller(self)
         self.session = secrets.randbits(63)
         self.incarnation = 0
         self.reports = ReliableQueue(RESEND_AFTER_S)
@@ -115,25 +103,10 @@ class Agent:
         self.incarnation = envelope.incarnation
         self.reports.acknowledge(envelope.ack)
         message = decode_from_controller(envelope.body)
-        match message:
-            case Directive() if self.orders.accept(envelope.seq):
-                self.directive = message
-                return True
-            case BeRelay():
-                self.relay = Relay(self.job, self.incarnation, message.heartbeat_interval)
-                self.send(0, RelayOpen(self.wires.listen(self)))
-            case UseRelay():
-                self.routed = self.wires.to_relay(self, message.address)
-                self.send(0, Acknowledge())
-            case Forward() if self.relay is not None:
-                for routing_id, each in self.relay.deal_out(message):
-                    self.wires.to_member(self, routing_id, each)
+        if isinstance(message, Directive) and self.orders.accept(envelope.seq):
+            self.directive = message
+            return True
         return False
-
-    def pass_on(self, now: float) -> None:
-        """If this agent is a relay, forward the messages that are due."""
-        if self.relay is not None and now >= self.relay.deadline:
-            self.send(0, self.relay.take(time.monotonic()))
 
     def answer(self) -> None:
         """Apply the newest desired state, and report the changes or acknowledge it."""
@@ -176,7 +149,7 @@ class Agent:
         """Send the reports that are due, and return whether there were any."""
         due = self.reports.due(time.monotonic())
         for seq, body in due:
-            self.routed(self.frame(seq, body))
+            self.send_frame(self.frame(seq, body))
         return bool(due)
 
     def beat(self) -> None:
@@ -187,12 +160,10 @@ class Agent:
         inside = [slot for slot in self.slots if slot.stage is Stage.RUNNING]
         ranks = abridged(RankBeat(slot.index, slot.round, step, saves) for slot in inside)
         times = tuple(StepTimes(slot.index, slot.round, step, at, at // 10, at // 100, at // 1000) for slot in inside)
-        beat = Heartbeat(ranks, 0.0, times)
-        send = self.routed if self.beat_route.may_be_relayed(beat, time.monotonic()) else self.direct
-        send(self.frame(0, encode_body(beat)))
+        self.send(0, Heartbeat(ranks, 0.0, times))
 
     def send(self, seq: int, message: FromAgent) -> None:
-        self.routed(self.frame(seq, encode_body(message)))
+        self.send_frame(self.frame(seq, encode_body(message)))
 
     def frame(self, seq: int, body: bytes) -> bytes:
         return pack(self.job, self.incarnation, self.session, seq, self.orders.acked, body)
@@ -227,7 +198,6 @@ class Crowd:
         self.owners: dict[zmq.Socket, Agent] = {}
         self.unread: dict[zmq.Socket, None] = {}
         """Sockets to read: those with a readable descriptor, and those that just sent, which can clear that signal."""
-        self.routers: dict[Agent, zmq.Socket] = {}
         self.agents = [
             self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
             for number in range(options.first, options.first + options.agents)
@@ -239,37 +209,19 @@ class Crowd:
         self.poller.register(socket.fileno(), select.EPOLLIN)
         return socket
 
-    def send(self, socket: zmq.Socket, frame: bytes, flags: int = 0) -> None:
-        zmq.backend.Socket.send(socket, frame, flags)  # as `trio_socket.py` does
+    def send(self, socket: zmq.Socket, frame: bytes) -> None:
+        zmq.backend.Socket.send(socket, frame)  # as `trio_socket.py` does
         self.unread[socket] = None
 
     def to_controller(self, agent: Agent) -> Send:
         return partial(self.send, self.watch(agent, new_socket(self.context, self.keys)))
-
-    def to_relay(self, agent: Agent, address: str) -> Send:
-        socket = self.watch(agent, new_socket(self.context, self.keys))
-        socket.connect(address)
-        return partial(self.send, socket)
-
-    def listen(self, relay: Agent) -> str:
-        router = self.routers[relay] = self.watch(relay, self.context.socket(zmq.ROUTER))
-        set_common_options(router)
-        probe_peers(router, HEARTBEAT_TIMEOUT_S)
-        router.curve_server, router.curve_secretkey = True, self.keys.server_secret.encode()
-        router.bind("tcp://127.0.0.1:*")
-        self.unread[router] = None
-        return router.get_string(zmq.LAST_ENDPOINT)
-
-    def to_member(self, relay: Agent, routing_id: bytes, frame: bytes) -> None:
-        self.send(self.routers[relay], routing_id, MORE)
-        self.send(self.routers[relay], frame)
 
     def run(self) -> None:
         commands = sys.stdin.fileno()
         self.poller.register(commands, select.EPOLLIN)
         self.events.emit("ready")
         while True:
-            until = min([self.beats[0][0], *(agent.relay.deadline for agent in self.routers if agent.relay)])
+            until = self.beats[0][0]
             ready = dict(self.poller.poll(max(until - time.monotonic(), 0.0)))
             if ready.pop(commands, None):
                 if not (words := os.read(commands, 4096).decode().split()):
@@ -278,8 +230,6 @@ class Crowd:
                     self.run_command(word)
             self.unread |= dict.fromkeys(self.by_descriptor[descriptor] for descriptor in ready)
             self.serve()
-            for agent in self.routers:
-                agent.pass_on(time.monotonic())
             self.beat()
             self.serve()
 
@@ -311,9 +261,7 @@ class Crowd:
         """Read all frames from `socket`, and return whether one contained a new desired state."""
         agent, fresh = self.owners[socket], False
         while socket.get(zmq.EVENTS) & READABLE:
-            if agent.relay is not None and socket is self.routers[agent]:
-                agent.relay.gather(socket.recv(), socket.recv(), time.monotonic())
-            elif agent.take(socket.recv()):
+            if agent.take(socket.recv()):
                 self.count(agent.directive)
                 fresh = True
         return fresh

@@ -2,7 +2,7 @@
 
 The controller is real, including its codec, sessions, journal and log. The agents are those of `scale_agents.py`. The
 socket is replaced by two queues, and the clock advances only between turns. Agents and controller alternate, so the
-controller's CPU time can be measured alone. A relay receives all reports of its group at once.
+controller's CPU time can be measured alone.
 """
 
 import argparse
@@ -25,11 +25,9 @@ from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
 from perdure.controller.log.logbook import Logbook
 from perdure.controller.peers import ACKNOWLEDGE_MANY_WITHIN_S
-from perdure.controller.relays import SETTLE_S
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.settings import Settings
 from perdure.protocol.transport.monitored_socket import BATCH
-from perdure.protocol.transport.relay import PAUSE_S
 from perdure.protocol.transport.wire import Received
 
 JOB = "simulated"
@@ -74,25 +72,12 @@ class Network:
     def to_controller(self, agent: Agent) -> Send:
         return lambda frame: self._inbox.append(Received(agent.name.encode(), frame))
 
-    def to_relay(self, agent: Agent, address: str) -> Send:
-        relay = self.agents[address.encode()].relay
-        assert relay is not None
-        return lambda frame: relay.gather(agent.name.encode(), frame, time.monotonic())
-
-    def listen(self, relay: Agent) -> str:
-        return relay.name
-
-    def to_member(self, relay: Agent, routing_id: bytes, frame: bytes) -> None:
-        self._deliver(routing_id, frame)
-
     def _deliver(self, peer: bytes, frame: bytes) -> None:
         if self.agents[peer].take(frame):
             self.agents[peer].answer()
 
     async def turn(self, *, answered: bool = True) -> None:
         """Let the controller process the agents' messages, then let the agents process its replies."""
-        for agent in self.agents.values():
-            agent.pass_on(time.monotonic() + PAUSE_S)
         inbox, self._inbox, self._has_sent = self._inbox, [], trio.Event()
         began = time.process_time()
         with trio.fail_after(TURN_S):
@@ -124,9 +109,6 @@ async def play(network: Network, clock: SetClock, rounds: int) -> list[dict[str,
     while not network.runs(0):
         await network.turn()
     await enter()
-    for _ in range(4):  # time for relays to be assigned, opened and used
-        clock.at += SETTLE_S / 2
-        await network.turn(answered=False)
     found: list[dict[str, float]] = []
     for round in range(1, rounds + 1):
         network.costs.clear()
@@ -143,7 +125,7 @@ async def simulate(options: argparse.Namespace, folder: Path) -> dict[str, float
     network, clock = Network(options.agents, options.ranks_per_agent, options.apart), SetClock()
     directory, logbook = RunDirectory.open(folder), Logbook(folder, JOB, "here")
     memory = ReplayedJob(directory, JOB, 1, logbook)
-    terms = service.ControllerOptions(JOB, 1, Settings(relay_min_agents=2 if options.relays else None), options.agents)
+    terms = service.ControllerOptions(JOB, 1, Settings(), options.agents)
     with mock.patch.multiple(service, AuthenticatedRouter=lambda *_, **__: network, Clock=lambda: clock):
         controller = service.Controller(terms, directory, None, memory, logbook)
     async with trio.open_nursery() as nursery:
@@ -161,7 +143,6 @@ def main() -> None:
     parser.add_argument("--ranks-per-agent", type=int, required=True)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--apart", action="store_true", help="send one report per rank")
-    parser.add_argument("--relays", action="store_true")
     options = parser.parse_args()
     gc.disable()  # collecting the agents' objects would count as controller CPU time
     with tempfile.TemporaryDirectory(prefix="perdure-scale-") as folder:

@@ -130,7 +130,7 @@ class RefusedEvent(LogEvent, tag="refused", frozen=True):
 
 
 class RelaysEvent(LogEvent, tag="relays", frozen=True):
-    """Agents' messages are relayed through other agents, or a relay failed."""
+    """`relay_min_agents` has no effect, because every agent communicates directly with the controller."""
 
 
 class OutputEvent(LogEvent, tag="output", frozen=True):

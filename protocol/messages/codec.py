@@ -16,7 +16,7 @@ import msgspec
 
 from ..host.text import clean, clip
 from .agent_rank import RANK_MESSAGE_LIMIT, FromRank, ToRank
-from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController, Heartbeat
+from .controller_agent import PROTOCOL_VERSION, FromAgent, FromController
 
 MESSAGE_LIMIT = 1 << 20
 """Maximum bytes of a frame between controller and agent. Sockets reject longer frames from their header."""
@@ -63,7 +63,6 @@ _encoder = msgspec.msgpack.Encoder()
 _envelopes = msgspec.msgpack.Decoder(Envelope)
 _from_agent: msgspec.msgpack.Decoder[FromAgent] = msgspec.msgpack.Decoder(cast(Any, FromAgent))
 _from_controller: msgspec.msgpack.Decoder[FromController] = msgspec.msgpack.Decoder(cast(Any, FromController))
-_beats = msgspec.msgpack.Decoder(list[Heartbeat])
 _from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(cast(Any, FromRank))
 
 
@@ -108,15 +107,6 @@ def decode_from_agent(body: msgspec.Raw | bytes) -> FromAgent:
 
 def decode_from_controller(body: msgspec.Raw | bytes) -> FromController:
     return _decode(_from_controller, body, MESSAGE_LIMIT)
-
-
-def encode_beats(beats: list[Heartbeat]) -> bytes:
-    """Encode the heartbeats that a relay forwards to the controller in `Relayed.beats`."""
-    return _encoder.encode(beats) if beats else b""
-
-
-def decode_beats(data: bytes) -> list[Heartbeat]:
-    return _decode(_beats, data, MESSAGE_LIMIT)
 
 
 # ---- agent <-> rank -------------------------------------------------------------------------------------------

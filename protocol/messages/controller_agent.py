@@ -540,8 +540,6 @@ class Unknown(msgspec.Struct, frozen=True, tag="unknown"):
     """
 
 
-# ---- relays: see `controller/relays.py` -----------------------------------------------------------------------
-
 Delivered = (
     Report
     | SaveReports
@@ -562,82 +560,17 @@ Delivered = (
     | Observation
 )
 """The messages that an agent resends until they are acknowledged."""
-Relayable = Delivered | Heartbeat | Acknowledge
-
-
-class BeRelay(msgspec.Struct, frozen=True, tag="be_relay"):
-    """Act as a relay for `members` other agents, and reply with the listening address."""
-
-    members: int
-    heartbeat_interval: float
-
-
-class RelayOpen(msgspec.Struct, frozen=True, tag="relay_open"):
-    """A new relay's reply to BeRelay: the `address` at which it listens, as `tcp://host:port` with a numeric host."""
-
-    address: str
-
-
-class UseRelay(msgspec.Struct, frozen=True, tag="use_relay"):
-    """Send messages through the relay at `address`, or directly if it is empty."""
-
-    address: str = ""
-
-
-class FromMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message from a relay's member, with the sequence numbers of its envelope."""
-
-    session: int
-    seq: int
-    ack: int
-    message: Relayable
-
-
-class Relayed(msgspec.Struct, frozen=True, tag="relayed"):
-    """A batch of messages that a relay has collected, in order of arrival.
-
-    beating, beats: The sessions that sent a heartbeat, and those heartbeats, still encoded because the controller
-        usually needs only to know which agents are alive.
-    """
-
-    members: tuple[FromMember, ...]
-    beating: tuple[int, ...] = ()
-    beats: bytes = b""
-
-
-class ToMember(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """A message for a relay's member, with the sequence numbers of its envelope.
-
-    If `seq` is 0, the message is an Acknowledge. Otherwise it is `Forward.directives[directive]` with these
-    `assignments` and this `group_rank`.
-    """
-
-    session: int
-    seq: int
-    ack: int
-    directive: int = 0
-    assignments: tuple[SlotAssignment, ...] = ()
-    group_rank: int = 0
-
-
-class Forward(msgspec.Struct, frozen=True, tag="forward"):
-    """Messages for a relay to distribute. Shared directives are sent once, because they may name thousands of nodes."""
-
-    directives: tuple[Directive, ...]
-    members: tuple[ToMember, ...]
-
-
 FromAgent = (
     Hello
-    | Relayable
+    | Delivered
+    | Heartbeat
+    | Acknowledge
     | LogLine
     | RoundProgress
     | RanksStopped
     | ModelHash
     | HashedParameters
     | AgentStacks
-    | RelayOpen
-    | Relayed
     | ChaosPlan
     | OperatorRequest
 )
@@ -654,7 +587,4 @@ FromController = (
     | Done
     | Unknown
     | Acknowledge
-    | BeRelay
-    | UseRelay
-    | Forward
 )

@@ -113,14 +113,6 @@ class ReliableQueue:
                 self._timer.start(now)
         return batch
 
-    def unacknowledged(self) -> list[tuple[int, bytes]]:
-        """Return the messages that were sent but not yet acknowledged, as (seq, body) pairs, in order."""
-        return list(self._sent)
-
-    def is_overdue(self, now: float) -> bool:
-        """Whether the retransmission timeout has expired."""
-        return self._timer.expired(now)
-
     def deadline(self) -> float | None:
         """Return the time at which `due` next has messages to send, or None if the queue is empty."""
         if self._new:

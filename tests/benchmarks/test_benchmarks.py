@@ -52,13 +52,12 @@ def check_result(output: str, benchmark: str) -> list[dict[str, Any]]:
     return result["rows"]
 
 
-@pytest.mark.parametrize(("options", "senders"), [((), 300), (("--relays",), 2 * 5)])
-def test_a_round_costs_five_messages_for_each_agent(options: tuple[str, ...], senders: int) -> None:
-    """Abort, idle report, plan, entry report and acknowledgement, plus one fault report. A relay counts twice."""
-    done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2", *options)
+def test_a_round_costs_five_messages_for_each_agent() -> None:
+    """Abort, idle report, plan, entry report and acknowledgement, plus one fault report."""
+    done = run("peers/scale_simulated.py", "--agents=300", "--ranks-per-agent=8", "--rounds=2")
     assert done.returncode == 0, done.stderr
     costs = json.loads(done.stdout)
-    assert (costs["messages"], costs["messages_to_plan"]) == (5 * senders + 1, 3 * senders + 1)
+    assert (costs["messages"], costs["messages_to_plan"]) == (5 * 300 + 1, 3 * 300 + 1)
 
 
 @pytest.mark.parametrize("script", SCRIPTS)

@@ -117,7 +117,6 @@ def test_all_sockets_follow_the_network_interface(network, launch, tmp_path):
         host="*",
         agent_options=[],
         network_interface=",".join(names),
-        relay_min_agents=2,
         replication=1,
         **tiers(tmp_path),
     )

@@ -4,8 +4,6 @@ The endpoint file in the run directory names the current controller. A new contr
 is polled with backoff while there is no connection. With a given address, its name is resolved again meanwhile, because
 a replaced node has another IP address. Each connection is a new session. A session starts with a Hello, which
 carries the unacknowledged reports (`report_backlog.py`) and is resent until the controller answers.
-
-In a large job most reports go through a relay (`relaying.py`). Urgent reports and all retransmissions go directly.
 """
 
 import secrets
@@ -29,20 +27,15 @@ from ...protocol.messages.codec import (
 )
 from ...protocol.messages.controller_agent import (
     Acknowledge,
-    BeRelay,
     Delivered,
     Directive,
-    Forward,
     FromController,
     Heartbeat,
     Hello,
     InjectFault,
     Refused,
-    Relayed,
-    RelayOpen,
     SlotState,
     Unknown,
-    UseRelay,
     Welcome,
 )
 from ...protocol.messages.log_line import LogLine
@@ -53,7 +46,6 @@ from ...protocol.run_files.endpoint import Endpoint
 from ...protocol.run_files.keys import JobKeys
 from ...protocol.transport.dealer import AgentEvent, AgentSocket
 from ...protocol.transport.delivery import LIMIT, LinkFull, ReceiveWindow, ReliableQueue
-from ...protocol.transport.relay import BODY_LIMIT, BeatRoute, is_urgent
 from ...protocol.transport.wire import (
     Connected,
     Disconnected,
@@ -64,7 +56,6 @@ from ...protocol.transport.wire import (
 )
 from .discovery import ANOTHER_ATTEMPT_S, ControllerFinder
 from .given_address import GivenAddress
-from .relaying import Relaying
 from .report_backlog import ReportBacklog
 
 RESEND_AFTER_S = 1.0
@@ -77,17 +68,7 @@ LONGEST_POLL_S = 1.0
 PATIENCE_S = 10.0
 """Advice is logged after this long without a controller or without a connection to it."""
 
-Unreliable = (
-    Heartbeat
-    | ModelHash
-    | HashedParameters
-    | AgentStacks
-    | Relayed
-    | RelayOpen
-    | LogLine
-    | RoundProgress
-    | RanksStopped
-)
+Unreliable = Heartbeat | ModelHash | HashedParameters | AgentStacks | LogLine | RoundProgress | RanksStopped
 """The messages that an agent sends without retransmission."""
 
 
@@ -165,8 +146,6 @@ class ControllerLink:
         self._queue = ReliableQueue(RESEND_AFTER_S)
         self._orders = ReceiveWindow(ordered=False)
         self._wire: AgentSocket | None = None
-        self._relaying: Relaying | None = None
-        self._beat_route = BeatRoute(0.0, 0.0)
         self._connection = trio.CancelScope()
         self._reconnect_at = 0.0
         """The earliest time on trio's clock at which the next connection is opened."""
@@ -203,12 +182,7 @@ class ControllerLink:
         """Deliver `message` once, in order, to this controller or the next one."""
         if _is_only_progress(message) and (not self.up or len(self._queue) > LIMIT // 10):
             return  # it would be stale on arrival, and a long outage would fill the queue with such reports
-        body = encode_body(message)
-        by_relay = len(body) <= BODY_LIMIT and not is_urgent(message)
-        if not by_relay and self._relaying is not None and self._relaying.has_relay:
-            for seq, earlier in self._queue.unacknowledged():  # else `message` overtakes them and is dropped
-                self._send(seq, earlier)
-        self._push(body, by_relay=by_relay)
+        self._push(encode_body(message))
 
     def cut(self, seconds: float) -> None:
         """Inject a network fault: close the connection and stay disconnected for `seconds`."""
@@ -224,13 +198,6 @@ class ControllerLink:
         if self.up:
             self._send(0, encode_body(message))
 
-    def beat(self, message: Heartbeat) -> None:
-        """Send the agent's periodic heartbeat to the controller."""
-        self.acknowledge(by_relay=True)  # separately, because a relay delays heartbeats
-        if self.up:
-            by_relay = self._beat_route.may_be_relayed(message, time.monotonic())
-            self._send(0, encode_body(message), by_relay=by_relay)
-
     def deadline(self) -> float | None:
         """Return when `send_due` has to be called."""
         if self._hello_at is not None:
@@ -240,22 +207,21 @@ class ControllerLink:
         deadlines = [at for at in (self._queue.deadline(), self._acknowledge_at) if at is not None]
         return min(deadlines, default=None)
 
-    def acknowledge(self, *, by_relay: bool = False) -> None:
+    def acknowledge(self) -> None:
         """Acknowledge the messages received from the controller, if an acknowledgement is pending."""
         if self._acknowledge_at is not None and self.up:
-            self._send(0, encode_body(Acknowledge()), by_relay=by_relay)
+            self._send(0, encode_body(Acknowledge()))
 
-    def send_due(self, *, by_relay: bool = False) -> None:
-        """Send the controller all due messages. With `by_relay`, use the relay unless there are retransmissions."""
+    def send_due(self) -> None:
+        """Send the controller all due messages."""
         now = time.monotonic()
         if self._acknowledge_at is not None and now >= self._acknowledge_at:
-            self.acknowledge(by_relay=True)
+            self.acknowledge()
         if self._hello_at is not None and now >= self._hello_at:
             self._send_hello()
         if self.up:
-            by_relay = by_relay and not self._queue.is_overdue(now)
             for seq, body in self._queue.due(now):
-                self._send(seq, body, by_relay=by_relay)
+                self._send(seq, body)
 
     # ---- finding a controller ---------------------------------------------------------------------------------
 
@@ -286,14 +252,6 @@ class ControllerLink:
         """Communicate with the controller at `endpoint` until it is replaced or a new socket is needed."""
         async with trio.open_nursery() as nursery:
             self._connection = nursery.cancel_scope
-            self._relaying = Relaying(
-                nursery,
-                endpoint,
-                keys,
-                send_unreliable=self.send_unreliable,
-                received=self._received,
-                rerouted=self._rerouted,
-            )
             nursery.start_soon(self._leave_if_replaced, endpoint)
             wire = AgentSocket(keys, heartbeat_timeout_s=endpoint.heartbeat_timeout)
             async with wire.running():
@@ -425,8 +383,6 @@ class ControllerLink:
 
     def _disconnected(self) -> None:
         self._hello_at = None
-        if self._relaying is not None:
-            self._relaying.leave()
         if self.up:
             self.up = False
             self._on.lost()
@@ -481,15 +437,13 @@ class ControllerLink:
             self._on.forward_request(message)
         elif isinstance(message, RequestStacks):
             self._on.stacks(message)
-        elif isinstance(message, BeRelay | UseRelay | Forward) and self._relaying is not None:
-            self._relaying.handle(message, self.address)
 
     def _receive_numbered(self, envelope: Envelope, message: FromController) -> None:
         """Handle a message that the controller resends until it is acknowledged."""
         if self._acknowledge_at is None:
             self._acknowledge_at = time.monotonic() + ACKNOWLEDGE_WITHIN_S
         if not self._orders.accept(envelope.seq):
-            self.acknowledge()  # a duplicate: a relay may have lost the first acknowledgement
+            self.acknowledge()  # a duplicate: the first acknowledgement may have been lost
         elif isinstance(message, Directive):
             self._on.directed(envelope.incarnation, message)
 
@@ -502,7 +456,6 @@ class ControllerLink:
         if self._given is not None:
             self._given.welcomed(message)
         self._incarnation = message.incarnation
-        self._beat_route = BeatRoute(message.settings.heartbeat_interval, message.settings.heartbeat_timeout)
         # Messages queued since the session began have not been sent yet, and go after the older ones.
         undelivered = [*self._backlog.take_rest(), *self._queue.reset()]
         self._on.welcomed(message)  # first, so that a stop request precedes the reports of the ranks that it stopped
@@ -511,32 +464,21 @@ class ControllerLink:
 
     # ---- sending ----------------------------------------------------------------------------------------------
 
-    def _push(self, body: bytes, *, by_relay: bool = False) -> None:
+    def _push(self, body: bytes) -> None:
         try:
             self._queue.push(body, time.monotonic())
         except LinkFull as error:
             self._finder.warn(f"dropped a report to the controller: {error}")
-        self.send_due(by_relay=by_relay)
+        self.send_due()
         self.wakeup.set()
 
-    def _rerouted(self) -> None:
-        """Resend unacknowledged messages after a relay change. This also shows the controller the new route."""
-        unacknowledged = self._queue.unacknowledged()
-        if not unacknowledged:
-            self._send(0, encode_body(Acknowledge()), by_relay=True)
-        for seq, body in unacknowledged:
-            self._send(seq, body, by_relay=True)
-
-    def _send(self, seq: int, body: bytes, *, by_relay: bool = False) -> bool:
-        """Send one frame to the controller. With `by_relay`, use the relay if one is connected."""
+    def _send(self, seq: int, body: bytes) -> bool:
+        """Send one frame to the controller."""
         if self._wire is None or not self._session:
             return False
         self._acknowledge_at = None
         frame = pack(self._job, self._incarnation, self._session, seq, self._orders.acked, body)
-        may_be_relayed = by_relay and len(body) <= BODY_LIMIT
         try:
-            if may_be_relayed and self._relaying is not None and self._relaying.send(frame):
-                return True
             return self._wire.send(frame)
         except trio.ClosedResourceError:
             return False  # the connection is closing; the next session's Hello carries the full state

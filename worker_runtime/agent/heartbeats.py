@@ -95,7 +95,9 @@ class HeartbeatReader:
             if measured_at > previous + interval + LAG_LIMIT_S:
                 resumed_at = measured_at
             quiet_s = min(self._quiet_s(measured_at), measured_at - resumed_at)
-            self._context.link.beat(Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times())))
+            self._context.link.send_unreliable(
+                Heartbeat(abridged(self._rank_beats()), quiet_s, tuple(self._step_times()))
+            )
 
     def watch_step(self, round: int, step: int) -> None:
         """Send an extra agent heartbeat when a rank reaches `step`, for fault injection. Polls the heartbeat pages."""

@@ -8,7 +8,7 @@ from ....protocol.host.text import counted
 from ....protocol.log_events.checkpoints import OlderBranchEvent
 from ....protocol.log_events.faults import SuspectEvent
 from ....protocol.log_events.job import NoResumeEvent
-from ....protocol.log_events.processes import WarmUpEvent
+from ....protocol.log_events.processes import RelaysEvent, WarmUpEvent
 from ....protocol.reports.reuse import Reuse
 from ..agents import sizing
 from ..agents.intake import exit_status
@@ -251,6 +251,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
     if index == 0 and job.settings.warm_spares:
         why = "every hot spare is warm once it has its imports, its writer and its CUDA context"
         job.log(WarmUpEvent(f"warm_spares has no effect: {why}, and none runs training code ahead"))
+    if index == 0 and job.settings.relay_min_agents is not None:
+        job.log(RelaysEvent("relay_min_agents has no effect: every agent communicates directly with the controller"))
     moved, generations = _assign_ranks(previous, assignments)
     if job.has_automatic_interval:
         fault_rate.note_round(job)

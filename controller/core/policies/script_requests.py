@@ -47,7 +47,6 @@ READ_AT_LAUNCH = frozenset(
         "num_job_retries_on_failure",
         "preempt_time",
         "preload",
-        "relay_min_agents",
         "startup_timeout",
     }
 )
@@ -193,13 +192,12 @@ def _yield_to_launcher(
 
 def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator[Violation]:
     """Yield a violation for each changed setting that can no longer take effect."""
-    relayed = job.expected >= (settings.relay_min_agents or job.expected + 1)
     directories = (SAVE, LOCAL, "trainer_save_dir") if getattr(settings, LOCAL) and not settings.save else (SAVE, LOCAL)
     can_restart = job.round.index == 0 and job.phase is JobPhase.RUNNING and settings.max_iterations != 1
     for name in changed:
         if name in READ_AT_LAUNCH:
             why = "the setting is read before the script starts"
-        elif name == "heartbeat_timeout" and (relayed or settings.heartbeat_timeout > Settings().heartbeat_timeout):
+        elif name == "heartbeat_timeout" and settings.heartbeat_timeout > Settings().heartbeat_timeout:
             why = "the connections to the controller exist before the script starts"
         elif job.round.is_unmodified_script and job.preview is not None:
             why = "the script calls init_process_group before its resilient function or pretrain()"
