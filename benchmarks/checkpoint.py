@@ -10,7 +10,6 @@ read back from the page cache.
   Completion is polled once per step, so every method is measured up to one step late.
 - restore: time to load the state into existing tensors. Every element is then checked. A tensor is *torn* if it has
   values written after the save call. A method that tears tensors is labelled and cannot be the best peer.
-- commit: the controller's cost for one checkpoint of 10,240 simulated ranks, compared with a smaller job.
 
 `torch_checkpointing` is included if it can be imported. To keep pip from replacing torch, install it with `pip install
 --no-deps --target DIR torch_checkpointing==0.1.1 safetensors` and add DIR to PYTHONPATH.
@@ -24,13 +23,11 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
-from checkpoint_commit import commit_rows
 from checkpoint_methods import LIMITS, METHODS, OURS, Case, Limits, MethodJob, Turn
 from harness import BenchmarkFailed, Row, argument_parser, digits, middle, parse_options, progress, report
 from peer_packages import NVRX
 
 PARTS = ("stall", "lost", "durable", "restore")
-COMMIT = "commit"
 LIMIT_OF = {"stall": "copy", "durable": "disk", "restore": "read"}
 QUICK = {
     "ranks": [1],
@@ -240,24 +237,21 @@ def main() -> int:
     parser.add_argument("--saves", type=int, default=5, help="checkpoints per method, not counting the first")
     parser.add_argument("--tier", choices=("durable", "local"), default="durable", help="perdure tier to measure")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=installed, metavar="METHOD")
-    parser.add_argument("--parts", nargs="+", choices=[*PARTS, COMMIT], default=[*PARTS, COMMIT])
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS))
     options = parse_options(parser, **QUICK)
     if missing := [method for method in options.methods if method not in installed]:
         parser.error(f"{missing[0]} cannot be imported; see docs/performance.md for how to install it")
     parts = [part for part in PARTS if part in options.parts]
-    if parts and any(method.startswith("nvrx") for method in options.methods):
+    if any(method.startswith("nvrx") for method in options.methods):
         NVRX.activate()
-    cases = [Case(ranks, size, options.tier) for size in options.size_mb for ranks in options.ranks] if parts else []
+    cases = [Case(ranks, size, options.tier) for size in options.size_mb for ranks in options.ranks]
     comparisons = [Comparison(case, options.saves) for case in cases]
-    commits: list[Row] = []
     try:
-        if COMMIT in options.parts:
-            commits = try_to(COMMIT, partial(commit_rows, options.saves)) or []
         for comparison in comparisons:
             try_to(str(comparison.case), partial(comparison.run, options.methods))
     except KeyboardInterrupt:
         failures.append("interrupted: only finished measurements are shown")
-    rows = [row for comparison in comparisons for row in rows_of(comparison, parts)] + commits
+    rows = [row for comparison in comparisons for row in rows_of(comparison, parts)]
     details = [detail for comparison in comparisons for detail in details_of(comparison)]
     report("checkpoint", rows, options.json, failures=failures, details=details)
     return 1 if failures else 0

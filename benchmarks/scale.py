@@ -3,13 +3,9 @@
 The controller is real and uses encryption. The agents speak the real protocol but run no ranks. They share this
 machine's cores with the controller, so a dedicated controller would be faster.
 
-`--ranks 102400` needs 13,000 open files, and its agents keep two cores mostly busy. Larger jobs are therefore also
-simulated (`peers/scale_simulated.py`) with the same controller but no socket. The cost of socket and encryption per
-message is estimated from the difference between the real and the simulated job at `--ranks`, and added. The projected
-time is that of a single-core controller whose agents, network and disk take no time.
+`--ranks 102400` needs 13,000 open files, and its agents keep two cores mostly busy.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -17,8 +13,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, digits, parse_options, progress, report
+from harness import PEERS, PERDURE, BenchmarkFailed, Job, Row, argument_parser, parse_options, progress, report
 
 AGENTS_PER_PROCESS = 320
 FULL_PACE = 10_240
@@ -29,9 +24,6 @@ JOIN_S = 180.0
 ROUND_S = 60.0
 SMALL = 1_024
 """Number of ranks in the baseline job."""
-AIM_MS = 150.0
-"""Target time from a fault until all agents have the new plan."""
-SIMULATION_S = 600.0
 
 
 class Usage(NamedTuple):
@@ -72,8 +64,6 @@ def libzmq_cpu_s(pid: int) -> float:
 class Cluster:
     """A real controller and the processes that simulate its agents."""
 
-    crowd_program = "scale_agents.py"
-
     def __init__(self, job: Job, ranks: int, ranks_per_agent: int, apart: bool = False) -> None:
         self.job, self.apart = job, apart
         self.agents = ranks // ranks_per_agent
@@ -91,7 +81,7 @@ class Cluster:
 
     def start_crowd(self, first: int, ranks_per_agent: int) -> subprocess.Popen[bytes]:
         count = min(AGENTS_PER_PROCESS, self.agents - first)
-        command = [sys.executable, str(PEERS / self.crowd_program), f"--events={self.job.events_file}"]
+        command = [sys.executable, str(PEERS / "scale_agents.py"), f"--events={self.job.events_file}"]
         command += [f"--run-dir={self.run_dir}", f"--first={first}", f"--agents={count}", f"--expected={self.agents}"]
         command += [f"--ranks-per-agent={ranks_per_agent}", f"--beat-interval={self.beat_interval_s}"]
         return self.job.start([*command, "--apart"] if self.apart else command, commands=True)
@@ -157,31 +147,6 @@ def measure(ranks: int, ranks_per_agent: int, rounds: int, apart: bool, steady_s
         )
 
 
-def simulate(ranks: int, ranks_per_agent: int, rounds: int, apart: bool) -> dict[str, float]:
-    progress(f"ranks={ranks}: simulated")
-    command = [sys.executable, str(PEERS / "scale_simulated.py"), f"--agents={ranks // ranks_per_agent}"]
-    command += [f"--ranks-per-agent={ranks_per_agent}", f"--rounds={rounds}", *(["--apart"] if apart else [])]
-    return json.loads(subprocess.check_output(command, timeout=SIMULATION_S))
-
-
-def projection(simulated: dict[int, dict[str, float]], ranks: int, real: Figures) -> dict[str, object]:
-    """Project the cost of a round for each size, adding the socket cost measured in the real job of `ranks` ranks."""
-    socket_ms = max(real.cpu_per_round_ms - simulated[ranks]["cpu_ms"], 0.0) / simulated[ranks]["messages"]
-    table = {
-        f"simulated_round_of_{size}_ranks": {
-            "messages": int(costs["messages"]),
-            "bytes": int(costs["bytes"]),
-            "cpu_without_socket_ms": digits(costs["cpu_ms"]),
-            "cpu_ms": digits(costs["cpu_ms"] + socket_ms * costs["messages"]),
-            "to_plan_ms": digits(costs["cpu_ms_to_plan"] + socket_ms * costs["messages_to_plan"]),
-        }
-        for size, costs in simulated.items()
-    }
-    most = np.interp(AIM_MS, [0.0, *(row["to_plan_ms"] for row in table.values())], [0, *simulated])
-    name = f"projected_ranks_within_{AIM_MS:g}_ms{'_at_least' if most >= max(simulated) else ''}"
-    return {"socket_us_per_message": digits(1e3 * socket_ms), **table, name: int(most)}
-
-
 def rows_of(case: str, large: Figures, small: Figures) -> list[Row]:
     name = f"{SMALL} ranks"
     return [
@@ -199,16 +164,14 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=10_240)
     parser.add_argument("--ranks-per-agent", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=10, help="number of consecutive faults")
-    parser.add_argument("--simulate", type=int, nargs="*", default=[20_480, 102_400], metavar="RANKS")
     parser.add_argument("--apart", action="store_true", help="send one report per rank instead of one per agent")
     parser.add_argument("--steady", type=float, default=10.0, help="seconds for which to measure heartbeat CPU load")
-    options = parse_options(parser, ranks=2_048, rounds=3, simulate=[10_240], steady=2.0)
+    options = parse_options(parser, ranks=2_048, rounds=3, steady=2.0)
     terms = (options.ranks_per_agent, options.rounds, options.apart)
     small = measure(SMALL, *terms, options.steady)
     large = measure(options.ranks, *terms, options.steady)
     rows = rows_of(f"ranks={options.ranks}", large, small)
-    simulated = {size: simulate(size, *terms) for size in sorted({SMALL, options.ranks, *options.simulate})}
-    report("scale", rows, options.json, **projection(simulated, options.ranks, large))
+    report("scale", rows, options.json)
     return 0
 
 

@@ -92,9 +92,7 @@ def recoveries(job: Job, scenario: Scenario) -> list[Recovery]:
 # ---- perdure --------------------------------------------------------------------------------------------------
 
 
-def perdure(
-    scenario: Scenario, respawn: bool = True, worker: str = "perdure_worker.py", **environment: str
-) -> list[Recovery]:
+def perdure(scenario: Scenario, respawn: bool = True, worker: str = "perdure_worker.py") -> list[Recovery]:
     """Run the scenario under perdure. `worker` may also be `elastic_worker.py`, an unmodified torchrun script."""
     with Job() as job:
         options = [
@@ -107,7 +105,7 @@ def perdure(
         if scenario.profile == "fast" and scenario.fault == "hang":
             options += ["--soft-timeout=1", "--hard-timeout=3"]  # a hang is detected only after the timeout
         command = [sys.executable, str(PEERS / worker), *scenario.workload_arguments(job)]
-        job.essential.append(job.start([*PERDURE, "run", *options, "--", *command], **environment))
+        job.essential.append(job.start([*PERDURE, "run", *options, "--", *command]))
         found = recoveries(job, scenario)
         job.wait_for_end(END_S)
         return found

@@ -184,8 +184,6 @@ def new_socket(context: zmq.Context, keys: JobKeys) -> zmq.Socket:
 class Crowd:
     """The agents of this process, with their sockets and event loop."""
 
-    agent_type = Agent
-
     def __init__(self, options: argparse.Namespace, events: Events) -> None:
         self.options, self.events = options, events
         self.received: Counter[tuple[Phase, int]] = Counter()
@@ -199,7 +197,7 @@ class Crowd:
         self.unread: dict[zmq.Socket, None] = {}
         """Sockets to read: those with a readable descriptor, and those that just sent, which can clear that signal."""
         self.agents = [
-            self.agent_type(number, options.ranks_per_agent, endpoint.job, self, options.apart)
+            Agent(number, options.ranks_per_agent, endpoint.job, self, options.apart)
             for number in range(options.first, options.first + options.agents)
         ]
         self.beat_every(options.beat_interval)
@@ -285,7 +283,7 @@ class Crowd:
             self.agents[0].fail()
 
 
-def main(crowd: type[Crowd] = Crowd) -> None:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=Path, required=True)
     parser.add_argument("--run-dir", type=Path, required=True)
@@ -298,7 +296,7 @@ def main(crowd: type[Crowd] = Crowd) -> None:
     options = parser.parse_args()
     ensure_descriptors(8 * options.agents)
     gc.disable()  # a garbage collection would pause hundreds of agents at once
-    crowd(options, Events(options.events)).run()
+    Crowd(options, Events(options.events)).run()
 
 
 if __name__ == "__main__":

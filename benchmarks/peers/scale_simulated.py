@@ -1,4 +1,4 @@
-"""Measure the controller's cost per round for jobs too large for this machine. Prints one JSON line for `scale.py`.
+"""Count the controller's messages, bytes and CPU time per round, without sockets. Prints one line of JSON.
 
 The controller is real, including its codec, sessions, journal and log. The agents are those of `scale_agents.py`. The
 socket is replaced by two queues, and the clock advances only between turns. Agents and controller alternate, so the

@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
-from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
@@ -17,16 +15,12 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 SCRIPTS = [
     "restart.py",
     "overhead.py",
-    "monitoring.py",
-    "observation.py",
     "scale.py",
     "report_bursts.py",
     "stragglers.py",
     "validation.py",
-    "trace.py",
     "compilation.py",
 ]
-ROW_FIELDS = {"case", "metric", "unit", "ours", "peer", "peer_name", "ratio", "runs", "ours_spread", "peer_spread"}
 
 
 def harness() -> ModuleType:
@@ -41,15 +35,6 @@ def harness() -> ModuleType:
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(BENCHMARKS / script), *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-
-
-def check_result(output: str, benchmark: str) -> list[dict[str, Any]]:
-    result = json.loads(output)
-    assert result["benchmark"] == benchmark
-    assert {"cpus", "python", "packages"} <= set(result["machine"])
-    for row in result["rows"]:
-        assert set(row) >= ROW_FIELDS
-    return result["rows"]
 
 
 def test_a_round_costs_five_messages_for_each_agent() -> None:
@@ -96,17 +81,3 @@ def test_a_job_leaves_neither_processes_nor_files() -> None:
         folder = job.folder
     job.wait_for("exit of the killed daemon", lambda: not job.members(), 60.0)
     assert not folder.exists()
-
-
-@pytest.mark.release
-def test_a_recovery_is_measured_hop_by_hop(tmp_path: Path) -> None:
-    """Runs one perdure job without a peer and checks the order of the traced calls."""
-    done = run("trace.py", "--quick", "--json", "--reserves=0", f"--svg={tmp_path / 'trace.svg'}")
-    assert done.returncode == 0, done.stderr
-    (row,) = check_result(done.stdout, "trace")
-    assert 0 < row["ours"] <= row["peer"]
-    hops = [(hop["who"], hop["what"]) for hop in json.loads(done.stdout)["hops"]]
-    way = [("controller", "decides"), ("slot 0", "cleans up"), ("slot 1", "prepares the round")]
-    assert sorted(way, key=hops.index) == way
-    assert hops.index(("controller", "syncs the journal")) < hops.index(way[-1])
-    assert "agent: starts a process" in ElementTree.parse(tmp_path / "trace.svg").getroot().itertext()

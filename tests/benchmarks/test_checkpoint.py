@@ -17,8 +17,8 @@ CASE = "ranks=1 8 MiB"
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("benchmark")]  # the tests share one run
 
 
-def run(tmp_path: Path, *arguments: str, program: str = "checkpoint.py") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(BENCHMARKS / program), *arguments]
+def run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, str(BENCHMARKS / "checkpoint.py"), *arguments]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     return subprocess.run(command, capture_output=True, text=True, timeout=800, check=False, env=environment)
 
@@ -38,13 +38,6 @@ def test_help_lists_all_options(tmp_path: Path) -> None:
     assert shown.returncode == 0
     for option in ("--json", "--quick", "--ranks", "--size-mb", "--saves", "--methods", "--parts", "--tier"):
         assert option in shown.stdout
-
-
-def test_commit_is_measured(tmp_path: Path) -> None:
-    done = run(tmp_path, "--json", "--ranks", "12", "--runs", "2", program="checkpoint_publish.py")
-    assert done.returncode == 0, done.stderr
-    assert list(tmp_path.iterdir()) == [], "the benchmark left files"
-    assert [(row["unit"], row["runs"]) for row in json.loads(done.stdout)["rows"]] == [("s", 2), ("s", 2), ("MiB", 2)]
 
 
 @pytest.mark.release
@@ -77,21 +70,3 @@ def test_both_sides_are_checked_for_torn_tensors(result: dict[str, Any]) -> None
         assert detail["torn"] == 0
         assert detail["tensors"] > 300
         assert detail["bytes"] == pytest.approx(8 << 20, rel=0.3)
-
-
-@pytest.mark.release
-@pytest.mark.slow
-def test_replicas_are_written_once(tmp_path: Path) -> None:
-    done = run(tmp_path, "--json", "--quick", program="checkpoint_replicas.py")
-    rows = {row["metric"]: row for row in json.loads(done.stdout)["rows"]}
-    assert 4 <= rows["checkpoint size"]["ours"] < 4.5
-    assert rows["stall"]["ours"] > 0
-
-
-@pytest.mark.slow
-@pytest.mark.release
-def test_replicas_are_staged_once(tmp_path: Path) -> None:
-    done = run(tmp_path, "--json", "--quick", program="checkpoint_memory.py")
-    memory, stall = json.loads(done.stdout)["rows"]
-    assert 1 <= memory["ours"] <= 2.2
-    assert stall["ours"] > 0

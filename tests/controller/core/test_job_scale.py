@@ -1,6 +1,6 @@
 """Large jobs: no event scans all slots.
 
-Costs are counted in executed lines, which are the same on every machine. `benchmarks/core.py` measures the time.
+Costs are counted in executed lines, which are the same on every machine. `benchmarks/report_bursts.py` times them.
 """
 
 import importlib
