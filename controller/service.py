@@ -1,7 +1,7 @@
 """The controller's main loop: feeds events and time to the core, and executes the core's commands.
 
 Each iteration drains the inbox, lets the core decide, and then **syncs the journal, sends, and logs, in that order**.
-Only the abort after a rank's failure does not wait for the disk (`need_sync`). Other tasks fill the inbox:
+Other tasks fill the inbox:
 
     run ─┬─ AuthenticatedRouter.run   encryption, admission, connections
          ├─ _receive                  frames and closed connections -> inbox

@@ -124,8 +124,8 @@ def test_a_fault_while_there_is_no_controller_is_handled_by_the_next(launch: Cal
     assert "SIGKILL" in job.wait_log("recovered")["text"]
 
 
-def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callable[..., Job]) -> None:
-    """Ranks are interrupted before the fault is synced. Truncating the journal simulates a machine crash."""
+def test_a_machine_crash_during_an_abort_loses_no_fault(launch: Callable[..., Job]) -> None:
+    """The fault is synced before ranks are interrupted. Truncating the journal simulates a machine crash."""
     here = Path(__file__).parent
     job = launch(
         """
@@ -147,7 +147,7 @@ def test_a_fault_lost_from_the_unsynced_journal_is_reported_again(launch: Callab
     job.wait_for(lambda: (core := core_of(job)) and core.state.round.to_settle == {2}, "all others to have left")
     kill_controller(job)
     os.truncate(job.run_dir / "journal", int((job.folder / "synced").read_text().split()[-1]))
-    assert "(running)" in replace_controller(job)
+    assert "(aborting)" in replace_controller(job)
     job.set_flag("unwind")
     assert job.survivors(before, job.wait_round(1)) == 4
     assert job.finish() == 0

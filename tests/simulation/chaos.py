@@ -168,10 +168,9 @@ IN_VAIN: list[Callable[[World, SimRank, SimAgent], None]] = [
 ]
 
 
-def run_seed(seed: int, *, plain: bool = False, power_cuts: bool = False, tracing: bool = False) -> World:
+def run_seed(seed: int, *, plain: bool = False, tracing: bool = False) -> World:
     """Run one job from start to end. Raises AssertionError if an invariant is violated."""
     world = draw_world(seed, plain=plain, tracing=tracing)
-    world.power_cuts = 0.7 if power_cuts else 0.0
     chance = world.clock.chance
     try:
         if chance.random() < 0.5:
@@ -188,7 +187,7 @@ def run_seed(seed: int, *, plain: bool = False, power_cuts: bool = False, tracin
         world.run(chance.choice((0.0, 60.0)))  # the job may also end while faults continue
         world.run_to_the_end(END_WITHIN_S)
     except AssertionError as error:
-        options = " --plain" * plain + " --power-cuts" * power_cuts
+        options = " --plain" * plain
         command = f"python -m tests.simulation.run_seed{options} {seed}"
         raise AssertionError(f"seed {seed}: {error}\nto see the full trace: {command}\n{world.script()}") from error
     return world

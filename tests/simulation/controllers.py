@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from perdure.controller.core.job import Job
-from perdure.controller.core.state.commands import Accept, Command, Finished, Log, Refuse, SendDirective, need_sync
+from perdure.controller.core.state.commands import Accept, Command, Finished, Log, Refuse, SendDirective
 from perdure.controller.core.state.events import (
     Attached,
     Event,
@@ -42,8 +42,6 @@ class SimController:
         self.clock = world.clock
         self.journal: list[bytes] = []
         self.said: list[list[Command]] = []
-        self.synced = 0
-        """How many records are on the disk."""
         self.job = Job()
         self.up = False
         self.finished: Finished | None = None
@@ -72,7 +70,6 @@ class SimController:
                 self.job = decode_state(encode_state(replayed))
         if self.journal:
             assert_same_state(replayed, self.job)
-        self.synced = len(self.journal)
         self.up = True
         self.finished = None
         self._offset = self.clock.chance.choice((0.0, 5000.0, -5000.0))
@@ -97,11 +94,6 @@ class SimController:
             connection.open = False
             self.clock.after(0.005, lambda a=agent, c=connection: a.disconnect() if a.connection is c else None)
 
-    def lose_machine(self) -> None:
-        """A crash that takes with it what the journal has not synced."""
-        self.crash()
-        del self.journal[self.synced :], self.said[self.synced :]
-
     # ---- decide -----------------------------------------------------------------------------------------------
 
     def decide(self, *events: Event) -> None:
@@ -119,10 +111,6 @@ class SimController:
             self.crash()
             self.clock.after(self.clock.chance.uniform(0.1, 5.0), self.world.start_controller)
             return
-        if need_sync(commands):
-            self.synced = len(self.journal)
-        elif any(isinstance(command, SendDirective) for command in commands):
-            self.world.directed_unsynced()
         for command in commands:
             self._carry_out(command)
         for peer in self._peers.all():

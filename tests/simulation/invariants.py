@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from perdure.controller.core.state.phase import ENDING, JobPhase
+from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.roster import ALIVE, SlotStatus
 from perdure.controller.core.state.round import RoundState
 from perdure.protocol.messages.controller_agent import Phase
@@ -29,8 +29,6 @@ def check_job(world: World) -> None:
         assert not round.to_enter or deadline is not None, "waits for ranks to enter, without a timer"
     if job.phase is JobPhase.ENDED:
         assert job.reason, "ended without a reason"
-    if round.index in world.forgotten and not job.roster.away and job.phase not in ENDING:
-        assert round.faults.findings, f"round {round.index} was aborted, and the next controller does not learn why"
     if round.index != world.last_round:
         check_plan(world)
     check_budget(world)

@@ -2,8 +2,7 @@
 
 python -m tests.simulation.run_seed 17
 python -m tests.simulation.run_seed 0 1000
-python -m tests.simulation.run_seed --plain 17       # an unmodified script
-python -m tests.simulation.run_seed --power-cuts 17  # the controller's machine fails and loses unsynced records
+python -m tests.simulation.run_seed --plain 17  # an unmodified script
 """
 
 import sys
@@ -13,11 +12,11 @@ from .chaos import run_seed
 
 
 def main() -> int:
-    plain, power_cuts = "--plain" in sys.argv, "--power-cuts" in sys.argv
-    numbers = [int(text) for text in sys.argv[1:] if text not in ("--plain", "--power-cuts")]
+    plain = "--plain" in sys.argv
+    numbers = [int(text) for text in sys.argv[1:] if text != "--plain"]
     if len(numbers) == 1:
         try:
-            print(run_seed(numbers[0], plain=plain, power_cuts=power_cuts, tracing=True).script())
+            print(run_seed(numbers[0], plain=plain, tracing=True).script())
         except AssertionError as error:
             print(error)
             return 1
@@ -26,7 +25,7 @@ def main() -> int:
     began, steps = time.process_time(), 0
     for seed in range(numbers[0], numbers[1]):
         try:
-            steps += run_seed(seed, plain=plain, power_cuts=power_cuts).clock.steps
+            steps += run_seed(seed, plain=plain).clock.steps
         except AssertionError as error:
             failed.append(seed)
             print(str(error).splitlines()[0][:400])

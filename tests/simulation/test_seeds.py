@@ -61,13 +61,6 @@ def test_invariants_hold_when_agents_batch_reports(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plain", [False, True])
-def test_invariants_hold_when_the_journal_loses_the_reason_for_an_abort(plain: bool) -> None:
-    worlds = [run_seed(seed, plain=plain, power_cuts=True) for seed in range(FIRST, FIRST + SEEDS)]
-    assert plain or sum(len(world.forgotten) for world in worlds) > 15
-
-
-@pytest.mark.slow
 def test_inspect_shows_every_round_of_every_job() -> None:
     for seed in range(FIRST, FIRST + SEEDS):
         world, job, records, base = run_seed(seed), Job(), [], 0.0

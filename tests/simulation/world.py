@@ -77,11 +77,6 @@ class World:
         self.early_trouble = 0.0
         """Probability of a fault just as a round begins."""
         self.trouble: Callable[[], None] = lambda: None
-        self.power_cuts = 0.0
-        """Probability that the controller's machine fails soon after sending a desired state that was not yet synced.
-        """
-        self.forgotten: set[int] = set()
-        """Rounds whose reason for aborting was lost from the journal in such a failure."""
         self.furthest_step = 0
         self.last_step = sys.maxsize
         """The highest step that any rank can reach."""
@@ -126,20 +121,6 @@ class World:
     def round_began(self) -> None:
         if self.early_trouble and self.clock.chance.random() < self.early_trouble:
             self.clock.after(self.clock.chance.uniform(0.0, 0.01), self.trouble)
-
-    def directed_unsynced(self) -> None:
-        if self.power_cuts and self.clock.chance.random() < self.power_cuts:
-            self.clock.after(self.clock.chance.choice((0.0, 0.002, 0.01, 0.1)), self._cut_power)
-
-    def _cut_power(self) -> None:
-        controller = self.controller
-        if controller.up and controller.job.state.phase is JobPhase.ABORTING:
-            if controller.synced < len(controller.journal):
-                self.forgotten.add(controller.job.state.round.index)
-            controller.lose_machine()
-            self.clock.after(self.clock.chance.uniform(0.1, 8.0), self.start_controller)
-            if self.clock.chance.random() < 0.3:
-                self.trouble()
 
     def entered(self, rank: SimRank) -> None:
         self.clock.say(rank, f"runs round {rank.round} as rank {rank.rank}")
@@ -227,7 +208,7 @@ class World:
     def calm(self) -> None:
         """Stop injecting faults."""
         self.weather.lost = self.weather.doubled = self.weather.late = 0.0
-        self.crash_chance = self.early_trouble = self.power_cuts = 0.0
+        self.crash_chance = self.early_trouble = 0.0
 
     def run_to_the_end(self, limit_s: float) -> None:
         """Check liveness: once faults stop, the job ends within `limit_s` and no agent remains."""

@@ -45,8 +45,6 @@ _PHASES: dict[JobPhase, Phase] = {
 PRUNES_AT_ONCE = 1000
 """The maximum number of deletions per tier in a directive. Setting `most_recent_k` may order far more at once."""
 
-_RUN = Phase.RUN  # enum member lookup is slow in Python 3.11
-
 
 def changed_directives(job: JobState) -> list[SendDirective]:
     """Return a directive for each agent in `job.touched` whose desired state differs from the last one sent to it."""
@@ -57,7 +55,6 @@ def changed_directives(job: JobState) -> list[SendDirective]:
     assigns_ranks = shared.phase in (Phase.RUN, Phase.HOLD)
     may_have_daemon_orders = job.saves.has_orders or shared.phase is Phase.END
     tables = _tables(job)
-    is_witnessed = job.phase is JobPhase.ABORTING and job.round.faults.has_witness
 
     commands: list[SendDirective] = []
     for name, agent in job.touched.items():
@@ -70,24 +67,11 @@ def changed_directives(job: JobState) -> list[SendDirective]:
             directive = _with_slot_orders(directive, job.round, agent)
         if may_have_daemon_orders or agent.node in tables:
             directive = _with_daemon_orders(directive, job, agent)
-        before = job.sent.get(name)
-        if before != directive:
+        if job.sent.get(name) != directive:
             job.sent[name] = directive
-            commands.append(SendDirective(name, directive, is_witnessed and _only_aborts(before, directive)))
+            commands.append(SendDirective(name, directive))
     job.touched.clear()
     return commands
-
-
-def _only_aborts(before: Directive | None, abort: Directive) -> bool:
-    """Whether the directive `abort` differs from the previous one, `before`, only in its order to leave the round."""
-    return (
-        before is not None
-        and before.phase is _RUN
-        and (before.round, before.hold, before.drained) == (abort.round, abort.hold, abort.drained)
-        and abort.rescue is None
-        and (before.kill, before.generations, before.daemon_orders)
-        == (abort.kill, abort.generations, abort.daemon_orders)
-    )
 
 
 # ---- what all agents get --------------------------------------------------------------------------------------

@@ -269,10 +269,6 @@ def _record_fault(job: JobState, record: SlotRecord, fault: Fault) -> None:
         fault = Fault(
             fault.slot, fault.generation, round.index, FaultKind.SIGNAL, DYING, step=fault.step, entered=fault.entered
         )
-    elif fault.round == round.index and fault.kind not in HANGS and rank in round.to_return:
-        # Two cases are not witnessed. An agent forgets an unmodified script's hang with its process. And if the
-        # rank had returned, the next controller might learn first that all others have, and complete the round.
-        round.faults.has_witness = True
     if fault.round == round.index:
         job.budget.recovery.note(fault, rank)
         _add_finding(job, round, record, fault, answered=stage is Stage.GATE, level=_level_of(round, fault))

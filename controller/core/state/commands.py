@@ -28,14 +28,10 @@ class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
 
 
 class SendDirective(msgspec.Struct, frozen=True, tag="direct", gc=False):
-    """Send an agent its desired state. This replaces any directive that has not been delivered yet.
-
-    is_inevitable: a controller that lost the unsynced end of the journal would send the same directive.
-    """
+    """Send an agent its desired state. This replaces any directive that has not been delivered yet."""
 
     agent: AgentName
     directive: Directive
-    is_inevitable: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, tag="answer"):
@@ -122,4 +118,4 @@ Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimit
 
 def need_sync(commands: Iterable[Command]) -> bool:
     """Whether the journal must be synced before these commands run, so that a failover cannot contradict them."""
-    return not all(type(each) is Log or (type(each) is SendDirective and each.is_inevitable) for each in commands)
+    return any(type(each) is not Log for each in commands)

@@ -59,8 +59,6 @@ class RoundFaults:
     lost_agents: list[AgentRecord] = field(default_factory=list[AgentRecord])
     has_failure: bool = False
     """Whether any finding is something other than a hang."""
-    has_witness: bool = False
-    """Whether an agent has reported a failure that it would report again after a failover."""
     charged: int = 0
     """How many failed ranks have been counted against `max_rank_faults`."""
     blame: RootCause | None = None

@@ -71,7 +71,7 @@ def test_locators_keep_their_table_beside_other_orders_and_through_an_abort(monk
     core.written(120, LOCAL)
     assert (core.pruned("n1", LOCAL), core.orders("n1").table) == ([100], table)
     core.fault("n1/0", error="Another")
-    assert core.orders("n1").table == table, "a change of the orders would make the abort wait for a journal sync"
+    assert core.orders("n1").table == table
 
 
 def test_inventory_with_long_names_and_errors_fits_into_messages():
