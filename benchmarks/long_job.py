@@ -34,7 +34,7 @@ from perdure.controller.core.state.events import Attached, Event, InventoryRecei
 from perdure.controller.garbage import collect_garbage
 from perdure.controller.journal.replay import ReplayedJob
 from perdure.controller.journal.run_directory import RunDirectory
-from perdure.controller.journal.snapshot import PendingSnapshot
+from perdure.controller.journal.snapshot import take_snapshot
 from perdure.controller.log.logbook import Logbook
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
 from perdure.protocol.host.process_id import ProcessId
@@ -201,7 +201,7 @@ async def measure_hour(job: ModelledJob, minutes: int) -> dict[tuple[str, str], 
         await job.memory.make_safe()
     await job.monitor.flush()
     began = time.thread_time()
-    job.memory.journal.restart_from(PendingSnapshot(job.memory.job))
+    job.memory.journal.restart_from(take_snapshot(job.memory.job))
     stall_s = time.thread_time() - began
     while job.memory.journal.is_snapshotting:
         await job.memory.make_safe()

@@ -28,7 +28,7 @@ from .format import JournalError, JournalHeader
 from .journal import Journal, new_header, read_header, reading, require_job
 from .leadership import Leadership
 from .run_directory import RunDirectory, RunDirectoryError
-from .snapshot import RULES, PendingSnapshot, SnapshotError, decode_state
+from .snapshot import RULES, SnapshotError, decode_state, take_snapshot
 from .writer import JournalWriter
 
 SYNC_TIMEOUT_S = 5.0
@@ -41,7 +41,7 @@ TAIL_BYTES_PER_SLOT = 512
 """A snapshot is due when the events after the last one exceed both sizes, and that snapshot's. Replaying 2 MiB takes
 under a second."""
 POSTPONE_FACTOR = 4
-"""During a recovery, a snapshot waits until the tail is this many times too long, because it would take CPU time."""
+"""During a recovery, a snapshot waits until the tail is this many times too long, because encoding blocks the loop."""
 SNAPSHOT_RETRY_S = 2.0
 
 _encoder = msgspec.msgpack.Encoder()
@@ -187,10 +187,10 @@ class ReplayedJob:
             return
         self._tail_bytes = 0
         try:
-            self.journal.restart_from(PendingSnapshot(self.job))
-        except OSError as error:
+            self.journal.restart_from(take_snapshot(self.job))
+        except SnapshotError as error:
             self.journal.snapshot_failed_at = time.monotonic()
-            self._warn(f"cannot start the process that encodes a snapshot: {error.strerror}; retrying later")
+            self._warn(f"cannot take a snapshot: {error}; retrying later")
 
     @property
     def is_safe(self) -> bool:

@@ -5,9 +5,6 @@ the core defines, the protocol's data types and the standard containers. None of
 
 A snapshot and the events after it have a meaning only for the code that wrote them. `RULES` identifies that code by a
 digest of its source, so no change of a rule or a field depends on a developer raising a number.
-
-A forked child does the encoding. The fork freezes the state, and costs the controller's loop a few milliseconds, where
-encoding would take 0.1 s at 8,000 ranks.
 """
 
 import copy
@@ -16,24 +13,16 @@ import enum
 import gc
 import hashlib
 import io
-import os
 import pickle
-import select
-import signal
 import sys
-import time
 import types
-import warnings
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
-from ...protocol.host.files import write_all
 from ..core.job import Job
 from ..core.state.job_state import JobState
-
-ENCODE_TIMEOUT_S = 120.0
 
 _PACKAGE = __name__.removesuffix(".controller.journal.snapshot")
 _CONTAINERS = {
@@ -113,59 +102,13 @@ def decode_state(data: bytes) -> Job:
     return job
 
 
-class PendingSnapshot:
-    """A snapshot of `job` at the moment of construction, which a child process is encoding. Raises OSError."""
-
-    def __init__(self, job: Job) -> None:
-        self._pipe, writing = os.pipe()
-        # The child keeps all signals blocked, so that it never runs the controller's handlers.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            with warnings.catch_warnings(action="ignore"):  # about threads; the child takes none of their locks
-                self._pid = os.fork()
-            if self._pid == 0:
-                _encode_in_child(job, writing)
-        except OSError:
-            os.close(self._pipe)
-            raise
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            os.close(writing)
-
-    def result(self) -> bytes:
-        """Wait for the child and return the snapshot. Call this exactly once. Raises SnapshotError."""
-        deadline = time.monotonic() + ENCODE_TIMEOUT_S
-        parts = list[bytes]()
-        poll = select.poll()
-        poll.register(self._pipe, select.POLLIN)
-        while is_in_time := poll.poll(max(deadline - time.monotonic(), 0.0) * 1000):
-            parts.append(os.read(self._pipe, 1 << 20))
-            if not parts[-1]:
-                break
-        os.close(self._pipe)
-        if not is_in_time:
-            os.kill(self._pid, signal.SIGKILL)
-        code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
-        if code == 0:
-            return b"".join(parts)
-        if not is_in_time:
-            raise SnapshotError(f"the encoding process did not finish within {ENCODE_TIMEOUT_S:g} s")
-        why = b"".join(parts).decode(errors="replace") if code == 1 else f"signal {-code}"
-        raise SnapshotError(f"the encoding process failed: {why}")
-
-
-def _encode_in_child(job: Job, pipe: int) -> NoReturn:
-    code = 1
+def take_snapshot(job: Job) -> bytes:
+    """Return a snapshot of `job` that is known to load, so that it may replace the events. Raises SnapshotError."""
     try:
-        gc.disable()
-        # If the controller dies, its connections must close at once.
-        os.closerange(0, pipe)
-        os.closerange(pipe + 1, os.sysconf("SC_OPEN_MAX"))
         data = encode_state(job)
-        decode_state(data)  # a snapshot that cannot be loaded must not replace the events
-        write_all(pipe, data)
-        code = 0
-    except Exception as error:
-        write_all(pipe, f"{type(error).__name__}: {error}".encode(errors="replace"))
-    finally:
-        os._exit(code)
+    except Exception as error:  # pickle documents no complete list
+        raise SnapshotError(f"{type(error).__name__}: {error}") from error
+    decode_state(data)
+    # The loaded copy is cyclic, and the controller's high threshold would let many such copies pile up.
+    gc.collect(1)
+    return data

@@ -23,9 +23,6 @@ from .format import JournalError, JournalHeader
 from .journal import MEMORY_LIMIT, Journal
 from .leadership import Leadership, Superseded
 from .run_directory import RunDirectory
-from .snapshot import PendingSnapshot, SnapshotError
-
-_FAILURES = (OSError, JournalError, SnapshotError)
 
 
 class JournalWriter:
@@ -55,9 +52,6 @@ class JournalWriter:
         """The bytes of events that the loop has queued, and that the thread has taken. Each has one writer."""
         self._is_dropping = False
         self._gap = "" if file else "the journal of the previous controller has not been replaced yet"
-        self._since_snapshot: list[bytes] | None = None
-        """The events after a snapshot that is being written."""
-        self._preparing: Future[Journal | Exception] | None = None
         self._files: dict[str, tuple[bytes, int]] = {}
         """The content and mode of each small file by name, to restore it after a purge."""
         self._unwritten: set[str] = set()
@@ -86,16 +80,16 @@ class JournalWriter:
             return
         if self._queued - self._taken + size > MEMORY_LIMIT:
             self._is_dropping = True
-            self._tasks.put((partial(self._drop_events, f"over {MEMORY_LIMIT} bytes were waiting for the disk"), None))
+            self._tasks.put((partial(self._abandon_file, f"over {MEMORY_LIMIT} bytes were waiting for the disk"), None))
             return
         self._queued += size
         self._tasks.put((partial(self._append, payloads, size), None))
 
-    def restart_from(self, snapshot: PendingSnapshot) -> None:
+    def restart_from(self, snapshot: bytes) -> None:
         """Replace the journal with `snapshot`, which includes all events so far, and the events that follow."""
         self.is_snapshotting = True
         self._is_dropping = False
-        self._tasks.put((partial(self._begin_snapshot, snapshot), None))
+        self._tasks.put((partial(self._replace_file, snapshot), None))
 
     def sync(self) -> Future[None]:
         """Store all events and confirm the leadership. The outcome is in `trouble` and `superseded`."""
@@ -141,17 +135,11 @@ class JournalWriter:
 
     def _append(self, payloads: list[bytes], size: int) -> None:
         self._taken += size
-        if self._since_snapshot is not None:
-            self._since_snapshot += payloads
         if self._file is not None:
             try:
                 self._file.append(*payloads)
             except JournalError as error:
                 self._abandon_file(str(error))
-
-    def _drop_events(self, why: str) -> None:
-        self._since_snapshot = None
-        self._abandon_file(why)
 
     def _abandon_file(self, why: str) -> None:
         file = self._file
@@ -172,8 +160,6 @@ class JournalWriter:
         self.trouble = trouble
 
     def _close(self) -> None:
-        if self._preparing is not None:
-            self._finish_snapshot(self._preparing)
         self._sync()
         if self._file is not None:
             self._file.close()
@@ -181,43 +167,15 @@ class JournalWriter:
 
     # ---- snapshots --------------------------------------------------------------------------------------------
 
-    def _begin_snapshot(self, snapshot: PendingSnapshot) -> None:
-        self._since_snapshot = []
-        self._preparing = prepared = Future[Journal | Exception]()
-
-        def prepare() -> None:
-            prepared.set_result(self._prepare(snapshot))
-            self._tasks.put((partial(self._finish_snapshot, prepared), None))
-
-        # In a thread of its own, so that syncs of the old file need not wait.
-        threading.Thread(target=prepare, name="snapshot", daemon=True).start()
-        if self._file is None:  # there is no old file
-            self._finish_snapshot(prepared)
-
-    def _prepare(self, snapshot: PendingSnapshot) -> Journal | Exception:
-        """Create a journal with `snapshot` inside the claim. Return it, or the error."""
+    def _replace_file(self, snapshot: bytes) -> None:
+        """Replace the journal with one that holds only `snapshot`. After a failure, the old one stays in use."""
+        self.snapshot_bytes = len(snapshot)
+        draft = self._leadership.path / self._directory.journal.name
         try:
-            data = snapshot.result()
-            self.snapshot_bytes = len(data)
-            return Journal.create(self._leadership.path / self._directory.journal.name, self._header, data)
-        except _FAILURES as error:
-            return error
-
-    def _finish_snapshot(self, prepared: Future[Journal | Exception]) -> None:
-        if prepared is not self._preparing:
-            return  # already finished
-        new = prepared.result()
-        self._preparing = None
-        tail = self._since_snapshot
-        self._since_snapshot = None
-        try:
-            if isinstance(new, Exception):
-                raise new
-            self._install(new, tail)
-        except _FAILURES as error:
-            if isinstance(new, Journal):
-                new.abandon()
-            remove_file(self._leadership.path / self._directory.journal.name)
+            new = Journal.create(draft, self._header, snapshot)
+            self._install(new)
+        except (OSError, JournalError) as error:
+            remove_file(draft)
             self._gap, self.snapshot_failed_at = _describe(error), time.monotonic()
             self._warn_once("snapshot", f"no snapshot could be stored: {_describe(error)}; retrying")
         else:
@@ -229,15 +187,11 @@ class JournalWriter:
         finally:
             self.is_snapshotting = False
 
-    def _install(self, new: Journal, tail: list[bytes] | None) -> None:
-        if tail is None:
-            raise JournalError("events were dropped while it was written")
-        new.append(*tail)
-        if not new.sync():
-            raise JournalError(new.trouble)
+    def _install(self, new: Journal) -> None:
         try:
             self._leadership.install(new.path.name)
         except OSError as error:
+            new.abandon()
             self._abandon_file(_describe(error))  # the rename may have happened
             raise
         new.path = self._directory.journal

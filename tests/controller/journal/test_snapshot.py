@@ -1,29 +1,29 @@
 """A snapshot restores the core's state, and nothing else."""
 
+import gc
 import io
-import os
 import pickle
 
 import pytest
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.roster import SlotStatus
-from perdure.controller.journal.snapshot import PendingSnapshot, SnapshotError, decode_state, encode_state
+from perdure.controller.journal.snapshot import SnapshotError, decode_state, encode_state, take_snapshot
 
 from ...simulation.snapshots import assert_same_state
 from ..core.harness import CoreHarness
 
 
-def test_a_snapshot_holds_the_state_at_its_start() -> None:
+def test_a_snapshot_restores_the_state_and_leaves_no_copy_of_it() -> None:
     core = CoreHarness((2, 2)).form()
-    before = decode_state(encode_state(core.job))
-    pending = PendingSnapshot(core.job)
-    core.fault("n0/1")
-    core.settle()
-    restored = decode_state(pending.result())
-    assert_same_state(restored, before)
-    with pytest.raises(AssertionError):
-        assert_same_state(restored, core.job)
+    gc.collect()
+    gc.disable()
+    try:
+        snapshot = take_snapshot(core.job)
+        assert gc.collect() == 0
+    finally:
+        gc.enable()
+    assert_same_state(decode_state(snapshot), core.job)
 
 
 def test_enum_members_load_if_python_pickles_them_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +62,5 @@ def test_other_data_is_refused(data: bytes) -> None:
 def test_a_state_that_could_not_be_loaded_gives_no_snapshot() -> None:
     core = CoreHarness((1,)).form()
     core.state.reason = io.StringIO()
-    descriptors = os.listdir("/proc/self/fd")
     with pytest.raises(SnapshotError, match="StringIO is not part of a job's state"):
-        PendingSnapshot(core.job).result()
-    assert os.listdir("/proc/self/fd") == descriptors
+        take_snapshot(core.job)
