@@ -47,9 +47,12 @@ from .log.logbook import Logbook
 from .monitor import JobMonitor
 from .options import ControllerOptions
 from .peers import Peers
-from .refusals import REASONS_LIMIT, Refusals
+from .refusals import Refusals
 from .sender import MessageSender
 from .stack_requests import StackRequests
+
+ONCE_LINES_KEPT = 10_000
+"""How many once-only lines are remembered. An older one is logged again if it recurs."""
 
 
 class MessageReceiver:
@@ -80,7 +83,8 @@ class MessageReceiver:
         self._stragglers = monitor.stragglers
         self._replicas = ReplicaComparison()
         self.stacks = StackRequests(memory, sender, clock, monitor.log, self.answer_request)
-        self._logged_once: set[str] = set()
+        self._logged_once: dict[str, None] = {}
+        """The texts of the once-only lines, oldest first."""
         self._requesters: dict[str, tuple[bytes, int]] = {}
         """The routing id and session that await the answer to each request, by the request's name."""
         self._timeout_s = options.settings.heartbeat_timeout
@@ -235,9 +239,11 @@ class MessageReceiver:
     def _log_line(self, agent: AgentName, line: LogLine) -> None:
         """Log a line that an agent has sent, with the round, rank and host that it belongs to."""
         if line.once:
-            if line.text in self._logged_once or len(self._logged_once) >= REASONS_LIMIT:
+            if line.text in self._logged_once:
                 return
-            self._logged_once.add(line.text)
+            self._logged_once[line.text] = None
+            if len(self._logged_once) > ONCE_LINES_KEPT:
+                del self._logged_once[next(iter(self._logged_once))]
         state = self._memory.job.state
         round = state.round.index if state.round.assignments else None
         rank = None
