@@ -37,17 +37,15 @@ class SnapshotError(Exception):
     """A snapshot cannot be encoded or decoded."""
 
 
-def _digest_of_rules() -> str:
-    """Return a digest of the core and of the parts of the protocol that define its data."""
-    root = Path(__file__).parents[2]
+def digest_of_rules(root: Path) -> str:
+    """Return a digest of the core under `root`, and of the whole protocol, any of whose types the state may hold."""
     digest = hashlib.sha256()
     for path in sorted([*root.glob("controller/core/**/*.py"), *root.glob("protocol/**/*.py"), Path(__file__)]):
-        if path.parent.name not in ("host", "transport", "run_files"):
-            digest.update(path.read_bytes())
+        digest.update(path.read_bytes())
     return digest.hexdigest()[:16]
 
 
-RULES = _digest_of_rules()
+RULES = digest_of_rules(Path(__file__).parents[2])
 """Computed at import, so that it describes the running code even after an upgrade has replaced the files."""
 
 

@@ -3,12 +3,19 @@
 import gc
 import io
 import pickle
+from pathlib import Path
 
 import pytest
 
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.roster import SlotStatus
-from perdure.controller.journal.snapshot import SnapshotError, decode_state, encode_state, take_snapshot
+from perdure.controller.journal.snapshot import (
+    SnapshotError,
+    decode_state,
+    digest_of_rules,
+    encode_state,
+    take_snapshot,
+)
 
 from ...simulation.snapshots import assert_same_state
 from ..core.harness import CoreHarness
@@ -64,3 +71,13 @@ def test_a_state_that_could_not_be_loaded_gives_no_snapshot() -> None:
     core.state.reason = io.StringIO()
     with pytest.raises(SnapshotError, match="StringIO is not part of a job's state"):
         take_snapshot(core.job)
+
+
+@pytest.mark.parametrize("folder", ["controller/core/state", "protocol/host", "protocol/run_files"])
+def test_the_digest_changes_with_a_type_that_the_state_may_hold(folder: str, tmp_path: Path) -> None:
+    module = tmp_path / folder / "record.py"
+    module.parent.mkdir(parents=True)
+    module.write_text("class Record: ...")
+    before = digest_of_rules(tmp_path)
+    module.write_text("class Record: field: int")
+    assert digest_of_rules(tmp_path) != before
