@@ -52,7 +52,6 @@ WITH_TORCH = (
     "perdure.checkpoint_io.api.checkpointer",
     "perdure.worker_runtime.rescue.updates",
     "perdure.worker_runtime.own_loop.own_loop",
-    "perdure.worker_runtime.own_loop.trailing_code",
     "perdure.worker_runtime.rehearsal.probe",
     "perdure.bin.rehearse.rehearse_command",
     "perdure.integrations.loop.epochs",

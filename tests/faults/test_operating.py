@@ -80,10 +80,10 @@ def train(round):
         ends = is_last(round, step)
         if round.checkpointer.due(step) or ends:
             round.checkpointer.save(step, state, last=ends)
-        if round.should_stop(step):
-            return
         if ends:
             return report(round, step, model)
+        if round.should_stop(step):
+            return
 
 train()
 """

@@ -14,7 +14,7 @@ from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
 from ..rescue.watching import TensorWatch, hash_whole, referenced, versions
-from .known import is_loader
+from .local_state import is_loader
 from .skipped_changes import WHOLE, Hashes, Kind
 
 _GENERATORS = ".random.generators"

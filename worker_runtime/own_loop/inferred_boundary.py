@@ -3,8 +3,8 @@
 A resume should not skip the code that follows `save` or `should_stop` in a step. So:
 
 1. A save is copied at the step boundary if possible (`inferred_steps.py`).
-2. A stop lets the step reach that boundary: if the trailing code may change the state, `should_stop` returns True one
-   call later. The stop is then *late*, and the further step is not saved.
+2. A stop lets the step reach that boundary: if any code follows `should_stop`, that returns True one call later.
+   The stop is then *late*, and the further step is not saved.
 3. Any other checkpoint is an early copy, and a resume that skips a change is refused (`own_loop.py`).
 
 A rank imports this module before it has torch, and the two modules above when the trainer first needs them.
@@ -215,7 +215,7 @@ class InferredBoundary:
             return None
         if is_agreed and loop is not None:
             loop.meet_before_copy(step)  # also a rank that copies now, because the others may defer
-        if is_stopping and loop is not None and not loop.may_change_state():
+        if is_stopping and loop is not None and not loop.has_trailing_code():
             return None
         if self._call.depth:  # a save inside `Round.atomic` stays there
             return None
@@ -257,7 +257,7 @@ class InferredBoundary:
             loop.skip_unplanned_meeting(step)
         is_prompt = stop.signalled or stop.own_handlers or stop.is_repeated
         may_delay = stop.late_step is None and not is_prompt
-        if may_delay and loop.may_any_rank_change_state(step) and self._ensure_saved(step):
+        if may_delay and loop.has_trailing_code(at_stop=True) and self._ensure_saved(step):
             stop.late_step = step
             if self._enter.rank == 0:
                 self._log(f"the stop after step {step} {_LATE_STOP}")

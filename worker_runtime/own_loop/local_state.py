@@ -5,6 +5,7 @@ so that no object goes unchecked.
 """
 
 import dis
+import sys
 from collections import deque
 from collections.abc import Iterator
 from types import CodeType
@@ -13,15 +14,22 @@ from typing import Any, cast
 import numpy as np
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from ...checkpoint_io.state.kinds import SCALARS, OptionalState, attributes_of, entries_of, is_ordinary, is_stateful
-from .known import is_loader
 
 _READERS = frozenset({"__dict__", "vars", "dict", "OrderedDict", "list", "items", "copy", "detach", "clone", "cpu"})
 _DEPTH = 3
 """How many levels of objects that hold other objects are examined."""
 _MOST_ENTRIES = 10_000
 """Of a larger container in an attribute, such as a dataset, only the length is read."""
+
+
+def is_loader(value: object) -> bool:
+    """Return whether `value` is one of torch's or perdure's data loaders."""
+    module = sys.modules.get("perdure.integrations.pytorch.loader")  # the runtime does not import integrations
+    resumable: type = getattr(module, "ResumableLoader", DataLoader)
+    return isinstance(value, (DataLoader, resumable))
 
 
 def readable_state(value: object, depth: int = 2 * _DEPTH) -> object:

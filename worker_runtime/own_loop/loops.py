@@ -6,13 +6,17 @@ first instruction, the cycles that remain form the next inner loop.
 """
 
 import dis
-from collections.abc import Collection, Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 _Edges = Mapping[int, list[int]]
 _NO_FALL_THROUGH = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_MAY_ACT = re.compile("LOAD_(FAST|DEREF|GLOBAL|NAME)|STORE_(?!FAST)|DELETE_|IMPORT_|YIELD_")
+"""Code without these, and without a call, cannot reach any object. One instruction may combine two operations."""
+_CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 
 
 class Loop(NamedTuple):
@@ -43,6 +47,36 @@ def loops_around(code: CodeType, offset: int) -> tuple[Loop, ...]:
             found.append((members, [entry]))
         allowed = members - {entry}
     return tuple(graph.loop(members, entries, offset) for members, entries in reversed(found))
+
+
+def has_code_after(frame: FrameType | None, loops: Sequence[tuple[FrameType, Loop]]) -> bool:
+    """Return whether a variable is used, or a call is made, between the running call and the heads of `loops`.
+
+    Such code may change the training state. The answer also holds for a branch that no step has taken yet.
+
+    loops: those around the call in `frame`, innermost first. They may be in calling frames.
+    """
+    loops = list(loops)
+    while frame is not None and loops:
+        own = tuple(loop for owner, loop in loops if owner is frame)
+        del loops[: len(own)]
+        if _may_act(frame.f_code, instructions_after(frame.f_code, frame.f_lasti, own, returns=bool(loops))):
+            return True
+        frame = frame.f_back
+    return False
+
+
+@lru_cache(maxsize=256)
+def _may_act(code: CodeType, offsets: frozenset[int]) -> bool:
+    follows_none = False
+    for each in dis.get_instructions(code):
+        if each.offset not in offsets or each.opname == "PRECALL":
+            continue
+        is_call = each.opname in _CALLS and not follows_none  # the end of a `with` block calls `__exit__` with None
+        if is_call or _MAY_ACT.search(each.opname):
+            return True
+        follows_none = each.argrepr == "None"
+    return False
 
 
 @lru_cache(maxsize=256)

@@ -12,7 +12,7 @@ from ..rescue.snapshot import Saved, Snapshot, small_tree
 from ..rescue.watching import TensorWatch
 from .deferred_save import DeferredSaving
 from .differences import differences
-from .known import is_loader
+from .local_state import is_loader
 
 SAVE_LAST = "move due and save to the end of the loop, or use round.steps"
 

@@ -2,7 +2,7 @@
 
 After each save, the state is compared with that at the head of the loop, whatever code lies between. A checkpoint that
 is copied before a change is an early copy, and a resume that skips the change is refused (`early_copies.py`). Only a
-stop has to know in advance whether a change may follow (`trailing_code.py`).
+stop has to know in advance whether a change may follow, and assumes so of any code (`loops.py`).
 
 Without `Round.update`, the state is the one that was restored, and an optimizer's hook marks the update. Nothing is
 deferred then, because nothing could save the state if the rest of the step were interrupted.
@@ -29,11 +29,10 @@ from .boundary import BoundarySearch, enclosing_loops
 from .differences import hashes_of
 from .early_copies import EarlyCopies
 from .inferred_steps import InferredSteps
-from .known import is_loader
-from .local_state import readable_state
+from .local_state import is_loader, readable_state
+from .loops import has_code_after
 from .skipped_at_stop import SkippedAtStop
 from .skipped_changes import Hashes
-from .trailing_code import Trailing, judge_trailing_code
 
 POLL_S = 0.005
 INTERRUPT_S = 5.0
@@ -170,38 +169,17 @@ class OwnLoop:
             self._snapshots.forget_modules()  # only here, because FSDP leaves other parameters after an evaluation
             self.copies.begin(step, is_stored=is_copied, is_running=search.is_in_iteration)
 
-    def has_trailing_code(self) -> bool:
-        """Return whether any code follows the running call in its iteration. All ranks answer alike."""
-        return self._trailing_code() is not Trailing.EMPTY
+    def has_trailing_code(self, *, at_stop: bool = False) -> bool:
+        """Return whether any code follows the running call in its iteration. Ranks with the same code answer alike.
 
-    def may_change_state(self) -> bool:
-        """Return whether that code may change the state on this rank."""
-        return self._trailing_code() is Trailing.MAY_CHANGE_STATE
-
-    def _trailing_code(self, *, at_stop: bool = False) -> Trailing:
-        """Judge the code between the running call and the place at which a resumed trainer begins."""
+        at_stop: include the code after an inner loop, unless a loader lets a resumed trainer begin inside that loop.
+        """
         search = self._search()
         if search is None or not search.is_in_iteration:
-            return Trailing.EMPTY
+            return False
         if at_stop and not self._has_loader:
-            return judge_trailing_code(_caller(), search.loops)
-        return judge_trailing_code(_caller(), search.loops[:1])
-
-    def may_any_rank_change_state(self, step: int) -> bool:
-        """Return whether the code after `should_stop(step)` may change the state on any rank.
-
-        The ranks vote, because a name may stand for another object on each, as that of a logger often does.
-        """
-        trailing = self._trailing_code(at_stop=True)
-        may_change = trailing is Trailing.MAY_CHANGE_STATE
-        world_size = self._context.world_size
-        if trailing is Trailing.EMPTY or world_size == 1:
-            return may_change
-        vote = 1
-        if may_change:
-            vote += world_size  # this ends the wait of all ranks
-        total = self._count_ranks(f"perdure/trailing/{step}", vote, waits=True)
-        return may_change or total > world_size
+            return has_code_after(_caller(), search.loops)
+        return has_code_after(_caller(), search.loops[:1])
 
     @property
     def is_in_further_loop(self) -> bool:
@@ -248,32 +226,27 @@ class OwnLoop:
             self._met_step = step
 
     def _meet(self, *, waits: bool) -> None:
+        """Count this rank in the store. waits: until all have come, or for `lead_s`. The copy is valid either way."""
         key = self._meeting
         self._meeting = ""
-        if key:
-            self._count_ranks(key, 1, waits=waits)  # the copy is valid even if the meeting times out
-
-    def _count_ranks(self, key: str, amount: int, *, waits: bool) -> int:
-        """Add to a counter in the store, and return its value. waits: until it reaches the world size, or `lead_s`."""
         context = self._context
-        if context.store is None:
-            return 0
+        if not key or context.store is None:
+            return
         until = monotonic() + self._lead_s
         pause_s = POLL_S * context.world_size**0.5
         store = None
-        total = 0
+        amount = 1
         with context.pause(self._lead_s):
             while monotonic() < until:
                 try:
                     store = store or context.store()
-                    total = store.add(key, amount)
-                    if total >= context.world_size or not waits:
-                        break
+                    arrived = store.add(key, amount)
+                    if arrived >= context.world_size or not waits:
+                        return
                     amount = 0
                 except RuntimeError:
                     until = min(until, monotonic() + INTERRUPT_S)
                 sleep(pause_s)
-        return total
 
     def _search(self) -> BoundarySearch | None:
         """Return the search for the running step's boundary, which may not have been started."""

@@ -15,7 +15,7 @@ import perdure
 from perdure.checkpoint_io.restore.plan import StateMismatch
 from perdure.protocol.checkpoints import Resume, SaveId
 from perdure.protocol.settings import Settings
-from perdure.worker_runtime.own_loop.known import is_loader
+from perdure.worker_runtime.own_loop.local_state import is_loader
 from perdure.worker_runtime.own_loop.own_loop import OwnLoop
 
 
