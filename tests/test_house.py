@@ -141,6 +141,7 @@ def test_integrations_use_only_the_public_api() -> None:
         if not path.match("pytorch/*.py")  # these implement a part of the public API
         if not module.startswith("perdure.checkpoint_io.restore.optimizer_casts")  # Lightning loads optimizers itself
         if not module.startswith("perdure.protocol.frameworks")  # the names that `--framework` accepts
+        if not module.startswith("perdure.protocol.user_code")  # the modules that a new round imports again
         if module != "perdure.protocol.control.script_requests.MEGATRON_BLOCKS"  # a key for `perdure.configure`
         if not module.startswith("perdure.protocol.rehearsal")  # the interface of a rehearsal's adapters
         if not module.startswith(("perdure.integrations.", "perdure.protocol.patching."))

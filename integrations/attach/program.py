@@ -8,15 +8,12 @@ import pkgutil
 import sys
 import types
 from contextlib import suppress
-from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from ...protocol.frameworks import FRAMEWORKS, split_python_command
-
-LIBRARIES = {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
-"""The packages that count as libraries even in a clone beside the script, so that they are imported early."""
+from ...protocol.frameworks import split_python_command
+from ...protocol.user_code import LIBRARIES, has_libraries
 
 
 class Program:
@@ -66,7 +63,7 @@ class Program:
         depth = spec.name.count(".") + (os.path.basename(place) == "__init__.py")
         directory = Path(place).absolute().parents[depth : depth + 1]
         return any(
-            each.resolve().is_relative_to(root) and not _has_libraries(each)
+            each.resolve().is_relative_to(root) and not has_libraries(each)
             for each in directory
             for root in self._roots
         )
@@ -130,9 +127,3 @@ def source_of(spec: ModuleSpec | None) -> bytes:
 
 def is_main_block(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"
-
-
-@cache
-def _has_libraries(directory: Path) -> bool:
-    """Whether `directory` holds the standard library or installed packages."""
-    return directory == Path(os.__file__).parent or any(directory.glob("*.dist-info"))

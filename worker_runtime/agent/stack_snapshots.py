@@ -33,8 +33,8 @@ from ...protocol.reports.stacks import (
     Thread,
     bounded,
 )
+from ...protocol.user_code import is_library
 from ..shared.beat_page import W_OBSERVED_PID, W_OBSERVED_ROUND
-from ..shared.stacks import is_library
 from .context import AgentContext
 from .processes.locating import ANSWER_S, find_spy, spy_threads
 from .processes.rank_process import RankProcess

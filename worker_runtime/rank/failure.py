@@ -1,7 +1,6 @@
 """Converts exceptions and frames to a `Fault`, which holds only text and so keeps no frame or tensor alive."""
 
 import os
-import sysconfig
 import traceback
 from collections.abc import Iterator
 from types import CodeType, FrameType
@@ -9,15 +8,11 @@ from types import CodeType, FrameType
 from ...protocol.faults import DETAIL_LIMIT, NO_RESTORE, Fault, FaultKind
 from ...protocol.host.text import USER_TEXT_LIMIT, clean, clip
 from ...protocol.names import Slot
+from ...protocol.user_code import OURS, is_library
 from ..shared.peer_errors import blames_a_peer
 
 CHAIN_LIMIT = 32
 
-_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-_DIRECTORIES = ("worker_runtime", "protocol", "checkpoint_io", "integrations")
-_OURS = tuple(os.path.join(_PACKAGE, name) + os.sep for name in _DIRECTORIES)
-_STDLIB = tuple({sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib")})
-_INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 _COLLECTIVE = f"{os.sep}torch{os.sep}distributed{os.sep}"
 
 
@@ -28,10 +23,7 @@ def name_of_frame(frame: FrameType) -> str:
 
 def is_user_code(code: CodeType) -> bool:
     """Whether `code` belongs to neither perdure, the standard library nor an installed package."""
-    file = code.co_filename
-    if file.startswith("<frozen") or any(mark in file for mark in _INSTALLED):
-        return False
-    return not file.startswith(_OURS) and not file.startswith(_STDLIB)
+    return not is_library(code.co_filename)
 
 
 def user_place(frame: FrameType | None) -> str:
@@ -126,7 +118,7 @@ def _message(error: BaseException) -> str:
 def _format_traceback(error: BaseException) -> str:
     """Return the traceback of `error`, without the frames of perdure above the training function."""
     first = error.__traceback__
-    while first is not None and first.tb_next is not None and first.tb_frame.f_code.co_filename.startswith(_OURS):
+    while first is not None and first.tb_next is not None and first.tb_frame.f_code.co_filename.startswith(OURS):
         first = first.tb_next
     try:
         lines = traceback.format_exception(type(error), error, first)

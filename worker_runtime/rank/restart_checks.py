@@ -16,6 +16,7 @@ from typing import cast
 
 from ...checkpoint_io.storage.location import location_of, storage
 from ...protocol.host.text import shortened
+from ...protocol.user_code import is_installed
 
 LIMIT_S = 60.0
 """The longest that the checks may take."""
@@ -54,7 +55,8 @@ def uncompilable(since: float) -> str:
     """Compile the script, and the imported modules that have changed after the Unix time `since`. Return any error."""
     for name, path in _source_files():
         try:
-            if name == "__main__" or (not _is_installed(path) and path.stat().st_ctime >= since):
+            # Libraries have thousands of files, often on a shared file system.
+            if name == "__main__" or (not is_installed(path) and path.stat().st_ctime >= since):
                 compile(path.read_bytes(), str(path), "exec", dont_inherit=True)
         except SyntaxError as error:
             return f"{path}, line {error.lineno}: {type(error).__name__}: {error.msg}"
@@ -70,7 +72,7 @@ def _missing_import() -> str:
     """Describe an unconditional, absolute import of one of the user's modules that has been removed, if any."""
     libraries = {"perdure", *sys.stdlib_module_names}
     files = ((name, path) for name, path in _source_files() if name.partition(".")[0] not in libraries)
-    own = [(name, path) for name, path in files if not _is_installed(path)]
+    own = [(name, path) for name, path in files if not is_installed(path)]
     removed = {name for name, path in own if not os.path.exists(path) and not _is_found(name)}
     if not removed:
         return ""
@@ -95,11 +97,6 @@ def _imported_by(node: ast.stmt) -> list[str]:
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
     return []
-
-
-def _is_installed(path: Path) -> bool:
-    """Whether `path` belongs to a library. Those are thousands of files, often on a shared file system."""
-    return not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
 
 
 def _source_files() -> list[tuple[str, Path]]:

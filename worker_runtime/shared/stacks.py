@@ -12,23 +12,16 @@ import fcntl
 import os
 import re
 import signal
-import sysconfig
 from itertools import pairwise
-from pathlib import Path
 from typing import NamedTuple
 
 from ...protocol.host.syscalls import memfd_create
+from ...protocol.user_code import is_library
 
 _FILE_NAME = "perdure-stacks"
 
 _THREAD = re.compile(r"^(?:Current t|T)hread 0x", re.MULTILINE)
 _FRAME = re.compile(r'^  File "([^"]*)", line (\d+) in (\S+)', re.MULTILINE)
-
-_PACKAGE = Path(__file__).parents[2]
-_SUBPACKAGES = ("worker_runtime", "protocol", "checkpoint_io", "integrations")
-_PATHS = ("stdlib", "platstdlib", "purelib", "platlib")
-_LIBRARIES = (*(f"{_PACKAGE / name}/" for name in _SUBPACKAGES), *(f"{sysconfig.get_path(name)}/" for name in _PATHS))
-"""The path prefixes of code that is not the user's: perdure, the standard library and installed packages."""
 
 
 class StacksChannel(NamedTuple):
@@ -88,8 +81,3 @@ def main_thread_of(printed: str) -> MainFrame:
         return MainFrame()
     file, line, function = next((each for each in frames if not is_library(each[0])), frames[0])
     return MainFrame(f"{file}:{line}", function)
-
-
-def is_library(file: str) -> bool:
-    """Whether `file` is not the user's code. An environment may use the packages of another, such as a container's."""
-    return file.startswith((*_LIBRARIES, "<frozen ")) or "/site-packages/" in file or "/dist-packages/" in file

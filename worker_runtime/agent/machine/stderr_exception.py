@@ -3,8 +3,8 @@
 import re
 from typing import NamedTuple
 
+from ....protocol.user_code import is_library
 from ...shared.peer_errors import blames_a_peer
-from ...shared.stacks import is_library
 
 _PREFIX = re.compile(r"^\[(?:\w+ )?rank ?\d+\]:? ?", re.MULTILINE)
 """torch puts `[rank3]: ` before each line of a traceback once there is a process group."""

@@ -1,6 +1,5 @@
 """Distinguishes the user's modules and classes from those of libraries by where they are stored."""
 
-import functools
 import os
 import sys
 from collections.abc import Iterable
@@ -8,13 +7,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ....protocol.frameworks import FRAMEWORKS
+from ....protocol.user_code import LIBRARIES, has_libraries, is_installed
 from .values import is_a
-
-LIBRARIES = frozenset(
-    {"perdure", "torch", *(name.partition(".")[0] for names in FRAMEWORKS.values() for name in names)}
-)
-"""These packages are libraries even in a clone beside the script."""
 
 
 class OwnCode:
@@ -67,13 +61,7 @@ def _is_source(package: object) -> bool:
         place = next(iter(names.get("__path__") or ()), None)
     elif not place.endswith(".py"):
         return False
-    return isinstance(place, str) and not _has_libraries(os.path.dirname(place))
-
-
-@functools.cache
-def _has_libraries(directory: str) -> bool:
-    """Whether `directory` holds the standard library or installed packages."""
-    path = Path(directory)
-    if path == Path(os.__file__).parent or not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
-        return True
-    return any(path.glob("*.dist-info"))
+    if not isinstance(place, str):
+        return False
+    directory = Path(os.path.dirname(place))
+    return not is_installed(directory) and not has_libraries(directory)
