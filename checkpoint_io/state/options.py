@@ -27,11 +27,11 @@ import torch
 import xxhash
 
 from .attribute_objects import needs_adapter
+from .clocks import is_clock_seed
 from .kinds import SCALARS, OptionalState, entries_of
 from .walk.decoding import put, slots_of
 from .walk.graph import Graph
 from .walk.nodes import MISSING, Form, Node, is_a
-from .walk.tracker import is_clock_reading
 
 INITIAL = "__initial_v1__"
 """The top-level entry of a checkpoint that holds the digests."""
@@ -200,7 +200,7 @@ class InitialValues(OptionalState):
                 return False
         if self._rules > 1 and describes_process(value, restored):
             return True
-        if not is_new or (self._rules > 1 and is_clock_reading(value)):
+        if not is_new or (self._rules > 1 and is_clock_seed(value)):
             return False
         if isinstance(owner, Namespace):
             return True

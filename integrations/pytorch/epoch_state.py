@@ -26,6 +26,7 @@ from torch import nn
 from ... import Round
 from ...checkpoint_io.api.checkpointer import read_resumed
 from ...checkpoint_io.restore.plan import StateMismatch
+from ...checkpoint_io.state.clocks import is_timer_start
 from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.options import listed, shown
 from ...checkpoint_io.state.walk.earlier_states import pin_differences, record_small_parts, restore_small_parts
@@ -42,7 +43,6 @@ from .variable_records import (
     WalkedVariables,
     belongs_to_process,
     describe_losses,
-    is_clock_reading,
     is_later_job,
     refuse_resume,
 )
@@ -211,7 +211,7 @@ class EpochEntry(LateState):
         if round.resume is not None and round.resume.world_size == round.world_size:
             self._restore_computed(variables, wrappers, Values(computed, loaded["computed"]))
         walked = self._walk_twice(variables, wrappers)
-        walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_clock_reading(own))
+        walked.restore(Values(changed, loaded["changed"]), skips=lambda _, own: is_timer_start(own))
         if losses := self._needed(walked.losses):
             fix = "keep only numbers, tensors and containers of those in what the batch loop changes"
             refuse_resume(f"{describe_losses(losses)}. To resume within an epoch, {fix}")

@@ -16,6 +16,7 @@ from torch import Tensor
 from ... import current_round
 from ...checkpoint_io.format.names import named
 from ...checkpoint_io.restore.plan import StateMismatch
+from ...checkpoint_io.state.clocks import is_timer_start
 from ...checkpoint_io.state.kinds import PER_RANK, SCALARS, LateState, OptionalState, nested_entries
 from ...checkpoint_io.state.options import describes_process, listed, override, shown
 from ...checkpoint_io.state.values import unpacked
@@ -38,7 +39,6 @@ _THOROUGH_RECORDS = 3
 """In this many records of a walk, all contents are read, to learn which ones change without a sign."""
 _COSTLY_RECORDS = 5
 """After this many slow records in a row, a walk makes no more for rescues. A growing list would only get slower."""
-_CLOCK_S = 24 * 3600
 _ROOT = "variables"
 
 
@@ -170,16 +170,9 @@ def _per_rank(name: str) -> str:
     return name.removesuffix(PER_RANK) + PER_RANK
 
 
-def is_clock_reading(value: object) -> bool:
-    """Return whether `value` is a recent result of `time.time`, `time.monotonic` or `time.perf_counter`."""
-    if type(value) is not float or value.is_integer():
-        return False
-    return 0 <= time.time() - value < _CLOCK_S or 0 <= time.monotonic() - value < min(_CLOCK_S, value / 100)
-
-
 def belongs_to_process(value: object) -> bool:
     """Return whether a number is a reading of a clock, or a fact like the device's index."""
-    return is_clock_reading(value) or (type(value) is int and describes_process(value, None))
+    return is_timer_start(value) or (type(value) is int and describes_process(value, None))
 
 
 def describe_losses(losses: list[Loss]) -> str:
@@ -207,7 +200,7 @@ def is_later_job() -> bool:
 def _keeps_new_value(own: Any, saved: Any) -> bool:
     """Return whether a variable that training has not changed keeps the value that this round's set-up has given it."""
     round: Any = current_round()
-    if is_later_job() or is_clock_reading(own) or describes_process(own, saved):
+    if is_later_job() or is_timer_start(own) or describes_process(own, saved):
         return True
     return type(own) in (int, float) and round.resume.world_size != round.world_size  # it may derive from that size
 

@@ -2,7 +2,6 @@
 
 import io
 import pickle
-import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
@@ -10,6 +9,7 @@ import numpy as np
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
+from ...checkpoint_io.state.clocks import is_near_unix_time
 from ...checkpoint_io.state.kinds import LateState
 from ...checkpoint_io.state.statefuls import map_statefuls
 from ..rescue.snapshot import ArrayHash, Live, Saved, Snapshots, read_bytes, small_tree
@@ -18,8 +18,6 @@ from .local_state import is_loader
 from .skipped_changes import WHOLE, Hashes, Kind
 
 _GENERATORS = ".random.generators"
-_CLOCK_S = 6 * 3600
-"""A float that is this close to the Unix time has been read from the clock."""
 
 
 def hashes_of(state: Mapping[str, Any], snapshots: Snapshots, whole: Collection[str] = ()) -> Hashes:
@@ -55,7 +53,7 @@ def _hash_of(value: Any) -> int:
     """All readings of the Unix time have one hash, because no two runs agree on them even without a fault."""
     if type(value) is ArrayHash:
         return int(value)
-    if type(value) is float and abs(value - time.time()) < _CLOCK_S:
+    if type(value) is float and is_near_unix_time(value):
         return 0
     return xxh3_64_intdigest(_bytes_of(value))
 

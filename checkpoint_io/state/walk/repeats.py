@@ -18,13 +18,14 @@ from numbers import Number
 from typing import Any, NamedTuple
 
 from ...format.sidecar import SMALL_BYTES
+from ..clocks import is_clock_seed
 from ..dtensors import local_of
 from .contents import has_data, look_at_all, read_samples
 from .decoding import copy_into, refill
 from .graph import Graph
 from .nodes import MISSING, NOT_PERSISTENT, Form, Node, Slot, is_leaf, is_same
 from .record import Action, Record
-from .tracker import Difference, Tracker, is_clock_reading
+from .tracker import Difference, Tracker
 
 _DEADLINE_S = 30 * 24 * 3600
 
@@ -133,7 +134,7 @@ def _clocks() -> tuple[float, ...]:
 
 
 def _timing(value: object, spans: list[tuple[float, float]]) -> Timing:
-    if isinstance(value, datetime.datetime) or is_clock_reading(value):
+    if isinstance(value, datetime.datetime) or is_clock_seed(value):
         return Timing.READING
     if type(value) is not float or value.is_integer():
         return Timing.UNRELATED

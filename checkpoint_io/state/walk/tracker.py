@@ -5,7 +5,6 @@ Python loop. Only the containers that have differed before are compared entry by
 """
 
 import sys
-import time
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from ..clocks import is_clock_seed
 from .contents import Contents, look_at_all, watch_all
 from .graph import Graph
 from .nodes import (
@@ -41,7 +41,6 @@ OPTIONAL_INTERNALS = ("_backward_hooks",)
 _SCANNED = (Form.ATTRIBUTES, Form.DICT, Form.SEQUENCE, Form.SET, Form.HOOKS)
 _SETTLED = 64
 """The table is built again once this many containers are back to what they were, as after an evaluation."""
-_CLOCK_S = 6 * 3600
 _VALUE = attrgetter("value")
 _TENSOR_FACTS = attrgetter("value.requires_grad", "value.shape", "value.dtype")
 _REQUIRES_GRAD = attrgetter("value.requires_grad")
@@ -69,13 +68,6 @@ class TensorFacts(NamedTuple):
     requires_grad: bool
     shape: Any
     dtype: Any
-
-
-def is_clock_reading(value: object) -> bool:
-    """Return whether `value` is the present time as an integer, which scripts use as a seed."""
-    if type(value) is not int or not 10**9 <= value < 10**20:
-        return False
-    return any(abs(value - time.time() * unit) < _CLOCK_S * unit for unit in (1, 10**3, 10**6, 10**9))
 
 
 def describe_hooks(hooks: Iterable[Any]) -> str:
@@ -263,7 +255,7 @@ class Tracker:
                 self.classes[node] = class_of(value)
             if not _fits_table(node):
                 self._restless.add(node)
-            clocks = {key for key, built in node.built.items() if is_clock_reading(built)}
+            clocks = {key for key, built in node.built.items() if is_clock_seed(built)}
             if clocks and node.place.keeper is not Keeper.CHECKPOINT:
                 self.pinned[node] = clocks
 
