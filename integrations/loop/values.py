@@ -18,11 +18,19 @@ class _Values:
         _refilled(self.values, dict(state))
 
 
-def _is_builtin_data(value: Any) -> bool:
-    kind = value.__class__
-    if kind in (dict, list, tuple):
-        return all(map(_is_builtin_data, value.values() if kind is dict else value))
-    return value is None or isinstance(value, int | float | str)
+def _is_builtin_data(entry: Any) -> bool:
+    """Enter each container once, and without recursion. It is for the save to refuse one that contains itself."""
+    seen = set[int]()
+    todo = [entry]
+    while todo:
+        value = todo.pop()
+        if value.__class__ not in (dict, list, tuple):
+            if not isinstance(value, int | float | str | None):
+                return False
+        elif id(value) not in seen:
+            seen.add(id(value))
+            todo += value.values() if value.__class__ is dict else value
+    return True
 
 
 def _refilled(present: Any, saved: Any) -> Any:

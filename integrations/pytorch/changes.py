@@ -23,7 +23,7 @@ from ... import Round, current_round
 from ...checkpoint_io.format.names import named
 from ...checkpoint_io.format.sidecar import SMALL_BYTES
 from ...checkpoint_io.restore.plan import StateMismatch
-from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in
+from ...checkpoint_io.state.kinds import LateState, entries_of, objects_in, refuse_endless_entries
 from ...checkpoint_io.state.options import APPLY, InitialValues, dict_options, listed, override
 from ...checkpoint_io.state.values import unpacked
 from ...checkpoint_io.state.walk.contents import TensorContents
@@ -71,6 +71,7 @@ class Changes(LateState):
         """local: the classes and attributes of a framework that belong to the process.
         at_boundary: see `Recorder`.
         """
+        refuse_endless_entries(entries)
         self._tracker = Tracker(Locality(local))
         self._recorder = Recorder(self._tracker)
         self._recorder.at_boundary = at_boundary

@@ -46,6 +46,8 @@ _DATA_ITEMS = 5_000
 """How many items are entered in their containers that are longer than `_SHORT`. Further such containers are bulk."""
 _SHORT = 16
 _NODES = 1_000_000
+_DEPTH = 1_000
+"""Deeper objects are not entered. Each node has its whole path, so a chain needs memory quadratic in its length."""
 _OWN_CONTAINERS = {
     **dict.fromkeys(REGISTRIES, Form.DICT),
     **dict.fromkeys(HOOKS, Form.HOOKS),
@@ -224,6 +226,9 @@ class Graph:
         self._by_id[id(value)] = node
 
     def _enter(self, node: Node) -> None:
+        if len(node.keys) > _DEPTH and not node.is_structure:
+            node.form = Form.OPAQUE
+            return
         if node.form is Form.OPTIMIZER_STATE or (not node.is_structure and self._is_exhausted(node)):
             return
         entries: dict[Any, Any] = {}
