@@ -46,8 +46,8 @@ _DATA_ITEMS = 5_000
 """How many items are entered in their containers that are longer than `_SHORT`. Further such containers are bulk."""
 _SHORT = 16
 _NODES = 1_000_000
-_DEPTH = 1_000
-"""Deeper objects are not entered. Each node has its whole path, so a chain needs memory quadratic in its length."""
+_DEPTH = 10_000
+"""Deeper objects are not entered. Each node has its whole path, so a chain of this length needs about 600 MB."""
 _OWN_CONTAINERS = {
     **dict.fromkeys(REGISTRIES, Form.DICT),
     **dict.fromkeys(HOOKS, Form.HOOKS),

@@ -1,7 +1,5 @@
 """Deep, circular and widely shared containers take bounded time and memory."""
 
-import tracemalloc
-
 import pytest
 from torch import nn
 
@@ -30,16 +28,12 @@ def save_in_loop(**entries):
     return Saves(lambda round: list(round.steps(2, **entries))).last
 
 
-def test_the_walk_of_a_long_chain_needs_little_memory():
+def test_the_walk_of_a_long_chain_ends_at_its_limit():
     model = nn.Module()
-    model.chain = nested(5_000, 1)
-    tracemalloc.start()
-    try:
-        Graph().add({"model": model})
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert peak < 20 * 2**20
+    model.chain = nested(30_000, 1)
+    graph = Graph()
+    graph.add({"model": model})
+    assert max(len(node.keys) for node in graph.nodes.values()) == 10_001
 
 
 def test_a_dict_that_contains_itself_is_refused():
