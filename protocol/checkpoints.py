@@ -5,6 +5,7 @@ bytes are synced to storage. A checkpoint is *complete* on a tier once all its s
 checkpoint on the durable tier is *committed* (`CommitOrder`) by renaming its directory to `iter_NNNNNNN`.
 """
 
+import errno
 import hashlib
 import signal
 from collections.abc import Iterable
@@ -26,23 +27,58 @@ class Tier(str, Enum):
     """A directory that all nodes share."""
 
 
-GIVEN_UP = "given up: another rank did not save it"
-"""The failure reason of a shard that was cancelled because its checkpoint could no longer complete. Not logged."""
+class ShardFailure(Enum):
+    """Why a shard was not written. Decisions depend on this, and never on the text that comes with it."""
 
-WITHDRAWN = "withdrawn"
-"""The failure reason of a standby checkpoint that its rank has dropped. The report ends at the agent."""
+    ERROR = "error"
+    """The write has failed or timed out."""
+    REFUSED = "refused"
+    """The storage has refused the write with an error that even a small file would get."""
+    WRITER_GONE = "writer_gone"
+    """The writer process has died or was closed, as happens when a fault ends the rank."""
+    GIVEN_UP = "given_up"
+    """The shard was cancelled, because its checkpoint could no longer complete. Not logged."""
+    WITHDRAWN = "withdrawn"
+    """The rank has dropped a standby checkpoint. The report ends at the agent."""
+    NOT_STAGED = "not_staged"
+    """The rank got no staging buffer, although `on_busy=skip` did not apply."""
+    BUSY = "busy"
+    """`on_busy=skip` has left the checkpoint out."""
+    REPLACED = "replaced"
+    """A periodic shard was still waiting for the durable tier when a newer one arrived."""
+    NOT_COPIED = "not_copied"
+    """The copy that overlapped with the next step is unusable."""
+
+    @staticmethod
+    def of_errno(number: int | None) -> "ShardFailure":
+        """Classify an error of the storage. A full disk or quota is no refusal, because a small file may still fit."""
+        refusals = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
+        return ShardFailure.REFUSED if number in refusals else ShardFailure.ERROR
+
+    @property
+    def is_storage_error(self) -> bool:
+        return self in (ShardFailure.ERROR, ShardFailure.REFUSED)
+
+    @property
+    def is_harmless_skip(self) -> bool:
+        """Whether the shard was left out by design, so that the job may still end with code 0."""
+        return self in (ShardFailure.BUSY, ShardFailure.REPLACED, ShardFailure.NOT_COPIED)
+
+    @property
+    def is_skip(self) -> bool:
+        return self is ShardFailure.NOT_STAGED or self.is_harmless_skip
+
+
+# The texts that go with some of these failures.
+GIVEN_UP = "given up: another rank did not save it"
+SKIPPED = "skipped: "
+BUSY = ("both buffers are in use", "its only buffer is in use")
+REPLACED = SKIPPED + "a newer checkpoint has replaced it"
+NOT_COPIED = SKIPPED + "its copy during the next step has failed, so later saves copy at once: "
 
 RANK_IS_DYING = signal.SIGURG
 """The agent's signal to a writer process. The rank's socket closes only once the kernel has freed the rank's memory."""
 
-SKIPPED = "skipped: "
-"""Starts the failure reason of a shard that was not staged."""
-BUSY = ("both buffers are in use", "its only buffer is in use")
-"""Follows SKIPPED if `on_busy=skip` has left a checkpoint out, which is no sign of broken storage."""
-REPLACED = SKIPPED + "a newer checkpoint has replaced it"
-"""The failure reason of a periodic shard that was still waiting for the durable tier when a newer one arrived."""
-NOT_COPIED = SKIPPED + "its copy during the next step has failed, so later saves copy at once: "
-"""Starts the failure reason of a shard whose overlapped copy is unusable, which is no sign of broken storage."""
 RETRY_STEPS = 10
 """While local checkpoints fail, an automatic interval saves the multiples of this, which the controller can predict."""
 
@@ -119,7 +155,7 @@ class SaveEvent(str, Enum):
     PROGRESS = "progress"
     """A shard is staged, and its write or replication, or the one that it waits for, has advanced."""
     FAILED = "failed"
-    """A shard could not be written; see `why`."""
+    """A shard could not be written; see `failure` and `why`."""
     BAD = "bad"
     """A shard or a checkpoint turned out to be unusable when it was read; see `why`."""
     COMMITTED = "published"
@@ -200,6 +236,8 @@ class SaveReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The checkpoint was saved only because of an evaluation or a framework's save in the next step."""
     free_bytes: int | None = None
     """For a commit, the free space of its file system, if that is known."""
+    failure: ShardFailure = ShardFailure.ERROR
+    """For FAILED, the kind of failure that `why` describes."""
 
 
 class SaveReports(msgspec.Struct, frozen=True, tag="save_reports"):

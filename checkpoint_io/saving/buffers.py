@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import torch
 
+from ...protocol.checkpoints import ShardFailure
 from ...protocol.host.forking import no_fork
 from ...protocol.host.versions import untested_torch
 from ..memory_budget import NodeDemand
@@ -32,6 +33,14 @@ from .writer_client import Writer
 
 class Unavailable(RuntimeError):
     """The staging buffers are not available, so this checkpoint is skipped. The message says why."""
+
+    failure = ShardFailure.NOT_STAGED
+
+
+class BuffersBusy(Unavailable):
+    """All staging buffers are in use, and this checkpoint does not wait for one."""
+
+    failure = ShardFailure.BUSY
 
 
 class Prepared(NamedTuple):

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ..save_plan import SaveReason
 from ..state.round_context import RoundContext
 from ..writer.messages import Damaged, Failed, Written
@@ -98,13 +98,13 @@ class PendingSaves:
 
     # ---- outcomes ---------------------------------------------------------------------------------------------
 
-    def report_not_saved(self, request: SaveRequest, why: str) -> None:
+    def report_not_saved(self, request: SaveRequest, why: str, failure: ShardFailure) -> None:
         """Report a checkpoint that was never staged as failed on all its tiers."""
         tiers = request.plan.tiers
         untracked = _track(Saving(request.save, tiers), request)
         self._start_timing(request, tiers)
         for tier in tiers:
-            self._send_report(self._report(untracked, SaveEvent.FAILED, tier, why))
+            self._send_report(replace(self._report(untracked, SaveEvent.FAILED, tier, why), failure=failure))
             self._schedule.settled(request.save, tier, written=False)
 
     def settle(self, outcome: Written | Failed | Damaged) -> None:
@@ -129,7 +129,7 @@ class PendingSaves:
 
     def _report_of(self, tracked: _Tracked, outcome: Written | Failed | Damaged) -> SaveReport:
         if isinstance(outcome, Failed):
-            return self._report(tracked, SaveEvent.FAILED, outcome.tier, outcome.why)
+            return replace(self._report(tracked, SaveEvent.FAILED, outcome.tier, outcome.why), failure=outcome.failure)
         if isinstance(outcome, Damaged):
             return self._report(tracked, SaveEvent.BAD, outcome.tier, outcome.why)
         return replace(

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import NOT_COPIED, SaveId, SaveReport
+from ...protocol.checkpoints import NOT_COPIED, SaveId, SaveReport, ShardFailure
 from ..memory_budget import NodeDemand
 from ..settings import CheckpointSettings
 from ..state.flatten import Flat
@@ -137,7 +137,7 @@ class Pipeline:
         if failure:
             self._on_outcome(BufferReleased(order.save, order.buffer_id))
             for tier in order.tiers:
-                self.pending.settle(Failed(order.save, tier, NOT_COPIED + failure))
+                self.pending.settle(Failed(order.save, tier, NOT_COPIED + failure, ShardFailure.NOT_COPIED))
             return
         self.writer.write(order)
         if order.save in context.orders.cancelled:  # cancelled just now, so `drop` may have come too early

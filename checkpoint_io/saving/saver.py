@@ -20,7 +20,7 @@ from operator import index
 from time import monotonic
 from typing import Any, SupportsIndex
 
-from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveId, Tier
+from ...protocol.checkpoints import BUSY, GIVEN_UP, SKIPPED, SaveId, ShardFailure, Tier
 from ..save_plan import SaveFacts, SaveReason, WhenBusy, plan_save
 from ..settings import CheckpointSettings
 from ..state.engines import refuse_accumulating
@@ -29,7 +29,7 @@ from ..state.round_context import RoundContext
 from ..state.sharded import ShardedState
 from ..state.statefuls import fresh_optimizers_kept
 from ..writer.messages import WriteSave
-from .buffers import Unavailable
+from .buffers import BuffersBusy, Unavailable
 from .finishing import await_checkpoints
 from .handle import Saving
 from .pipeline import Flatten, Note, OnReport, Pipeline
@@ -249,9 +249,9 @@ class Saver:
         try:
             return self._stage(request, flat)
         except PeerSkipped:
-            self._report_not_saved(request, GIVEN_UP)
+            self._report_not_saved(request, GIVEN_UP, ShardFailure.GIVEN_UP)
         except Unavailable as error:
-            self._skip(request, str(error))
+            self._skip(request, str(error), error.failure)
         return None
 
     def _stage(self, request: SaveRequest, flat: Flat) -> Saving:
@@ -329,7 +329,7 @@ class Saver:
         sharing = self.pipeline.buffers.sharing
         assert sharing is not None
         if not waits and staging is not None and staging.is_busy:
-            raise Unavailable(BUSY[bool(staging.shortage)])
+            raise BuffersBusy(BUSY[bool(staging.shortage)])
         omitted = sharing.agree(self._sharing_topic(request), shard.flat, shard.layout)
         return replace(shard, omitted=omitted, checksums=sharing.checksums)
 
@@ -346,20 +346,20 @@ class Saver:
 
     # ---- a checkpoint that is skipped -------------------------------------------------------------------------
 
-    def _skip(self, request: SaveRequest, why: str) -> None:
+    def _skip(self, request: SaveRequest, why: str, failure: ShardFailure) -> None:
         """Skip a checkpoint, and report that to the controller, which logs it once for all ranks."""
         busy_steps = ", ".join(str(saving.step) for saving in self.pipeline.pending.unfinished())
         if busy_steps:
             why = f"{why} (being written: step {busy_steps})"
-        self._report_not_saved(request, SKIPPED + why)
+        self._report_not_saved(request, SKIPPED + why, failure)
 
-    def _report_not_saved(self, request: SaveRequest, why: str) -> None:
+    def _report_not_saved(self, request: SaveRequest, why: str, failure: ShardFailure) -> None:
         pipeline = self.pipeline
         pipeline.pending.steps[request.save.step] = None
         if pipeline.buffers.sharing is not None:
             pipeline.buffers.sharing.skip(self._sharing_topic(request))
         pipeline.abstain(request.save)
-        pipeline.pending.report_not_saved(request, why)
+        pipeline.pending.report_not_saved(request, why, failure)
 
     # ---- a step that was saved before -------------------------------------------------------------------------
 

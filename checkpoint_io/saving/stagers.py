@@ -20,7 +20,7 @@ from ..state.layout import Layout
 from ..writer.messages import Failed, Hashed, WriteSave, Written
 from ..writer.transfer import Transfer
 from .background_copy import BackgroundCopy
-from .buffers import Prepared, Unavailable
+from .buffers import BuffersBusy, Prepared, Unavailable
 from .handle import Saving
 from .pipeline import Pipeline
 from .request import SaveRequest, Shard
@@ -115,7 +115,7 @@ class _BufferStager(ABC):
         busy = BUSY[bool(prepared.staging.shortage)]
         if waits:
             raise Unavailable(f"after {limit_s:g} s, {busy}")
-        raise Unavailable(busy)
+        raise BuffersBusy(busy)
 
     def _register(self, buffer: StagingBuffer) -> None:
         """Let the writer process map the buffer, unless it has done so with the present size."""

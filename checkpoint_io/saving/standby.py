@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ...protocol.checkpoints import WITHDRAWN, SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ..save_plan import CopyMode, SaveFacts, plan_save
 from ..state.flatten import Flat
 from ..writer.messages import BufferReleased, Failed, WriteSave
@@ -107,7 +107,7 @@ class Standbys:
         (tier,) = tiers
         release = Saving(order.save, [Tier.LOCAL])
         self._unreleased[order.save] = release
-        self._kept[order.save] = replace(order.report(SaveEvent.FAILED, tier), why=WITHDRAWN)
+        self._kept[order.save] = replace(order.report(SaveEvent.FAILED, tier), failure=ShardFailure.WITHDRAWN)
         return release
 
     # ---- dropping ---------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from time import monotonic
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from ...protocol.checkpoints import SaveEvent, SaveReport, Tier
+from ...protocol.checkpoints import SaveEvent, SaveReport, ShardFailure, Tier
 from ...protocol.host.text import clip
 from ..collective_errors import check_collectives
 from ..format.directory_key import NoKey, make_key
@@ -118,7 +118,8 @@ class StreamedShard:
                         self.contents.assign(writers)
                 report = self.write(tier)
             except (ShardUnwritable, OSError) as error:  # after a WriteTimeout, the other tier fails too
-                yield Failed(order.save, tier, clip(str(error), WHY_LIMIT))
+                number = error.code if isinstance(error, ShardUnwritable) else error.errno
+                yield Failed(order.save, tier, clip(str(error), WHY_LIMIT), ShardFailure.of_errno(number))
             else:
                 self._send_report(report)
                 yield Written(order.save, tier, report.nbytes, report.digest, report.seconds, reported=True)

@@ -34,7 +34,7 @@ from time import monotonic
 
 import msgspec
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, StagedShard, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, StagedShard, Tier
 from ...protocol.host.children import RestartLimiter, collect, has_ended, kill, start
 from ...protocol.host.syscalls import pidfd_open
 from ...protocol.log_events.checkpoints import CheckpointsEvent
@@ -178,6 +178,8 @@ class Child:
         self.buffer_ids: set[int] = set()
         self.ready = False
         self.lost = ""
+        self.failure = ShardFailure.ERROR
+        """The kind of failure that `lost` describes."""
         self.ends = inf
         self.moved_at = 0.0
         self.replaceable_at = 0.0
@@ -246,7 +248,7 @@ class Child:
     def fail(self, why: str) -> list[Outcome]:
         """Return a `Failed` outcome for every pending tier, and stop waiting for them."""
         outcomes: list[Outcome] = [
-            Failed(save, tier, why) for save, flight in self.flights.items() for tier in flight.left
+            Failed(save, tier, why, self.failure) for save, flight in self.flights.items() for tier in flight.left
         ]
         for flight in self.flights.values():
             flight.left = ()
@@ -555,7 +557,7 @@ class Writer:
         with self._lock:
             self._closed = True
             for child in self._children:
-                self._mark_lost(child, "the job ended before it was written")
+                self._mark_lost(child, "the job ended before it was written", ShardFailure.WRITER_GONE)
             self._wake_thread()
         if self._thread.is_alive():
             # A process that is stuck in the kernel is sent SIGKILL and left behind.
@@ -608,7 +610,7 @@ class Writer:
                 break
             except ConnectionError:
                 # The process died and the monitor thread has not noticed yet.
-                self._mark_lost(child, "the writer process died")
+                self._mark_lost(child, "the writer process died", ShardFailure.WRITER_GONE)
                 if is_last_try:
                     raise
         child.flights[order.save] = flight
@@ -652,11 +654,12 @@ class Writer:
             if self._children and not self._children[-1].lost:
                 self._send_prerequisites(self._children[-1], layout, buffer_id)
 
-    def _mark_lost(self, child: Child, why: str) -> None:
+    def _mark_lost(self, child: Child, why: str, failure: ShardFailure) -> None:
         """Mark a writer process as lost, so that it gets no more work, and count its death once."""
         if child.lost:
             return
         child.lost = why
+        child.failure = failure
         if not self._closed:
             self._restarts.died(self._clock())
 
@@ -716,7 +719,7 @@ class Writer:
             except ConnectionError:
                 reply = None
             except BadWriterPacket as error:
-                self._mark_lost(child, f"the writer process sent an invalid message: {error}")
+                self._mark_lost(child, f"the writer process sent an invalid message: {error}", ShardFailure.ERROR)
                 reply = None
             if reply is None:
                 child.socket.close()
@@ -745,7 +748,7 @@ class Writer:
         if not self._closed:
             text = f"checkpoints: {why}; restarting it for the next checkpoint"
             self._outbox.append(LogLine.of(CheckpointsEvent(text, level="warning")))
-        self._mark_lost(child, why)
+        self._mark_lost(child, why, ShardFailure.WRITER_GONE)
         self._outbox.extend([*child.fail(why), *child.release()])
 
     def _check_deadlines(self, child: Child, now: float) -> None:
@@ -757,7 +760,7 @@ class Writer:
         where = child.stuck(now)
         if where:
             why = f"{where}; the writer process {child.pid} is stuck and was killed"
-            self._mark_lost(child, why)
+            self._mark_lost(child, why, ShardFailure.ERROR)
             self._outbox.extend(child.fail(why))
             kill(child.pidfd)
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ...protocol.host.files import read_at, write_all
 from ...protocol.host.syscalls import memfd_create
 from ...protocol.messages.log_line import LogLine
@@ -272,6 +272,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     save: SaveId
     tier: Tier
     why: str
+    failure: ShardFailure = ShardFailure.ERROR
 
 
 class Damaged(msgspec.Struct, frozen=True, tag="damaged"):

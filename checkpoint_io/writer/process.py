@@ -45,7 +45,17 @@ from time import monotonic
 
 import msgspec
 
-from ...protocol.checkpoints import GIVEN_UP, RANK_IS_DYING, REPLACED, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from ...protocol.checkpoints import (
+    GIVEN_UP,
+    RANK_IS_DYING,
+    REPLACED,
+    SaveEvent,
+    SaveId,
+    SaveReport,
+    SaveReports,
+    ShardFailure,
+    Tier,
+)
 from ...protocol.host.files import TRANSIENT
 from ...protocol.host.text import clip
 from ...protocol.log_events.checkpoints import CheckpointsEvent
@@ -320,7 +330,7 @@ class ShardWriter:
             for task in replaced:
                 self._queues[Tier.DURABLE].remove(task)
         for task in replaced:
-            self._finish(task, REPLACED)
+            self._finish(task, REPLACED, ShardFailure.REPLACED)
 
     def _behind_slow_write(self) -> Iterable[SaveTask]:
         """Return the shards that wait for the durable tier, if the write ahead of them is slow."""
@@ -414,7 +424,7 @@ class ShardWriter:
             try:
                 work(task)
             except Exception:
-                self._finish(task, f"a bug in perdure: {traceback.format_exc()}")
+                self._finish(task, f"a bug in perdure: {traceback.format_exc()}", ShardFailure.ERROR)
             del task  # it would keep a dead rank's staging buffer allocated
 
     def _find_replicas(self, task: SaveTask) -> None:
@@ -440,7 +450,7 @@ class ShardWriter:
         if task.order.local_dir is not None:
             error = self._write(task, Tier.LOCAL)
             if error is not None:
-                self._fail(task, Tier.LOCAL, str(error))
+                self._fail(task, Tier.LOCAL, str(error), ShardFailure.of_errno(error.code))
         with self._changed:
             goes_on = not task.dropped and task.order.durable_dir is not None
             older = list(self._queues[Tier.DURABLE])
@@ -481,7 +491,7 @@ class ShardWriter:
                 why = str(error)
                 if tries > 1:
                     why += f" ({tries} tries; {why_last})"
-                self._fail(task, Tier.DURABLE, why)
+                self._fail(task, Tier.DURABLE, why, ShardFailure.of_errno(error.code))
                 break
             if tries == 1:
                 self._warn(f"{task.order.save}, durable tier: {error}; retrying")
@@ -565,10 +575,10 @@ class ShardWriter:
                 risk = "a later job will not trust the pickled objects in these checkpoints"
                 self._warn(f"checkpoints: {risk}, because values are not sealed: {error}")
 
-    def _finish(self, task: SaveTask, why: str = GIVEN_UP) -> None:
+    def _finish(self, task: SaveTask, why: str = GIVEN_UP, failure: ShardFailure = ShardFailure.GIVEN_UP) -> None:
         """Report a shard as failed on the tiers that are not written yet, and release its resources."""
         for tier in list(task.unanswered):
-            self._fail(task, tier, why)
+            self._fail(task, tier, why, failure)
         self._release(task)
         if task.copy is not None:
             task.copy.close()
@@ -579,13 +589,13 @@ class ShardWriter:
         if task.forget_buffer():
             self._reply(BufferReleased(task.order.save, task.order.buffer_id))
 
-    def _fail(self, task: SaveTask, tier: Tier, why: str) -> None:
+    def _fail(self, task: SaveTask, tier: Tier, why: str, failure: ShardFailure) -> None:
         with self._changed:
             task.unanswered.remove(tier)
-        self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT)))
+        self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT), failure))
         if self._is_orphan and not task.dropped:
             report = task.order.report(SaveEvent.FAILED, tier)
-            self._report_to_agent(msgspec.structs.replace(report, why=clip(why, WHY_LIMIT)))
+            self._report_to_agent(msgspec.structs.replace(report, failure=failure, why=clip(why, WHY_LIMIT)))
 
 
 def _has_room(end: socket.socket) -> bool:

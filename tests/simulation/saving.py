@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from perdure.protocol.checkpoints import GIVEN_UP, Resume, SaveEvent, SaveId, SaveReport, SaveReports, Tier
+from perdure.protocol.checkpoints import Resume, SaveEvent, SaveId, SaveReport, SaveReports, ShardFailure, Tier
 from perdure.protocol.messages.controller_agent import Directive
 
 if TYPE_CHECKING:
@@ -77,10 +77,10 @@ class Saver:
             self._storage.poisoned.add(save)
         tiers = [Tier.LOCAL] if _is_local_only(save) else [Tier.LOCAL, Tier.DURABLE]
         if save in self._vain:
-            self._fail_all(save, tiers, directive.world_size, GIVEN_UP)
+            self._fail_all(save, tiers, directive.world_size, ShardFailure.GIVEN_UP)
             return
         if len(self._writing) >= BUFFERS or self._storage.bad_luck(0.03):
-            self._fail_all(save, tiers, directive.world_size, "skipped")
+            self._fail_all(save, tiers, directive.world_size, ShardFailure.ERROR)
             return
         self._writing[save] = list(tiers)
         for tier in tiers:
@@ -93,12 +93,14 @@ class Saver:
         self._vain.update(saves)
         for save in saves:
             self._storage.drops += 1
-            self._fail_all(save, self._writing.pop(save, []), world_size, GIVEN_UP)
+            self._fail_all(save, self._writing.pop(save, []), world_size, ShardFailure.GIVEN_UP)
 
-    def _fail_all(self, save: SaveId, tiers: list[Tier], world_size: int, why: str) -> None:
+    def _fail_all(self, save: SaveId, tiers: list[Tier], world_size: int, failure: ShardFailure) -> None:
         for tier in tiers:
             node = self._rank.agent.node if tier is Tier.LOCAL else ""
-            report = SaveReport(save, SaveEvent.FAILED, tier, self._rank.rank, node, world_size=world_size, why=why)
+            report = SaveReport(
+                save, SaveEvent.FAILED, tier, self._rank.rank, node, world_size, failure=failure, why=failure.value
+            )
             self._tell(report)
 
     def _write(self, save: SaveId, tier: Tier, number: int, world_size: int) -> Callable[[], None]:

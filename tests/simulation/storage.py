@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from perdure.protocol.checkpoints import (
     NO_ORDERS,
-    REPLACED,
     CommitOrder,
     DaemonOrders,
     Prune,
@@ -22,6 +21,7 @@ from perdure.protocol.checkpoints import (
     SaveId,
     SaveReport,
     SaveReports,
+    ShardFailure,
     ShardPlace,
     Tier,
     checkpoint_digest,
@@ -128,7 +128,7 @@ class Storage:
             assert save not in commits, f"{save} is given up, and to be published"
             record = saves.records.get(save)
             if record is not None:
-                is_only_durable_part = REPLACED in record.durable.failures
+                is_only_durable_part = ShardFailure.REPLACED in record.durable.failures.values()
                 assert not record.durable.complete, f"{record} is given up"
                 assert is_only_durable_part or not record.local.complete, f"{record} is given up"
 

@@ -27,9 +27,6 @@ from ..state.storage import TentativeRestart
 GROW_AGAIN_S = 300.0
 """How long a job that grows by itself waits after a restart was called off."""
 
-_CHECKED_ERRORS = ("EACCES", "EPERM", "EROFS", "ENOTDIR", "EEXIST")
-"""The errors that are known to be over if the ranks can write a small file. An exceeded quota is not among them."""
-
 
 def make_tentative(job: JobState) -> TentativeRestart | None:
     """Let the restart that is about to be planned be called off, if possible. Return the record of its changes."""
@@ -116,7 +113,8 @@ def _error_of(job: JobState, step: int) -> str:
     """Return why the checkpoint of `step` has failed or, for step 0, why the next one probably will."""
     if not step:
         known = outcomes.current(job)
-        return known.drop_in_error if any(name in known.why for name in _CHECKED_ERRORS) else known.failure
+        # A refusal is known to be over, because every rank has just written a small file.
+        return known.drop_in_error if known.is_refused else known.failure
     record = job.saves.records.get(SaveId(step, job.epoch, job.round.index))
     is_local = record is not None and record.alone is Tier.LOCAL and record.local.failed
     return outcomes.error_of(job, step) or (next(iter(record.local.failures), "") if record and is_local else "")

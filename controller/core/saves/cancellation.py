@@ -11,7 +11,7 @@ Only these and a stop cancel a checkpoint. The list changes only when one is add
 nothing here, and each cancellation is broadcast once.
 """
 
-from ....protocol.checkpoints import REPLACED, SaveId
+from ....protocol.checkpoints import SaveId, ShardFailure
 from ..state.job_state import JobState
 from ..state.saves import CheckpointRecord, OnTier
 
@@ -43,7 +43,7 @@ def _is_awaited(job: JobState, record: CheckpointRecord | None) -> bool:
 
 
 def _target_tiers(job: JobState, record: CheckpointRecord) -> list[OnTier]:
-    if record.local.complete and REPLACED in record.durable.failures:
+    if record.local.complete and ShardFailure.REPLACED in record.durable.failures.values():
         return [record.durable]
     if record.alone is not None:
         return [record.on[record.alone]]

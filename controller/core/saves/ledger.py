@@ -15,18 +15,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import (
-    BUSY,
-    GIVEN_UP,
-    REPLACED,
-    SKIPPED,
-    CommitOrder,
-    SaveEvent,
-    SaveId,
-    SaveReport,
-    Tier,
-    checkpoint_digest,
-)
+from ....protocol.checkpoints import CommitOrder, SaveEvent, SaveId, SaveReport, ShardFailure, Tier, checkpoint_digest
 from ....protocol.host.text import counted, size
 from ....protocol.log_events.checkpoints import (
     BadSaveEvent,
@@ -150,7 +139,7 @@ def carry(job: JobState, save: SaveId, tier: Tier, worth_s: float) -> None:
 
 def _carried_failed(job: JobState, report: SaveReport) -> None:
     key = (report.save, report.tier)
-    if report.why == GIVEN_UP:
+    if report.failure is ShardFailure.GIVEN_UP:
         carried_writes.give_up(job, key, "a writer process has ended")
         return
     _log_failure(job, report, logged_count=0, is_replica=False)
@@ -345,7 +334,7 @@ def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: b
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     if local_log.admit(job, record):
         job.log(LocalSaveEvent(text, level="debug", step=record.step))
-    if is_of_round and REPLACED in record.durable.failures:
+    if is_of_round and ShardFailure.REPLACED in record.durable.failures.values():
         cancellation.consider(job, record)
     retention.drop_superseded(job, tier)
 
@@ -385,7 +374,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     if not from_scan:
         _note_rank_report(job, record, report)
         spills.note_failed(job, report)
-    if report.tier is outcomes.storing_tier(job) and report.why != GIVEN_UP:
+    if report.tier is outcomes.storing_tier(job) and report.failure is not ShardFailure.GIVEN_UP:
         outcomes.note_shard_failed(job, report)
     _note_error(job, record, report, is_replica=False)
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
@@ -398,10 +387,10 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
 def _note_error(job: JobState, record: CheckpointRecord, report: SaveReport, *, is_replica: bool) -> None:
     """Record and log the error of a shard, unless the checkpoint has had the same one."""
     failures = record.on[report.tier].failures
-    if report.why in failures or report.why == GIVEN_UP:
+    if report.why in failures or report.failure is ShardFailure.GIVEN_UP:
         return
     _log_failure(job, report, logged_count=len(failures), is_replica=is_replica)
-    failures[report.why] = -1 if is_replica else report.rank
+    failures[report.why] = report.failure
 
 
 def _is_own_shard(job: JobState, report: SaveReport) -> bool:
@@ -413,9 +402,9 @@ def _is_own_shard(job: JobState, report: SaveReport) -> bool:
 
 
 def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_replica: bool) -> None:
-    if report.is_precaution and report.why.startswith(SKIPPED):
+    if report.is_precaution and report.failure.is_skip:
         return
-    if report.why == REPLACED:
+    if report.failure is ShardFailure.REPLACED:
         _log_replaced(job, report)
         return
     local_log.note_failure(job)
@@ -423,8 +412,8 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
         return
     which = wording.checkpoint(job.settings, report.save, report.tier)
     event = partial(SaveFailedEvent, level="warning", rank=report.rank, step=report.save.step, tier=report.tier.value)
-    if report.why.startswith(SKIPPED):
-        is_busy = report.why.removeprefix(SKIPPED).startswith(BUSY)
+    if report.failure.is_skip:
+        is_busy = report.failure is ShardFailure.BUSY
         advice = "; if this is frequent, save less often or set on_busy=wait" if is_busy else ""
         job.log(event(f"{which}: {report.why}; training continues{advice}", skipped=True))
         return

@@ -8,7 +8,7 @@ Rules:
 4. With a failure or without a required checkpoint, the job ends with NOT_STORED. That code replaces only 0.
 """
 
-from ....protocol.checkpoints import BUSY, NOT_COPIED, REPLACED, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.checkpoints import DropInSavedEvent, SaveFailedEvent
 from ....protocol.messages.controller_agent import Stage
@@ -17,10 +17,6 @@ from ..state.phase import JobPhase
 from ..state.roster import ALIVE, SlotRecord
 from ..state.storage import NO_SAVE, RoundAndStep, SaveOutcomes
 from . import resumable
-
-_BUSY = (*(SKIPPED + why for why in BUSY), REPLACED, NOT_COPIED)
-WRITER_GONE = ("the job ended before it was written", "the writer process died")
-"""How a shard fails if a fault ends its rank's processes."""
 
 
 def storing_tier(job: JobState) -> Tier:
@@ -53,20 +49,22 @@ def note_stored(job: JobState, save: SaveId) -> None:
     outcomes.stored = max(outcomes.stored, (save.round, save.step))
 
 
-def note_failed(job: JobState, save: SaveId, why: str) -> None:
+def note_failed(job: JobState, save: SaveId, why: str, *, is_refused: bool = False) -> None:
     outcomes = of(job, save)
     if (save.round, save.step) > outcomes.failed:
         outcomes.failed = (save.round, save.step)
         outcomes.why = why
+        outcomes.is_refused = is_refused
 
 
 def note_shard_failed(job: JobState, report: SaveReport) -> None:
     save = report.save
     outcomes = of(job, report.save)
-    if report.why.startswith(_BUSY):
+    if report.failure.is_harmless_skip:
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
-    elif not (job.round.faults.findings and report.why.startswith(WRITER_GONE)):
-        note_failed(job, save, f"rank {report.rank} could not write its shard: {report.why}")
+    elif not (job.round.faults.findings and report.failure is ShardFailure.WRITER_GONE):
+        why = f"rank {report.rank} could not write its shard: {report.why}"
+        note_failed(job, save, why, is_refused=report.failure is ShardFailure.REFUSED)
 
 
 def take_drop_ins(job: JobState, reports: tuple[SaveReport, ...]) -> list[SaveReport]:

@@ -17,26 +17,25 @@ import math
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import GIVEN_UP, REPLACED, RETRY_STEPS, SKIPPED, SaveEvent, SaveReport, Tier
+from ....protocol.checkpoints import REPLACED, RETRY_STEPS, SaveEvent, SaveReport, ShardFailure, Tier
 from ....protocol.log_events.checkpoints import TierSpillEvent
 from ..state.job_state import JobState
 from ..state.phase import JobPhase
 from ..state.saves import CheckpointKind, CheckpointRecord
-from . import outcomes, speeds
+from . import speeds
 
 SPACING = 2.0
 """The least distance between a spill and other durable checkpoints, in write times."""
 NOTICE_S = 1.0
 """The time that the order has to reach all ranks."""
 LISTED = 8
-_NO_STORAGE_ERRORS = (SKIPPED, GIVEN_UP, *outcomes.WRITER_GONE)
 
 
 def note_failed(job: JobState, report: SaveReport) -> None:
     """Handle a rank's failure to write its own shard."""
     known = job.speeds.failing.get(report.tier)
     is_known = known is not None and (known.round, known.step) >= (report.save.round, report.save.step)
-    if is_known or report.why.startswith(_NO_STORAGE_ERRORS):
+    if is_known or not report.failure.is_storage_error:
         return
     job.speeds.failing[report.tier] = report.save
     if report.tier is Tier.LOCAL:
@@ -87,7 +86,8 @@ def missed_spill(job: JobState, report: SaveReport) -> SaveReport | None:
     """If a rank's report shows that it has saved a spill only locally, return the skip of its durable shard."""
     if not (report.alone and report.tier is Tier.LOCAL and report.save.step in job.round.transfers.spills):
         return None
-    return replace(report, event=SaveEvent.FAILED, tier=Tier.DURABLE, node="", why=REPLACED, alone=False)
+    durable = replace(report, tier=Tier.DURABLE, node="", alone=False)
+    return replace(durable, event=SaveEvent.FAILED, failure=ShardFailure.REPLACED, why=REPLACED)
 
 
 def note_complete(job: JobState, record: CheckpointRecord, tier: Tier) -> None:

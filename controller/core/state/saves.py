@@ -9,7 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum
 
-from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, Tier
+from ....protocol.checkpoints import CommitOrder, Replicate, SaveId, ShardFailure, Tier
 from ....protocol.names import AgentName
 from .operator import Moves
 from .phase import IllegalTransition
@@ -95,8 +95,8 @@ class OnTier:
     """Local tier only: the nodes that have the shard of each rank."""
     held: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
     """The inverse of `holders`: the ranks whose shards each node has."""
-    failures: dict[str, int] = field(default_factory=dict[str, int])
-    """Each distinct error message, with the first rank that reported it, or -1 for a failed replication."""
+    failures: dict[str, ShardFailure] = field(default_factory=dict[str, ShardFailure])
+    """Each distinct error message, with its kind."""
     failed: set[int] = field(default_factory=set[int])
     """Ranks that failed to write their shard, or skipped the checkpoint."""
     bad_shards: set[tuple[int, str]] = field(default_factory=set[tuple[int, str]])

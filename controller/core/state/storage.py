@@ -18,6 +18,8 @@ class SaveOutcomes:
     failed: RoundAndStep = NO_SAVE
     why: str = ""
     """The first error of the checkpoint `failed`."""
+    is_refused: bool = False
+    """That error is a `ShardFailure.REFUSED`."""
     skipped: RoundAndStep = NO_SAVE
     """The newest checkpoint that `on_busy=skip` has left out."""
     drop_in_errors: dict[int, str] = field(default_factory=dict[int, str])

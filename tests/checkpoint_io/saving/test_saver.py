@@ -30,7 +30,7 @@ from perdure.checkpoint_io.saving import staging
 from perdure.checkpoint_io.saving.saver import Saver
 from perdure.checkpoint_io.settings import CheckpointSettings
 from perdure.checkpoint_io.state.round_context import RoundContext
-from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from perdure.protocol.host.memory import AvailableMemory
 
 from ...suites import in_release
@@ -161,6 +161,7 @@ def test_a_checkpoint_is_skipped_or_waits_when_the_buffers_are_busy(tmp_path: Pa
         assert rank.saver.save(4, state_of(4)) is None
         assert rank.reports[-1].event is SaveEvent.FAILED
         assert rank.reports[-1].why == "skipped: both buffers are in use (being written: step 2, 3)"
+        assert rank.reports[-1].failure is ShardFailure.BUSY
         assert [(f.save.step, f.event, f.tier) for f in rank.reports[1:]] == [(4, SaveEvent.FAILED, Tier.DURABLE)]
     assert [future.result(DEADLINE_S).step for future in futures] == [2, 3]
     rank.saved(5, state_of(5))

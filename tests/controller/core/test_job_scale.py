@@ -26,7 +26,7 @@ from perdure.controller.core.state.events import (
 )
 from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
-from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED, SaveEvent, SaveId, SaveReport, Tier
+from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
@@ -173,12 +173,13 @@ def checkpoint_that_one_rank_skips(agents: int) -> Any:
     save, size, events = SaveId(100, 0, 0), agents * 8, list[SavesReported]()
     for rank in [77, *range(77), *range(78, size)]:
         agent = crowd.job.state.round.assignments[rank].agent
-        what, why = (
-            (SaveEvent.WRITTEN, "") if rank % 2 == 0 else (SaveEvent.FAILED, SKIPPED if rank == 77 else GIVEN_UP)
-        )
+        what = SaveEvent.FAILED if rank % 2 else SaveEvent.WRITTEN
+        failure = ShardFailure.NOT_STAGED if rank == 77 else ShardFailure.GIVEN_UP
         for tier, node in ((Tier.LOCAL, agent.node), (Tier.DURABLE, "")):
             events.append(
-                SavesReported(agent.name, (SaveReport(save, what, tier, rank, node, size, 1, b"x" * 16, why=why),))
+                SavesReported(
+                    agent.name, (SaveReport(save, what, tier, rank, node, size, 1, b"x" * 16, failure=failure),)
+                )
             )
     crowd.directed.clear()
     yield crowd, events

@@ -29,11 +29,13 @@ from perdure.controller.core.saves.after_fault.rescue import STAGED_BYTES
 from perdure.protocol.checkpoints import (
     BUSY,
     GIVEN_UP,
+    REPLACED,
     SKIPPED,
     SaveEvent,
     SaveId,
     SaveReport,
     SaveReports,
+    ShardFailure,
     StagedShard,
     Tier,
     due_tiers,
@@ -64,7 +66,7 @@ from ..ranks import Place, SimRank
 from ..saving import BUFFERS
 from ..storage import digest_of
 from .commands import StepOrders
-from .disks import FAILING, Checkpoint
+from .disks import FAILING, READ_ONLY, Checkpoint
 from .slow_writer import Shard, SlowWriter
 from .training import ScriptFault, Where
 
@@ -75,6 +77,15 @@ STEP_S = 0.1
 TRIAL_STEPS = (1, 2, 10)
 POISON = ScriptFault(Where.STEP, "FloatingPointError", None)
 """The failure in the first step after restoring a poisoned checkpoint."""
+
+FAILURES = {
+    GIVEN_UP: ShardFailure.GIVEN_UP,
+    REPLACED: ShardFailure.REPLACED,
+    SKIPPED + BUSY[0]: ShardFailure.BUSY,
+    FAILING: ShardFailure.REFUSED,
+    READ_ONLY: ShardFailure.REFUSED,
+}
+"""The kind of each simulated error that is not a plain one."""
 
 
 @dataclass(eq=False)
@@ -444,7 +455,9 @@ class Trainer(SimRank):
         shards = [SaveReport(save, SaveEvent.PROGRESS, tier, self.rank) for tier in tiers]
         self.say(SaveReports(tuple(replace(shard, staged=StagedShard(writer=1)) for shard in shards)))
         self.die(-signal.SIGKILL)
-        failures = SaveReports(tuple(replace(shard, event=SaveEvent.FAILED, why=GIVEN_UP) for shard in shards))
+        failures = SaveReports(
+            tuple(replace(shard, event=SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP) for shard in shards)
+        )
         self.clock.after(self.clock.chance.choice((0.01, 1.0, 30.0)), partial(self.agent.push, failures))
 
     def _write(self, save: SaveId, rank: int, tiers: list[Tier], *, is_periodic: bool = False) -> None:
@@ -482,6 +495,7 @@ class Trainer(SimRank):
         alone, digest = len(self._saved.get(save.step, ())) == 1 and save.round == self.round, digest_of(save, rank)
         size = self.training.disks.checkpoints[save].world_size
         report = SaveReport(save, event, tier, rank, node, size, 1000, digest, why=error, alone=alone)
+        report = replace(report, failure=FAILURES.get(error, ShardFailure.ERROR))
         self.say(SaveReports((replace(report, last=save == self._last_save and not error, **times),)))
 
     def _drop(self, order: CancelSaves) -> None:

@@ -6,7 +6,7 @@ the controller if the rank dies. The writer then runs until the controller has n
 
 from msgspec.structs import replace
 
-from ....protocol.checkpoints import GIVEN_UP, WITHDRAWN, SaveEvent, SaveId, SaveReport, Tier
+from ....protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from ....protocol.messages.controller_agent import Directive, Phase
 
 
@@ -33,7 +33,8 @@ class StagedShards:
                 self._pid = report.staged.writer
             elif report.event is not SaveEvent.PROGRESS and self._unwritten.get(key, report).rank == report.rank:
                 self._unwritten.pop(key, None)
-        return tuple(each for each in reports if each.why != WITHDRAWN and not (each.staged and each.staged.writer))
+        standing = (each for each in reports if each.failure is not ShardFailure.WITHDRAWN)
+        return tuple(each for each in standing if not (each.staged and each.staged.writer))
 
     def orphan(self) -> tuple[SaveReport, ...]:
         """Record that the rank is dead. Return the reports of its unwritten shards, once."""
@@ -49,7 +50,10 @@ class StagedShards:
         unwritten = self._unwritten
         self._unwritten = {}
         self._orphaned = set()
-        return tuple(replace(each, event=SaveEvent.FAILED, why=GIVEN_UP, staged=None) for each in unwritten.values())
+        return tuple(
+            replace(each, event=SaveEvent.FAILED, failure=ShardFailure.GIVEN_UP, why=GIVEN_UP, staged=None)
+            for each in unwritten.values()
+        )
 
 
 def _is_wanted(save: SaveId, directive: Directive) -> bool:

@@ -1,11 +1,13 @@
 """A planned restart is called off if it would lose steps while the ranks can still train on."""
 
+import errno
+
 import pytest
 
 from perdure.controller.core.state.commands import Answer
 from perdure.controller.core.state.events import Opened, OperatorAsked, StopAsked
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import SaveEvent, Tier
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, Tier
 from perdure.protocol.control.operator_request import Action, OperatorRequest
 
 from .test_growing import Elastic
@@ -25,8 +27,11 @@ def all_report(core, **changes):
         core.report(slot, **changes)
 
 
-def fail(core, step, why="EDQUOT"):
-    core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, Tier.DURABLE, 0, why=why))
+def fail(core, step, error="EDQUOT"):
+    failure = ShardFailure.of_errno(getattr(errno, error))
+    why = f"{error} in /runs/EPERM"  # a path may look like the name of an error
+    report = core.save_report(core.save(step), SaveEvent.FAILED, Tier.DURABLE, 0, failure=failure, why=why)
+    core.report_saves("n0", report)
 
 
 def stopping_at(step, action=Action.RELOAD, target=""):

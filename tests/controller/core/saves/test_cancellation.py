@@ -7,7 +7,7 @@ from perdure.controller.core.saves.cancellation import LISTED
 from perdure.controller.core.state.commands import SendDirective
 from perdure.controller.core.state.events import Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, Tier
+from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure, Tier
 from perdure.protocol.messages.controller_agent import Phase
 from perdure.protocol.settings import Settings
 
@@ -26,6 +26,7 @@ def failed(
     tiers: tuple[Tier, ...] = BOTH_TIERS,
     *,
     why: str = SKIPPED,
+    failure: ShardFailure = ShardFailure.BUSY,
     round: int = 0,
     alone: bool = False,
 ) -> SaveId:
@@ -34,7 +35,9 @@ def failed(
     agent = core.seats[rank].split("/")[0]
     for tier in tiers:
         node = core.nodes[agent] if tier is LOCAL else ""
-        core.report_saves(agent, core.save_report(save, SaveEvent.FAILED, tier, rank, node, why=why, alone=alone))
+        core.report_saves(
+            agent, core.save_report(save, SaveEvent.FAILED, tier, rank, node, why=why, failure=failure, alone=alone)
+        )
     return save
 
 
@@ -55,7 +58,7 @@ def test_a_skip_by_one_rank_cancels_the_checkpoint_with_one_broadcast() -> None:
     assert [core.order(agent).cancelled for agent in core.nodes] == [(save,), (save,)]
     assert directed(core) == before + 2
     for rank in (0, 1, 2):
-        failed(core, 100, rank, (DURABLE,) if rank == 0 else BOTH_TIERS, why=GIVEN_UP)
+        failed(core, 100, rank, (DURABLE,) if rank == 0 else BOTH_TIERS, failure=ShardFailure.GIVEN_UP)
     assert core.pruned("n0", DURABLE) == [100]
     assert core.pruned("n0", LOCAL) == [100], "rank 0 had written it there"
     assert [line.partition(" tier")[0] for line in core.logged("save_failed")] == [
@@ -67,14 +70,14 @@ def test_a_skip_by_one_rank_cancels_the_checkpoint_with_one_broadcast() -> None:
 def test_a_checkpoint_that_can_complete_on_some_tier_is_not_cancelled() -> None:
     core = SavingHarness((2, 2)).open()
     failed(core, 100, tiers=(LOCAL,))
-    failed(core, 200, tiers=(DURABLE,), why="ENOSPC")
+    failed(core, 200, tiers=(DURABLE,), why="ENOSPC", failure=ShardFailure.ERROR)
     core.written(300, LOCAL)
     failed(core, 300, tiers=(DURABLE,))
     assert cancelled(core) == []
     failed(core, 100, 0, tiers=(DURABLE,))
     assert cancelled(core) == [100], "each tier lacks another rank's shard"
     core.published(400)
-    failed(core, 400, tiers=(LOCAL,), why="ENOSPC")
+    failed(core, 400, tiers=(LOCAL,), why="ENOSPC", failure=ShardFailure.ERROR)
     assert cancelled(core) == [100]
 
 
@@ -118,7 +121,7 @@ def test_the_cancelled_list_is_sorted_bounded_and_drops_settled_checkpoints() ->
         failed(core, step)
     assert cancelled(core) == [100, 300]
     for rank in (0, 1, 2):
-        failed(core, 100, rank, why=GIVEN_UP)
+        failed(core, 100, rank, failure=ShardFailure.GIVEN_UP)
     failed(core, 200)
     assert cancelled(core) == [200, 300]
     for step in range(1000, 1000 + 2 * LISTED):

@@ -7,7 +7,7 @@ from perdure.controller.core.policies.escalation import OUTAGE_S
 from perdure.controller.core.saves import resumable
 from perdure.controller.core.state.events import AllocationEnds, Opened
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import GIVEN_UP, SaveEvent, SaveId, StagedShard
+from perdure.protocol.checkpoints import SaveEvent, SaveId, ShardFailure, StagedShard
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase
@@ -77,7 +77,7 @@ def test_the_wait_for_the_files_is_bounded(reason):
     if reason == "stalled":
         job.sleep(121)
     elif reason == "failed":
-        report(job, SaveEvent.FAILED, [1], why=GIVEN_UP)
+        report(job, SaveEvent.FAILED, [1], failure=ShardFailure.GIVEN_UP)
     elif reason == "lost":
         job.silent("n1")
     assert (source(job), job.pruned("n0", DURABLE), job.order("n0").carried) == ((100, "files"), [150], ())
@@ -123,7 +123,7 @@ def test_a_job_whose_resumed_step_is_never_written_does_not_succeed():
     for slot in job.seats:
         job.gone(slot, 0)
     assert job.phase is JobPhase.RELEASED
-    report(job, SaveEvent.FAILED, [1], why=GIVEN_UP)
+    report(job, SaveEvent.FAILED, [1], failure=ShardFailure.GIVEN_UP)
     assert job.ending[0] == ExitCode.NOT_STORED
 
 
@@ -166,9 +166,12 @@ def test_a_local_checkpoint_that_was_only_restored_from_memory_is_not_stored(is_
     assert source(job) == (150, "memory")
     job.enter(*job.seats)
     job.fault("n1/0")
-    event, why = (SaveEvent.WRITTEN, "") if is_written else (SaveEvent.FAILED, GIVEN_UP)
+    event = SaveEvent.WRITTEN if is_written else SaveEvent.FAILED
     for rank in (0, 1):
-        job.report_saves(f"n{rank}", job.save_report(job.save(150, 0), event, LOCAL, rank, f"host{rank}", why=why))
+        job.report_saves(
+            f"n{rank}",
+            job.save_report(job.save(150, 0), event, LOCAL, rank, f"host{rank}", failure=ShardFailure.GIVEN_UP),
+        )
     job.stop(0, "perdure stop")
     job.sleep(200)
     assert job.finished.code == (0 if is_written else ExitCode.NOT_STORED)

@@ -3,21 +3,21 @@
 import pytest
 from msgspec.structs import replace
 
-from perdure.protocol.checkpoints import SaveEvent
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure
 from perdure.protocol.messages.controller_agent import Stage
 
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
-BUSY = "skipped: both buffers are in use"
+BUSY = ShardFailure.BUSY
 
 
 def running(**settings):
     return SavingHarness((1, 1), replace(BOTH, **settings)).open()
 
 
-def fail(core, step, why="ENOSPC", tier=DURABLE):
+def fail(core, step, failure=ShardFailure.ERROR, tier=DURABLE, why="ENOSPC"):
     core.written(step, tier, [1])
-    core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, tier, 0, why=why))
+    core.report_saves("n0", core.save_report(core.save(step), SaveEvent.FAILED, tier, 0, failure=failure, why=why))
 
 
 def code_after(core, step, left=False):
@@ -30,14 +30,20 @@ def code_after(core, step, left=False):
     return core.finished.code
 
 
-@pytest.mark.parametrize(("why", "code"), [("ENOSPC", 99), ("skipped: no memory", 99), (BUSY, 0)])
-def test_busy_buffers_are_no_failure_and_hide_none(why, code):
+@pytest.mark.parametrize(("failure", "code"), [(ShardFailure.ERROR, 99), (ShardFailure.NOT_STAGED, 99), (BUSY, 0)])
+def test_busy_buffers_are_no_failure_and_hide_none(failure, code):
     core = running()
     core.published(10)
-    fail(core, 20, why)
+    fail(core, 20, failure)
     fail(core, 30, BUSY)
     assert code_after(core, 30) == code
     assert "step 30; last=True" in core.finished.saves
+
+
+def test_the_wording_of_an_error_does_not_excuse_it():
+    core = running()
+    fail(core, 20, why="skipped: both buffers are in use")
+    assert code_after(core, 25) == 99
 
 
 @pytest.mark.parametrize(("saved", "code"), [(10, 99), (20, 0)])
@@ -77,7 +83,7 @@ def test_the_local_tier_counts_only_if_it_is_the_only_one(settings, code):
 def test_a_replica_or_a_writer_that_ends_with_its_rank_is_no_failure():
     core = running()
     core.fault("n0/0")
-    fail(core, 10, "the job ended before it was written")
+    fail(core, 10, ShardFailure.WRITER_GONE)
     core.settle()
     save = core.written(20, LOCAL)
     core.report_saves("n1", core.save_report(save, SaveEvent.WRITTEN, LOCAL, 0, "host1"))

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from perdure.protocol.checkpoints import REPLACED, SaveEvent
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure
 
 from ..harness_with_saves import BOTH, DURABLE, SavingHarness
 
@@ -40,7 +40,8 @@ def test_a_precaution_becomes_regular_if_the_trainer_asks_for_its_step():
 def test_a_precaution_that_is_left_out_is_not_missed():
     job = start()
     job.report_saves(
-        "n0", job.save_report(job.save(129), SaveEvent.FAILED, DURABLE, 0, why=REPLACED, is_precaution=True)
+        "n0",
+        job.save_report(job.save(129), SaveEvent.FAILED, DURABLE, 0, failure=ShardFailure.REPLACED, is_precaution=True),
     )
     assert not job.logged("save_replaced")
     assert job.state.saves.tallies[DURABLE].tried_count == 1

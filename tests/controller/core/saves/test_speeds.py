@@ -6,7 +6,7 @@ import pytest
 from perdure.controller.core.saves import lead_time
 from perdure.controller.core.state.events import AllocationEnds, Opened, StopAsked, Tick
 from perdure.controller.core.state.phase import JobPhase
-from perdure.protocol.checkpoints import REPLACED, SaveEvent, Tier
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, Tier
 from perdure.protocol.reports.rescue import RescueOffer, RescueOrder
 
 from ..harness import CoreHarness
@@ -77,7 +77,7 @@ def test_a_slow_rank_is_logged_and_given_up_only_without_progress() -> None:
 def test_a_replaced_checkpoint_is_cancelled_everywhere_after_its_local_part() -> None:
     job = SlowJob(**TIERS)
     job.written(10, LOCAL, [0])
-    job.shards(10, SaveEvent.FAILED, ranks=[0], why=REPLACED)
+    job.shards(10, SaveEvent.FAILED, ranks=[0], failure=ShardFailure.REPLACED)
     assert job.order("n1").cancelled == ()
     job.written(10, LOCAL, [1])
     assert job.order("n1").cancelled == (job.save(10),)

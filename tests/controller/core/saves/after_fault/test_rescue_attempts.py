@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED, SaveEvent, StagedShard
+from perdure.protocol.checkpoints import SaveEvent, ShardFailure, StagedShard
 
 from ...harness_with_saves import DURABLE, LOCAL, SavingHarness
 from .test_rescue import leave, offer, start
@@ -17,8 +17,8 @@ def order_of(job):
     return job.order("n0").rescue
 
 
-def fail(job, step, why, rank=1):
-    report = job.save_report(job.save(step), SaveEvent.FAILED, LOCAL, rank, f"host{rank}", why=why, alone=True)
+def fail(job, step, failure, rank=1):
+    report = job.save_report(job.save(step), SaveEvent.FAILED, LOCAL, rank, f"host{rank}", failure=failure, alone=True)
     job.report_saves(f"n{rank}", report)
 
 
@@ -53,11 +53,11 @@ def test_a_survivor_that_waits_for_the_next_order_is_not_killed():
 
 def test_a_skipped_shard_is_written_by_the_rescue():
     job = start()
-    fail(job, 7, SKIPPED + "a test")
+    fail(job, 7, ShardFailure.NOT_STAGED)
     job.fault("n1/0")
     offer(job, step=7, saving=True, writing=(LOCAL,))
     assert (order_of(job).tiers, order_of(job).fills_gaps) == ((LOCAL,), True)
-    fail(job, 7, GIVEN_UP, rank=0)
+    fail(job, 7, ShardFailure.GIVEN_UP, rank=0)
     job.written(7, LOCAL, [2, 1, 0])
     leave(job)
     assert job.resumed == (7, "local")
@@ -67,7 +67,7 @@ def test_a_skipped_shard_is_written_by_the_rescue():
 def test_a_checkpoint_that_is_being_deleted_is_written_again_afterwards_or_elsewhere(is_deleted):
     job = start()
     save = job.written(7, LOCAL, [0, 2])
-    fail(job, 7, SKIPPED + "a test")
+    fail(job, 7, ShardFailure.NOT_STAGED)
     job.fault("n1/0")
     offer(job, step=7, saving=True, writing=(LOCAL,))
     assert order_of(job) is None
@@ -94,7 +94,7 @@ def test_an_announced_shard_counts_only_if_its_writer_confirms_it(news):
     if news is None:
         job.wait()
     else:
-        job.report_saves("n1", job.save_report(save, news, LOCAL, 1, "host1", why=GIVEN_UP))
+        job.report_saves("n1", job.save_report(save, news, LOCAL, 1, "host1", failure=ShardFailure.GIVEN_UP))
     assert order_of(job).stand_ins == (() if news is SaveEvent.PROGRESS else ((1, 0),))
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perdure.protocol.checkpoints import GIVEN_UP, SKIPPED
+from perdure.protocol.checkpoints import ShardFailure
 
 from ...harness_with_saves import DURABLE, LOCAL
 from .test_rescue import leave, offer, start
@@ -10,18 +10,18 @@ from .test_rescue_attempts import fail, order_of
 
 
 @pytest.mark.parametrize(
-    ("why", "tier"),
+    ("failure", "tier"),
     [
-        ("EROFS, Read-only file system", DURABLE),
-        ("writing made no progress for 60 s", DURABLE),
-        (SKIPPED + "a test", LOCAL),
-        (GIVEN_UP, LOCAL),
-        ("the writer process died", LOCAL),
+        (ShardFailure.REFUSED, DURABLE),
+        (ShardFailure.ERROR, DURABLE),
+        (ShardFailure.NOT_STAGED, LOCAL),
+        (ShardFailure.GIVEN_UP, LOCAL),
+        (ShardFailure.WRITER_GONE, LOCAL),
     ],
 )
-def test_a_rescue_avoids_a_tier_after_any_error_of_its_storage(why, tier):
+def test_a_rescue_avoids_a_tier_after_any_error_of_its_storage(failure, tier):
     job = start()
-    fail(job, 4, why)
+    fail(job, 4, failure)
     job.fault("n1/0")
     offer(job, step=7)
     assert order_of(job).tiers == (tier,)
