@@ -544,7 +544,10 @@ class Controller:
     async def _write_verdict(self, end: Finished) -> None:
         self._memory.store_counts()
         await self._store_cases()
-        verdict = JobEnd(end.code, end.reason.partition("\n")[0], end.reason, time.time(), end.safe_step)
+        first_line = end.reason.partition("\n")[0]
+        verdict = JobEnd(
+            end.code, first_line, end.reason, time.time(), end.safe_step, completes_training=end.completes_training
+        )
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 
     async def _store_cases(self) -> None:

@@ -243,10 +243,21 @@ class RecordsLost(_Record, tag="lost", frozen=True):
 
 
 class AttemptEnded(_Record, tag="ended", frozen=True):
-    """The attempt has ended with the exit code `code`."""
+    """The attempt has ended with the exit code `code`.
+
+    completes_training: no later job is expected to continue this training. None if that was not recorded.
+    """
 
     code: int
     reason: str
+    completes_training: bool | None = None
+
+    @property
+    def is_end_of_training(self) -> bool:
+        if self.completes_training is not None:
+            return self.completes_training
+        # Earlier releases have stored only the reason.
+        return not self.code and self.reason.startswith("completed") and "(exit_interval=" not in self.reason
 
 
 class ControllerReplaced(_Record, tag="replaced", frozen=True):

@@ -24,6 +24,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     safe_step: The last committed step, from which the next attempt resumes; -1 if there is none.
     unfinished: The journal could not be continued, so the next attempt also inherits the fault and restart counts.
     agents_rejoin: The next attempt runs on the same agents, which join it with new processes.
+    completes_training: No later job is expected to continue this training. None if that was not recorded.
     """
 
     code: int
@@ -34,6 +35,7 @@ class JobEnd(msgspec.Struct, frozen=True):
     unfinished: bool = False
     version: int = 1
     agents_rejoin: bool = False
+    completes_training: bool | None = None
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":

@@ -61,7 +61,10 @@ def finish(job: JobState) -> None:
     if job.stop.request is not None:
         _log_resume_step(job, safe_step)
     learned_limits.store(job)
-    job.commands.append(Finished(job.code, job.reason, level, ", ".join(parts), safe_step, sizing.summary(job)))
+    completes = job.completes_training and job.code == ExitCode.COMPLETED
+    job.commands.append(
+        Finished(job.code, job.reason, level, ", ".join(parts), safe_step, sizing.summary(job), completes)
+    )
 
 
 def _log_resume_step(job: JobState, safe_step: int) -> None:

@@ -33,6 +33,8 @@ def end_when_all_exited(job: JobState) -> bool:
     reason = "completed"
     if step := outcomes.exit_interval_step(job):
         reason += f" after step {step} (exit_interval={job.settings.exit_interval})"
+    else:
+        job.completes_training = True
     return job.end(*outcomes.checked_end(job, reason))
 
 

@@ -211,5 +211,5 @@ def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     """Return the exit code and reason of a job that would end with code 0 for `reason`."""
     _conclude(job)
     if job.settings.require_stored and (why := unstored(job)):
-        return ExitCode.NOT_STORED, f"the work is not stored{'' if reason == 'completed' else f' ({reason})'}: {why}"
+        return ExitCode.NOT_STORED, f"the work is not stored{'' if job.completes_training else f' ({reason})'}: {why}"
     return ExitCode.COMPLETED, reason

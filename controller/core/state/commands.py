@@ -103,6 +103,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     saves: a summary of successful checkpoints for that line; empty if the job saved none.
     safe_step: the last step that a later attempt can resume from, or -1.
     world: the smallest world size for that line; empty if every round had the full size.
+    completes_training: the code is 0, and no later job is expected to continue this training.
     """
 
     code: int
@@ -111,6 +112,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     saves: str = ""
     safe_step: int = -1
     world: str = ""
+    completes_training: bool = False
 
 
 Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | KeepSettings | Finished

@@ -210,6 +210,8 @@ class JobState:
     code: int = 0
     """The job's exit code, once it is ending."""
     reason: str = ""
+    completes_training: bool = False
+    """The script has run to its own end, and not to a stop or to `exit_interval`."""
     level: str = "info"
     """The log level of the job's end."""
     now: float = 0.0

@@ -133,3 +133,21 @@ def test_the_cost_of_a_fault_stays_unknown_if_its_lost_steps_are_abandoned(tmp_p
     past.recover(1, step=30)
     past.trained(2, range(11, 61))
     assert past.model().incidents[0].is_open
+
+
+@pytest.mark.parametrize(
+    ("reason", "completes_training", "is_continued"),
+    [
+        ("completed", False, True),
+        ("done", True, False),
+        ("completed", None, False),
+        ("completed after step 10 (exit_interval=10)", None, True),
+    ],
+)
+def test_only_a_completed_training_is_left_out_of_the_next_job(reason, completes_training, is_continued):
+    job = Branches()
+    job.train(0, 10)
+    job.requeue()
+    job.attempts[0].add(AttemptEnded(job.at, 0, reason, completes_training))
+    job.train(10, 12)
+    assert (job.model().began == START) == is_continued

@@ -249,6 +249,7 @@ def test_a_job_that_stops_at_exit_interval_logs_that(step: int, reason: str) -> 
     for slot in core.states:
         core.gone(slot, 0)
     assert core.ending == (0, reason)
+    assert core.finished.completes_training == (step == 12)
 
 
 def test_a_drained_node_gets_no_new_processes() -> None:
