@@ -13,7 +13,7 @@ Rules:
 6. The next round begins only when all ranks have left the abandoned one, or have been killed after `barrier_timeout`.
 7. The command succeeds once a later attempt would follow the rollback: a scan has found the record in the home. Later
    attempts may reach neither a former directory nor the local tier, so a rollback to a checkpoint there takes effect
-   only with the commit of a new checkpoint.
+   only once a new checkpoint is stored.
 """
 
 from msgspec.structs import replace
@@ -174,7 +174,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
     carried_writes.give_up_all(job, "")
     is_in_home = job.saves.records[base].durable_is_good and not job.former_directory(base)
     read_s = _read_limit_s(job, job.saves.records[base])
-    pending.needs_checkpoint = job.settings.save is not None and not is_in_home
+    pending.needs_checkpoint = not is_in_home
     _begin_epoch(job, base)
     _forget_abandoned_steps(job, base.step)
     job.budget.go_back(base.step, next_round)
@@ -283,7 +283,7 @@ def _confirm_record(job: JobState, pending: PendingRequest) -> bool:
     if _is_scanning(job, pending) and job.now < pending.until and not has_ended:
         return False
     has_committed = any(record.ours and record.durable_is_good for record in job.saves.records.values())
-    if job.settings.save is None or has_committed or job.training.stored_epoch == job.epoch:
+    if has_committed or job.training.stored_epoch == job.epoch:
         return job.conclude(pending, text=pending.changes)
     if has_ended:
         why = "the job has ended meanwhile"

@@ -90,9 +90,11 @@ def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
     record = before = job.training.record
     if record is None or (record.has_committed and record.pending is None):
         return
+    # After `perdure rollback`, a local checkpoint suffices only in a job that commits none.
+    local_suffices = not job.training.first_epoch or job.settings.save is None
     if any(each.event is SaveEvent.COMMITTED and each.save.epoch == job.epoch for each in reports):
         record = replace(rollback.take_effect(record), has_committed=True)
-    elif job.saves.last_local is not None and job.saves.last_local.ours and not job.training.first_epoch:
+    elif job.saves.last_local is not None and job.saves.last_local.ours and local_suffices:
         record = rollback.take_effect(record)
     if record is not before:
         job.training.record = replace(record, revision=record.revision + 1)

@@ -73,6 +73,7 @@ REGRESSIONS = {
     1_000_845: "a preemption during a fallback, with most_recent_k=1",
     2_000_181: "a stop after a round that no rank has entered",
     6_000_011: "a checkpoint is written and deleted between an offer and its order",
+    7_000_292: "a requeue soon after `perdure rollback`, with only the local tier",
 }
 """Seeds that have found a bug in the core or in the checks."""
 
