@@ -10,6 +10,7 @@ import msgspec
 from ...protocol.control.chaos import NODE_FAULTS, STEP_FAULTS, ChaosKind
 from ...protocol.faults import FaultKind
 from ...protocol.host.text import counted
+from ...protocol.reports.checked_step import REJECTED
 from ..core.state import wording
 from ..history.attempt import AttemptHistory, RoundHistory
 from ..history.records import LoggedLine, RankFailure
@@ -118,6 +119,8 @@ def _outcome(
         found_ms = _ms(injection.at, warning.at)
         outcome = msgspec.structs.replace(outcome, found=warning.text, found_ms=found_ms)
     if kind in STEP_FAULTS:
+        if incident is not None and _has_ended_round(injection, chapter):
+            outcome = _with_cost(outcome, injection, incident)
         return _with_diagnosis(outcome, injection, after)
     if kind in (ChaosKind.BIT_FLIP, ChaosKind.DISK_FULL, ChaosKind.DISK_FROZEN):
         return outcome
@@ -132,6 +135,15 @@ def _outcome(
     if chapter.failure is None or incident is None or warning is None:
         return outcome
     return _with_root_cause(outcome, injection, chapter.failure.cause, incident)
+
+
+def _has_ended_round(injection: LoggedLine, chapter: RoundHistory) -> bool:
+    """Whether the round has failed on a rejected result, and `injection` is the latest corruption of that rank."""
+    cause = chapter.failure.cause if chapter.failure is not None else None
+    if cause is None or cause.error != REJECTED:
+        return False
+    of_rank = (line for line in reversed(chapter.lines) if line.event == INJECTION_EVENT and line.rank == cause.rank)
+    return injection is next((line for line in of_rank if line.fields["kind"] in STEP_FAULTS), None)
 
 
 def _with_diagnosis(outcome: Outcome, injection: LoggedLine, after: list[LoggedLine]) -> Outcome:
@@ -155,14 +167,20 @@ def _with_diagnosis(outcome: Outcome, injection: LoggedLine, after: list[LoggedL
 def _with_root_cause(outcome: Outcome, injection: LoggedLine, cause: RankFailure, incident: Incident) -> Outcome:
     """Add the root cause, recovery time and lost steps of a fault that ended its round."""
     rightly = cause.node == injection.fields["node"] if outcome.kind in NODE_FAULTS else cause.slot == injection.slot
-    restart_s = incident.restart_s
-    cost_s = None if incident.is_open else incident.cost_s
     return msgspec.structs.replace(
-        outcome,
+        _with_cost(outcome, injection, incident),
         found_by=FOUND_BY[FaultKind(cause.kind)],
         found=wording.describe(as_fault(cause), cause.rank, short=True),
         blamed=f"rank {cause.rank} ({cause.slot})",
         rightly=rightly,
+    )
+
+
+def _with_cost(outcome: Outcome, injection: LoggedLine, incident: Incident) -> Outcome:
+    restart_s = incident.restart_s
+    cost_s = None if incident.is_open else incident.cost_s
+    return msgspec.structs.replace(
+        outcome,
         back_ms=None if restart_s is None else _ms(injection.at, incident.detected + restart_s),
         lost_steps=incident.lost_steps,
         cost_ms=None if cost_s is None else _ms(injection.at, incident.began + cost_s),

@@ -9,7 +9,7 @@ from perdure.controller.core.state.events import InjectionMissed, Planned, StepF
 from perdure.controller.views.chaos import Outcome, format_outcomes, outcomes
 from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, Recurrence
 from perdure.protocol.messages.controller_agent import Stage
-from perdure.protocol.reports.checked_step import CheckedStep, Rejection
+from perdure.protocol.reports.checked_step import REJECTED, CheckedStep, Rejection
 
 from ..synthetic_history import Past, running
 
@@ -80,6 +80,18 @@ def test_corrupted_step_reports_its_diagnosis(past: Past) -> None:
     past.reported(past.state("n0", 1, Stage.RUNNING, round=0, checked=checked))
     (outcome,) = report(past)
     assert (outcome.step, outcome.blamed, outcome.rightly) == (5, "transient", False)
+
+
+def test_the_corruption_that_ends_a_round_bears_its_lost_steps(past: Past) -> None:
+    faults = tuple(PlannedFault(number, ChaosKind.WRONG_VALUE, step=step, rank=1) for number, step in ((1, 3), (2, 8)))
+    past.write(Planned(ChaosPlan("a", faults)), 1.0)
+    for number in (1, 2):
+        past.write(StepFaultInjected(number, "gpu-a"), 0.1)
+    past.failed(0, 1, error=REJECTED)
+    past.gathered(0, 0, 1, 2)
+    past.entered(1, 0, 1, 2)
+    past.trained(1, range(6, 9))
+    assert [each.lost_steps for each in report(past)] == [None, 2]
 
 
 def test_corruption_that_shows_in_a_later_step_counts_as_detected(past: Past) -> None:
