@@ -45,8 +45,6 @@ from .outages import patiently
 THREADS = 8
 AHEAD = 64
 """Maximum number of sidecars that are read ahead of their use."""
-DAEMON_RESTART_S = 30.0
-"""How long a checkpoint daemon may take to return on its port after a crash."""
 
 Fetch = Callable[[SaveId, ShardPlace], tuple[MemoryFile, ...]]
 
@@ -350,7 +348,8 @@ class Shards:
     def _fetch(self, far: ShardPlace | None, untried: list[_Location]) -> tuple[MemoryFile, ...] | None:
         """Fetch a shard's replica if it is on another node. Return its files that are in memory, or None on failure.
 
-        If none of the `untried` locations has the shard, this waits for a checkpoint daemon that is restarting.
+        If none of the `untried` locations has the shard, this waits for a checkpoint daemon that is restarting, for as
+        long as for any other storage: an agent pauses before it replaces a daemon that has died often.
         """
         if far is None:
             return ()
@@ -358,13 +357,16 @@ class Shards:
             return None
         patience_s = 0.0
         if self._durable is None and not any(location.far for location in untried):
-            patience_s = min(self._where.patience_s, DAEMON_RESTART_S)
+            patience_s = self._where.patience_s
         try:
             return patiently(partial(self._where.fetch, self.resume.save, far), patience_s) or ()
-        except CannotStore as error:
-            self._reasons.setdefault(far.rank, []).append(f"{_text(Tier.LOCAL, far.node)}: {error}")
         except Exception as error:
-            self._bad(far.rank, Tier.LOCAL, far.node, f"could not be fetched: {type(error).__name__}: {error}")
+            # A holder that cannot be reached says nothing about its copy, unless it has outlasted the whole wait.
+            is_passed_over = isinstance(error, ConnectionError) and not patience_s
+            if is_passed_over or isinstance(error, CannotStore):
+                self._reasons.setdefault(far.rank, []).append(f"{_text(Tier.LOCAL, far.node)}: {error}")
+            else:
+                self._bad(far.rank, Tier.LOCAL, far.node, f"could not be fetched: {type(error).__name__}: {error}")
         return None
 
     def _read(self, directory: Location, rank: int, tier: Tier) -> tuple[bytes, bytes]:

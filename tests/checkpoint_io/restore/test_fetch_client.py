@@ -258,6 +258,26 @@ def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restart
     assert [report.event for report in site.reports] == [SaveEvent.WRITTEN]
 
 
+def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = []
+
+    def patiently(fetch, limit_s):
+        waits.append(limit_s)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr("perdure.checkpoint_io.restore.locate.patiently", patiently)
+    places = [msgspec.structs.replace(site.places[0], node=node) for node in ("first", "last")]
+    resume = msgspec.structs.replace(site.context.resume, holders=holders_of(places))
+    where = ShardLocations(
+        local=Path(site.settings.local), node="n1", fetch=lambda *_: (), on_bad=site.reports.append, patience_s=600
+    )
+    assert Shards(resume, where).try_next_replica(0) is None
+    assert waits[-2:] == [0, 600]
+    assert [report.node for report in site.reports if report.node != "n1"] == ["last"]
+
+
 def test_a_restore_asks_locators_for_the_shards_that_it_was_not_sent(site: Site) -> None:
     """The first locator has exited, and the second receives its table only after the rank has started to ask."""
     with DaemonProcess("gone", KEYS, local=site.root / "a") as gone:
