@@ -49,6 +49,8 @@ from .tree import (
     send,
 )
 
+TRACER_S, TRACER_POLL_S = 10.0, 0.05
+"""How long a tracer may hold back an exit status, and how often to look for it."""
 DRAIN_S = 0.25
 """How long to wait for a dead rank's remaining output. Its children may keep the pipe open indefinitely."""
 KILL_WAIT_S = 10.0
@@ -377,11 +379,23 @@ async def wait_exit(process: RankProcess) -> int:
         drained = trio.Event()
         nursery.start_soon(_pump, process, drained)
         await trio.lowlevel.wait_readable(process.pidfd)
-        code = process.code = zombie_exit_code(process.pid, process.pidfd)
+        code = process.code = zombie_exit_code(process.pid, process.pidfd) or await _confirm_success(process.pidfd)
         with trio.move_on_after(DRAIN_S):
             await drained.wait()
         nursery.cancel_scope.cancel()
     return code
+
+
+async def _confirm_success(pidfd: int) -> int:
+    """Return the real status of a zombie that seems to have exited with 0, once a tracer has released it.
+
+    /proc shows 0 for any process that has changed its user.
+    """
+    with trio.move_on_after(TRACER_S):
+        while (code := exit_code(pidfd, os.WNOWAIT)) is None:  # noqa: ASYNC110  # the pidfd is readable already
+            await trio.sleep(TRACER_POLL_S)
+        return code
+    return 0
 
 
 async def _pump(process: RankProcess, drained: trio.Event) -> None:

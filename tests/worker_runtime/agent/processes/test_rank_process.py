@@ -90,6 +90,17 @@ def test_a_debugger_does_not_hide_the_exit_code(run, env, python, line_from, end
     run(main)
 
 
+def test_a_status_that_proc_does_not_show_is_not_taken_for_success(run, env, python, monkeypatch):
+    monkeypatch.setattr(processes, "zombie_exit_code", lambda *_: 0)  # as for a traced process of another user
+
+    async def main():
+        process = await spawn(python("os._exit(3)"), SLOT, 1, env)
+        assert await wait_exit(process) == 3
+        await finish(process, 0.1)
+
+    run(main)
+
+
 @pytest.mark.parametrize(
     ("make", "words"),
     [
