@@ -7,7 +7,7 @@ import msgspec
 
 from ....protocol.faults import FaultKind
 from ....protocol.log_events.faults import ObservedEvent
-from ....protocol.messages.controller_agent import Stage
+from ....protocol.messages.controller_agent import Phase, Stage
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import Slot
 from ....protocol.settings import OFF
@@ -149,6 +149,23 @@ class SlotWatchdog:
             local.hangs_since = now
             local.change(fault=found)
             self._outbox.report(local)
-        if result.hard:
+        if not result.hard:
+            return fault is None
+        # A stopped process cannot obey an interrupt, so there is nothing to wait for.
+        if is_hung and not progress.stopped and now < (spared_until := self._spared_until(local)):
+            local.check_at = None if local.killing else min(spared_until, now + limits.hard_s - limits.soft_s)
+        else:
             self._outbox.add(*local.kill(result.text))
         return fault is None
+
+    def _spared_until(self, local: LocalSlot) -> float:
+        """Return when a rank that was reported as hung may be killed at the earliest.
+
+        Only the controller orders an interrupt. If it is late, the rank still gets its time to obey, and to save.
+        """
+        job = self._job
+        if local.interrupted >= local.state.round:
+            return local.interrupted_at + job.limits.hard_s - job.limits.soft_s
+        if job.directive.phase is Phase.RUN:  # the controller has not reacted yet
+            return local.hangs_since + job.settings.barrier_timeout
+        return 0.0

@@ -264,8 +264,27 @@ def test_a_hang_is_detected_at_its_timeouts_and_not_before() -> None:
     assert fault is not None
     assert (fault.kind, fault.stale_s, fault.step) == (FaultKind.SOFT_HANG, 60.0, 7)
     assert agent.slots[S0].check_at == 100.0
+    agent.directed(1, Directive(0, Phase.ABORT), 70.0)
     assert KillProcess in kinds(agent.tick(stuck(10.0), 100.0))
     assert agent.slots[S0].check_at is None
+
+
+def test_a_hung_rank_gets_its_time_to_obey_a_late_interrupt() -> None:
+    agent = running()
+    for at in (62.0, 70.0):
+        agent.tick(stuck(10.0), at)
+    assert KillProcess not in kinds(agent.tick(stuck(10.0), 100.0))
+    agent.directed(1, Directive(0, Phase.ABORT), 110.0)
+    assert KillProcess not in kinds(agent.tick(stuck(10.0), 130.0))
+    assert KillProcess in kinds(agent.tick(stuck(10.0), 140.0))
+
+
+def test_a_hung_rank_is_killed_if_no_interrupt_ever_comes() -> None:
+    agent = running()
+    for at in (62.0, 70.0):
+        agent.tick(stuck(10.0), at)
+    kills = [at for at in range(71, 300) if KillProcess in kinds(agent.tick(stuck(10.0), at))]
+    assert kills[0] == 70 + SETTINGS.barrier_timeout
 
 
 def test_the_hard_timeout_applies_without_a_soft_timeout() -> None:
@@ -293,6 +312,7 @@ def test_a_process_that_recovers_while_being_killed_gets_no_rank() -> None:
     """The signal for its stacks may have ended the call that it hung in."""
     agent = running()
     agent.tick(stuck(2.0), 62.0)
+    agent.directed(1, Directive(0, Phase.ABORT), 62.0)
     assert KillProcess in kinds(agent.tick(stuck(2.0), 92.0))
     assert agent.rank_message(S0, 1, Ready(round=0, port=9000), 7, 92.1) == []
     assert stage(agent) is Stage.RUNNING
