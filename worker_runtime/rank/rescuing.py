@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from threading import get_ident, main_thread
 from time import monotonic
@@ -267,9 +268,10 @@ class Rescuing:
                 why = _for_log(str(error) or type(error).__name__)
                 self._services.note("warning", f"rank {self.rank} cannot save step {order.step} at the fault: {why}")
             offer = msgspec.structs.replace(self._offered, attempt=order.attempt + 1)
-            order = self._await_order(self._services.checkpoints.with_staging(offer))
-            if order is None:  # other ranks may still be writing, and a replica can stand in for this one
-                return
+            # The other ranks' writes may take any time while they advance, and the controller has the deadline for
+            # them. The agent answers if the job moves on, and ends this process if the controller is lost for good.
+            order = self._await_order(self._services.checkpoints.with_staging(offer), inf)
+            assert order is not None
 
     def _write(self, updates: "Updates", order: RescueOrder, *, is_cut_short: bool) -> None:
         """is_cut_short: this rank has the state of a deferred save, and not that of the step's boundary."""
@@ -305,7 +307,7 @@ class Rescuing:
         self._offered = self._offer(has_raised=has_raised)
         if self._offered == RescueOffer(self._enter.round):  # this rank has nothing to offer
             return self._order
-        order = self._await_order(self._offered)
+        order = self._await_order(self._offered, self._patience_s)
         if order is None:
             text = f"the controller has not ordered within {self._patience_s:g} s what to save at the fault"
             self._services.note("warning", f"rank {self.rank} saves nothing: {text}")
@@ -313,9 +315,9 @@ class Rescuing:
             self._order = order
         return self._order
 
-    def _await_order(self, offer: RescueOffer) -> RescueOrder | None:
+    def _await_order(self, offer: RescueOffer, limit_s: float) -> RescueOrder | None:
         self._services.send(offer)
-        until = monotonic() + self._patience_s
+        until = monotonic() + limit_s
         while monotonic() < until:
             with suppress(Empty):
                 return self._orders.get(timeout=POLL_S)
