@@ -347,8 +347,8 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
         store = storage(location_of(path))
         trial = functools.partial(store.check, commits=name != "ft_state_dir")
         why = within(TRIAL_S, trial, Outage(f"{path} has not answered for {TRIAL_S:g} s"))
-        if name == SAVE and is_unwritable(why):
-            why = _check_as_home(path)
+        if is_unwritable(why):
+            why = _check_as_used(name, path, why)
         if why and not (allows_outage and isinstance(why, Outage)):
             given = f"{name} = {path} ({chosen.sources[name]})"
             fix = f"{store.wording.remedy} with {name}, or leave it out"
@@ -359,11 +359,17 @@ def try_directories(chosen: Configuration, names: Iterable[str], *, allows_outag
         raise ConfigurationError(wrong)
 
 
-def _check_as_home(directory: str) -> str:
-    from ..checkpoint_io.directory.training_file import check_home  # a successful start does without its imports
+def _check_as_used(name: str, directory: str, why: str) -> str:
+    """Return the error of a full or read-only directory as an `Outage` if a requeued job has to survive it."""
+    from ..checkpoint_io.directory import training_file  # a successful start does without its imports
 
-    late = Outage(f"{directory} has not answered for {TRIAL_S:g} s")
-    return within(TRIAL_S, lambda: check_home(location_of(directory)), late)
+    def check() -> str:
+        if name == "ft_state_dir":  # the job can do without storing what it learns
+            return Outage(why) if Path(directory).is_dir() else why
+        check_tier = training_file.check_home if name == SAVE else training_file.check_local
+        return check_tier(location_of(directory))
+
+    return within(TRIAL_S, check, Outage(f"{directory} has not answered for {TRIAL_S:g} s"))
 
 
 def _new_home(directory: str) -> str:

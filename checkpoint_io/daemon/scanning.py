@@ -14,7 +14,7 @@ from ...protocol.checkpoints import SaveEvent, SaveId, SaveReport, Tier, Unusabl
 from ...protocol.host.directory_trial import TRIAL_S, Outage
 from ...protocol.messages.agent_daemon import Begin, DirectoryProblems, FoundSaves, FromDaemon, in_parts
 from ...protocol.training import TrainingScan
-from ..directory.training_file import check_home
+from ..directory.training_file import check_home, check_local
 from ..directory.unconfirmed import UnconfirmedMarker
 from ..storage.location import location_of, storage
 from .candidates import UnreadableCheckpoint
@@ -132,13 +132,13 @@ class Scanner:
         self._checked = trio.Event()
         problems: list[UnusableDirectory] = []
         for tier, directory in directories.items():
-            why = await self._check_directory(tier, directory)
             stores_work = tier is Tier.DURABLE or begin.save is None
+            why = await self._check_directory(tier, directory, stores_work=stores_work)
             if isinstance(why, Outage) and stores_work and not has_begun:
                 self._send(DirectoryProblems((UnusableDirectory(tier, str(why), is_outage=True),)))
                 while isinstance(why, Outage):
                     await trio.sleep(SCAN_RETRY_S)
-                    why = await self._check_directory(tier, directory)
+                    why = await self._check_directory(tier, directory, stores_work=True)
             if why:
                 problems.append(UnusableDirectory(tier, str(why), is_outage=isinstance(why, Outage)))
         self._checked.set()
@@ -146,11 +146,13 @@ class Scanner:
             self._send(DirectoryProblems(tuple(problems)))
         return {problem.tier for problem in problems}
 
-    async def _check_directory(self, tier: Tier, directory: str) -> str:
+    async def _check_directory(self, tier: Tier, directory: str, *, stores_work: bool) -> str:
         location = location_of(directory)
         check = storage(location).check
         if tier is Tier.DURABLE:
             check = partial(check_home, location)
+        elif stores_work:
+            check = partial(check_local, location)
         with trio.move_on_after(TRIAL_S):
             return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=self._threads)
         return Outage(f"{directory} has not answered for {TRIAL_S:g} s")

@@ -65,6 +65,19 @@ def check_home(directory: Location) -> str:
     return why
 
 
+def check_local(directory: Location) -> str:
+    """Test a local tier, or a node's part of it. A full or read-only one that a training has used has an `Outage`."""
+    why = storage(directory).check()
+    with suppress(OSError):
+        if is_unwritable(why) and any(_ON_NODE.fullmatch(path.name) for path in _two_levels(Path(str(directory)))):
+            return Outage(why)
+    return why
+
+
+def _two_levels(directory: Path) -> list[Path]:
+    return [*directory.glob("*"), *directory.glob("*/*")]
+
+
 def write_training(path: Location, record: TrainingRecord, *, had_checkpoint: bool) -> None:
     """Store `record`, unless the file has a newer one. Raises OSError."""
     stored = None

@@ -1,15 +1,19 @@
 """The sources of the configuration: file, environment, command line."""
 
 import argparse
+import errno
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from perdure.bin.configuration import RESERVED, Configuration, add_arguments, load
+from perdure.bin.configuration import RESERVED, Configuration, add_arguments, load, try_directories
 from perdure.bin.options import Parser
+from perdure.checkpoint_io.directory.training_file import name_on_node
 from perdure.protocol.config.knobs import show
 from perdure.protocol.config.rules import ConfigurationError
+from perdure.protocol.host.directory_trial import problem_of
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
 from ..tree import tracked
@@ -275,3 +279,18 @@ def test_the_variables_of_a_kubernetes_service_are_no_settings(tmp_path, service
     environ = {f"{service}_{name}": value for name, value in variables.items()}
     assert read(tmp_path, environ=environ) == read(tmp_path)
     assert read(tmp_path, environ=environ | {"PERDURE_METRICS_PORT": "9400"}).settings.metrics_port == 9400
+
+
+@pytest.mark.parametrize("name", ["ft_state_dir", "non_persistent_local_ckpt_dir"])
+def test_a_full_directory_refuses_only_a_first_start(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    full = problem_of("the disk is full", OSError(errno.ENOSPC, "full"))
+    monkeypatch.setattr("perdure.checkpoint_io.storage.directory.check_writable", lambda *_, **__: full)
+    directory = tmp_path / "used"
+    chosen = SimpleNamespace(settings=Settings(**{name: str(directory)}), sources={name: "a flag"})
+    with pytest.raises(ConfigurationError, match="the disk is full"):
+        try_directories(chosen, [name])
+    (directory / "node").mkdir(parents=True)
+    (directory / "node" / name_on_node(7)).touch()
+    try_directories(chosen, [name])
