@@ -135,7 +135,7 @@ def _end_without_scan(job: JobState) -> bool:
     settings = job.settings
     text = f"no agent could scan {home_of(settings)} within {settings.forming_timeout:g} s (forming_timeout)"
     why = "the job would ignore any checkpoints there"
-    reason = f"{text}, so {why}; check the file system, or unset save"
+    reason = f"{text}, so {why}; check the file system, and the agents' errors above"
     return job.end(ExitCode.NOT_FORMED, reason, retry=True)
 
 
