@@ -25,7 +25,7 @@ from ...checkpoint_io.format.sidecar import (
     checkpoint_digest,
     digest_of,
 )
-from ...checkpoint_io.storage.commits.found import UPLOADED, FoundKind
+from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.commits.interface import CopyError as CopyError
 from ...checkpoint_io.storage.commits.interface import DataFileCopy
 from ...checkpoint_io.storage.commits.stores import checkpoint_store
@@ -45,7 +45,7 @@ class CommittedSource:
             raise CopyError(f"{name} does not exist")
         if found.kind is FoundKind.FOREIGN:
             raise CopyError(f"{name} was not written by perdure and has no digests to verify a copy with; use cp -r")
-        if not found.usable and found.why != UPLOADED:
+        if not found.usable and not found.is_uploaded:
             raise CopyError(f"{name} is not a valid checkpoint: {found.why}")
         self._root = name.parent
         self.directory = found.path

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from ...checkpoint_io.directory.prune import prune
 from ...checkpoint_io.format.shards import is_unsure, read_uncommitted
 from ...checkpoint_io.format.sidecar import BadFormat
-from ...checkpoint_io.storage.commits.found import UPLOADED, FoundKind
+from ...checkpoint_io.storage.commits.found import FoundKind
 from ...checkpoint_io.storage.location import Location, storage
 from ...protocol.checkpoints import Tier, abandoned_by_rollback
 from ...protocol.training import NO_ID, training_id_of
@@ -90,7 +90,7 @@ def resumable(row: Row) -> bool:
 
 
 def written_by_perdure(row: Row) -> bool:
-    if row.why == UPLOADED:
+    if any(found.is_uploaded for found in row.found):
         return False
     superseded = row.tier is Tier.DURABLE and any(found.bad for found in row.found)
     return row.tier is Tier.LOCAL or row.kind in (FoundKind.COMMITTED, FoundKind.SAVING) or superseded

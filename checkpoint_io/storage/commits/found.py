@@ -58,6 +58,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     bad, certified: it has that mark; see `controller/core/saves/certification.py`.
     is_kept: it has the mark KEEP.
     set_aside: it is committed, and another checkpoint has taken its name.
+    is_uploaded: another tool has copied it into an object store as a plain directory.
     unsure: it counts as incomplete only because something could not be read.
     may_pass: that error is in `TRANSIENT`.
     why: why it is incomplete or marked as bad.
@@ -79,6 +80,7 @@ class FoundSave(msgspec.Struct, frozen=True, kw_only=True):
     certified: bool = False
     is_kept: bool = False
     set_aside: bool = False
+    is_uploaded: bool = False
     unsure: bool = False
     may_pass: bool = False
     why: str = ""

@@ -17,7 +17,7 @@ from ....format.shards import read_manifest
 from ....format.sidecar import BadFormat, Manifest, encode_manifest
 from ...interface import Guard
 from ...objects import ObjectPath
-from ..found import UPLOADED, FoundKind, FoundSave
+from ..found import FoundKind, FoundSave
 from ..interface import CommitFailed, CommitRequest
 from ..quarantined import QUARANTINED, beyond_limit
 from .delete import delete_data_directory
@@ -88,7 +88,7 @@ def _inspect_replaceable(name: ObjectPath, record: CommitRecord, save: SaveId) -
         return None
     if there.unsure and not there.bad:
         raise OSError(errno.EIO, f"{save} cannot be committed: {there.path} cannot be read now: {there.why}")
-    if there.kind is not FoundKind.COMMITTED or there.why == UPLOADED:
+    if there.kind is not FoundKind.COMMITTED or there.is_uploaded:
         fix = "move it away, or save to another location"
         raise CommitFailed(f"{save} cannot be committed: {there.path} exists and is not perdure's ({there.why}); {fix}")
     return there

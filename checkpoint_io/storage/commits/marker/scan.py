@@ -112,7 +112,9 @@ def inspect_record(
         files = name.files()
     step = _step_of(name)
     if sidecar_name(0) in files:
-        return FoundSave(kind=FoundKind.COMMITTED, path=name, step=step, save=save_id_in(name), why=UPLOADED)
+        return FoundSave(
+            kind=FoundKind.COMMITTED, path=name, step=step, save=save_id_in(name), is_uploaded=True, why=UPLOADED
+        )
     manifest = record.manifest
     if manifest is None:
         if record.is_damaged:
