@@ -258,9 +258,7 @@ def test_a_restore_waits_for_the_only_holder_of_a_shard_while_its_daemon_restart
     assert [report.event for report in site.reports] == [SaveEvent.WRITTEN]
 
 
-def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreachable_holder_is_passed_over_or_awaited_in_full(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     waits = []
 
     def patiently(fetch, limit_s):
