@@ -26,7 +26,7 @@ QUIET_WITHOUT_RESERVE_S = 5.0
 """Delay before a fault, so that perdure's fork server has finished its imports."""
 
 QUIET_UNMODIFIED_S = 10.0
-"""The same delay for an unmodified script, whose fork server makes its last imports 2 s after the script's."""
+"""The same delay for an unmodified script, whose fork server also repeats the imports of its set-up."""
 
 SOFT_TIMEOUT_MS = {"fast": 1_000.0, "default": 60_000.0}
 

@@ -40,6 +40,8 @@ IDLE_S = 1.0
 STEP, KILL, EARLY_KILL = "time of a step", "SIGKILL to the next step", "the same, killed after step 2"
 DECORATOR, FRAMEWORK = "decorator", "--framework"
 WAYS_IN = (DECORATOR, FRAMEWORK)
+PATCHED = ("megatron", "torchtitan")
+"""These run only with the decorator, because `--framework` imports a framework before the script can patch it."""
 ADAPTER = re.compile(r"(?m)^(@perdure\..*|perdure\.megatron\.enable.*|import perdure.*)$|perdure\.\w+\.resilient")
 """What a script needs only without `--framework`."""
 METRICS = {STEP: "ms", KILL: "s", EARLY_KILL: "s"}
@@ -146,9 +148,10 @@ def main() -> int:
         parser.error(f"unknown frameworks {sorted(unknown)}; choose from {' '.join(SCRIPTS)}")
     rows, overhead, failed = [], {}, []
     for name in options.frameworks or SCRIPTS:
-        samples = {metric: {launcher: [] for launcher in (*WAYS_IN, "torchrun")} for metric in METRICS}
+        ways_in = (DECORATOR,) if name in PATCHED else WAYS_IN
+        samples = {metric: {launcher: [] for launcher in (*ways_in, "torchrun")} for metric in METRICS}
         try:
-            for launcher in [*WAYS_IN, "torchrun"] * options.runs:
+            for launcher in [*ways_in, "torchrun"] * options.runs:
                 progress(f"{name} under {launcher}")
                 for metric, values in measure(launcher, SCRIPTS[name], options.steps, options.kills).items():
                     samples[metric][launcher] += values
@@ -157,7 +160,7 @@ def main() -> int:
             progress(f"{name} failed: {error}")
             failed.append(name)
             continue
-        for way in WAYS_IN:
+        for way in ways_in:
             case = f"{name}, {way}"
             for metric, unit in METRICS.items():
                 rows.append(Row(case, metric, unit, samples[metric][way], samples[metric]["torchrun"], "torchrun"))
