@@ -131,6 +131,7 @@ def plan_save(facts: SaveFacts) -> SavePlan:
     if facts.is_standby:
         tier = facts.settings.storing_tier if facts.is_local_full else Tier.LOCAL
         return SavePlan(SaveReason.STANDBY, (tier,), CopyMode.OVERLAPPED, WhenBusy.SKIP)
+    # A precaution may be skipped and is deleted soon, so a step that is needed gets an ordinary checkpoint.
     if facts.is_precaution and not facts.is_needed:
         return _plan_precaution(facts)
     reason = _reason(facts)
@@ -142,11 +143,12 @@ def plan_save(facts: SaveFacts) -> SavePlan:
 
 
 def _plan_precaution(facts: SaveFacts) -> SavePlan:
-    """A precaution goes to all tiers, because the job may continue on other nodes after a stop in the evaluation."""
+    """Return the plan for a checkpoint that is saved only because of the next step."""
     when_busy = WhenBusy.SKIP
     if facts.due and facts.settings.on_busy == "wait":  # it is also the local checkpoint of its step
         when_busy = WhenBusy.WAIT
     copy = _copy_mode(facts, SaveReason.PRECAUTION, when_busy)
+    # All tiers, because the job may continue on other nodes after a stop in the evaluation.
     return SavePlan(SaveReason.PRECAUTION, _all_tiers(facts), copy, when_busy)
 
 
@@ -177,6 +179,7 @@ def _is_only_local_due(facts: SaveFacts) -> bool:
 
 
 def _tiers(facts: SaveFacts) -> tuple[Tier, ...]:
+    # A needed checkpoint must survive the node, and a full local tier cannot store the step.
     if _is_only_local_due(facts) and not facts.is_needed and not facts.is_local_full:
         return (Tier.LOCAL,)
     return _all_tiers(facts)
@@ -202,7 +205,7 @@ def _when_busy(facts: SaveFacts, tiers: Sequence[Tier]) -> WhenBusy:
 
 
 def _copy_mode(facts: SaveFacts, reason: SaveReason, when_busy: WhenBusy) -> CopyMode:
-    """An overlapped copy may fail, so it is only for a checkpoint whose loss the next one makes up for."""
+    # An overlapped copy may fail, so it is only for a checkpoint whose loss the next one makes up for.
     if is_periodic(reason, when_busy) and facts.is_dispensable and facts.settings.async_save:
         return CopyMode.OVERLAPPED
     return CopyMode.BLOCKING

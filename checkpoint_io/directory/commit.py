@@ -64,6 +64,7 @@ def commit(
             raise  # the commit is retried
         warn(f"a copy of step {order.save.step} needs {root / INITIAL_RANDOM} beside it: {error}")
     manifest = store.commit(CommitRequest(order, created, on_differing, guard, discards))
+    # The checkpoint is committed from here on, so an error must not make it look failed.
     try:
         mirror_all_changes(root, manifest.function or 0, manifest.save, store.committed_directory(manifest.save))
     except (OSError, ValueError) as error:
@@ -94,6 +95,7 @@ def mark_certified(root: Location, save: SaveId) -> None:
     """Mark a committed checkpoint in `root` as certified. Raises OSError, BadFormat."""
     directory = checkpoint_store(root).committed_directory(save)
     there = read_manifest(directory).save
+    # The directory is named after the step alone, so another round's checkpoint may have taken its place.
     if there != save:
         raise BadFormat(f"{directory.name} has been replaced by {there}")
     storage(directory / CERTIFIED).write(b"")

@@ -123,6 +123,7 @@ class BackgroundCopy:
 
     def _read(self) -> str:
         why = next(filter(None, (self._read_host(item) for item in self._items if item.fqn in self._sources)), "")
+        # Wait for the GPUs even after a failure on the host, because they are still writing to the buffer.
         until = monotonic() + self._limit_s
         while not all(flag.is_set for flag in self._flags):
             if self._device_error or monotonic() > until:
@@ -150,4 +151,5 @@ class BackgroundCopy:
 
     def _checksum(self, item: Item) -> bytes:
         data = self._staged[item.data_at : item.data_at + item.nbytes]
+        # Use the same kind of checksum as `checksums_of`, which depends on where the tensor is.
         return checksum_of(item, [data]) if item.fqn in self._sources else sum_on_host(data)

@@ -203,11 +203,13 @@ class Buffers:
         """Start building the layout and staging buffers for a flattened state in the background, unless they exist."""
         before = self._request
         request = self._request_layout(flat, context)
+        # Predict once per request, and only if the allocation waits for that.
         if request is not before and request.omitted is None and self.sharing is not None:
             self.sharing.predict(flat, partial(self._allocate, request, self._threads.over))
 
     def _request_layout(self, flat: Flat, context: RoundContext) -> _LayoutRequest:
         request = self._request
+        # A request that has ended without a layout has failed, and is made again.
         if request and request.signature == flat.signature and (request.layout or not request.done.is_set()):
             return request
         with context.atomic():
@@ -231,6 +233,7 @@ class Buffers:
         """Build a staging buffer's layout. No reference to the trainer's tensors is kept afterwards."""
         try:
             with no_fork():
+                # The result is the same on all ranks, so one warning is enough.
                 if context.rank == 0:
                     self._check_torch()
             with no_fork():
@@ -246,6 +249,7 @@ class Buffers:
     def _allocate(self, request: _LayoutRequest, over: threading.Event, omitted: Set[str] | None = None) -> None:
         """Start allocating once both the layout and the omitted tensors are known. `claim` reports any failure."""
         with self._using, suppress(StagingError):
+            # A prediction may arrive after the state has changed, a save has begun, or the round has ended.
             if request is not self._request or request.is_claimed or over.is_set():
                 return
             if omitted is not None:

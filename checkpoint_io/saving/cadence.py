@@ -89,6 +89,7 @@ class Cadence:
 
     def passed(self, now: float) -> None:
         """Record the end of a step."""
+        # `_has_written` covers a write that has begun and ended within this step.
         times = self._busy if self._writing or self._has_written else self._idle
         times.append(now - self._last - self._saving_s)
         self._last = now
@@ -123,6 +124,7 @@ class Cadence:
         slowdown_s = assumed_slowdown_s
         if min(len(self._idle), len(self._busy)) >= MIN_SAMPLES:
             busy_s = median(self._busy)
+            # The share of a step that is lost during a write, for as long as the write lasts but at least one step.
             slowdown_s = max(1 - median(self._idle) / busy_s, 0.0) * max(durable_s, busy_s)
         return Cost(step_s, self._stall_s + slowdown_s, durable_s)
 
@@ -141,6 +143,7 @@ class Cadence:
 
     def _next(self, due: DueStep, step_s: float, rate: FaultRate, ranks: int) -> DueStep:
         """Like `after`, when no earlier checkpoint is pending."""
+        # The first checkpoint is about to begin, and there is no interval until it has been timed.
         if due.saved and not self._durable:
             return DueStep(due.step + 1, saved=False)
         if not self._durable:
@@ -157,6 +160,7 @@ class Cadence:
             self._note("info", f"{self.setting}: {self._logged_steps} -> {self.steps} steps, because {self._why}")
             self._logged_steps = self.steps
             self._quiet_until = now + QUIET_S
+        # The interval counts from the last checkpoint, so polling may have used it up already.
         return DueStep(max(self._saved_at + steps, due.step + 1))
 
 

@@ -123,6 +123,7 @@ class DueSteps:
 
     def settled(self, save: SaveId, *, written: bool) -> None:
         """Record that this rank's shard is durable or has failed."""
+        # Rank 0 must time the slowest shard, so its cadence is told in `_await_all`.
         if self._context.rank > 0 or self._context.world_size == 1:
             self._cadence.settled(save, monotonic(), written=written)
         self._submit(partial(self._count, save, written))
@@ -161,6 +162,7 @@ class DueSteps:
                 f"{answer.after}; with an automatic {self._cadence.setting}, all ranks must ask at the same steps "
                 "whether a checkpoint is due"
             )
+        # Follow rank 0's interval, because this process may be rank 0 in the next round.
         if self._reached.saved and answer.due.saved:
             self._cadence.steps = answer.due.step - self._reached.step
         return answer.due
@@ -210,6 +212,7 @@ class DueSteps:
         return True
 
     def _await_all(self, save: SaveId, until: float, store: Any) -> bool:
+        # Adding 0 reads the counter without blocking if the key does not exist.
         failed, count = divmod(int(store.add(f"{self._key(save.step)}/settled", 0)), _FAILED)
         if count < self._context.world_size and monotonic() < until:
             return False

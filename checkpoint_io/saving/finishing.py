@@ -30,6 +30,7 @@ def await_checkpoints(pipeline: Pipeline, total_s: float | None) -> list[str]:
     messages = [f"step {step} was not durable {limit_s:g} s after the end (save_timeout)" for step in late_steps]
     for message in messages:
         pipeline.log("error", message)
+    # Rank 0 hosts the store, from which slower ranks have yet to read who writes what.
     if pipeline.replicas is not None and pipeline.current_context().rank == 0:
         pipeline.replicas.wait_for_readers()
     return messages

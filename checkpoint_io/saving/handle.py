@@ -65,6 +65,7 @@ class Saving:
         if self.done:
             return True
         began = time.monotonic()
+        # The lock only signals the end, so release it at once for other waiters.
         if self._pending.acquire(timeout=-1 if timeout is None else max(timeout, 0.0)):
             self._pending.release()
         if threading.current_thread() is threading.main_thread():
@@ -78,6 +79,7 @@ class Saving:
     def settle(self, tier: Tier, why: str = "") -> None:
         """Record the result for `tier`: written, or failed for the reason `why`. For perdure's internal use."""
         with self._settling:
+            # The first result stands. A new round fails the handle, but the writer may still report on it.
             if tier not in self._open:
                 return
             if why:

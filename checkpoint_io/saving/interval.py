@@ -99,6 +99,7 @@ def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]
     least = cost.least_steps
     most = max(steps * GROWTH, FIRST_STEPS)
     new = max(min(wanted, most), least)
+    # An interval at which the writes do not keep up is changed however small the difference is.
     if least <= steps and abs(new - steps) <= TOLERANCE * steps:
         return steps, ""
     return new, f"a checkpoint is written in {_time(cost.durable_s)}, a step takes {_time(cost.step_s)}{risk}"
@@ -143,6 +144,7 @@ def best_local_intervals(cost: Cost, copy_s: float | None, cycle_s: float, memor
     if copy_s is not None:
         written = max(_best_steps(write_s, step_s, written_cycle_s), cost.least_steps)
         for staged in (1, _best_steps(copy_s, step_s, staged_cycle_s)):
+            # A written step is staged too, so its interval is a multiple of the other.
             choices.append(LocalIntervals(math.ceil(written / staged) * staged, staged))
     choices.sort(key=lost_share)
     allowed = lost_share(fixed) + NEARLY_FREE

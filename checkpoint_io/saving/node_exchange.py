@@ -144,6 +144,7 @@ class NodeExchange:
             checksums = sorted(own.checksums)
             name = digest_of(data := msgspec.msgpack.encode(checksums)).hex()
             lists[name] = frozenset(checksums)
+            # Replicas have equal lists, so most ranks need not send theirs.
             if not store.check([f"{key}/{name}"]):
                 store.set(f"{key}/{name}", data)
         self._keys.append([f"{key}/arrivals", f"{key}/members", f"{key}/{name}"])
@@ -177,6 +178,7 @@ class NodeExchange:
         began = looked_at = monotonic()
         seen = arrivals, self._reports
         while monotonic() < until and not store.check([f"{key}/members"]):
+            # A queued request means that this rank has moved on; see `start`.
             if self._threads.over.wait(max(least_s, min((monotonic() - began) / 16, 0.1))) or self._requests.qsize():
                 return False
             if monotonic() - looked_at >= PROGRESS_S:

@@ -113,6 +113,7 @@ class PendingSaves:
         if tracked is None:
             return
         report = self._report_of(tracked, outcome)
+        # The writer process normally reports a written shard to the agent by itself.
         is_reported = isinstance(outcome, Written) and outcome.reported
         if not is_reported:
             self._send_report(report)

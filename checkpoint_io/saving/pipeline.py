@@ -162,6 +162,7 @@ class Pipeline:
             # Pause even without a wait: hang timeouts count from the end of the pause.
             with context.pause(max(left_s, self.settings.save_timeout)):
                 result = wait(left_s)
+                # The writer may have advanced during a wait that has timed out, so give up only when no time was left.
                 if result or not left_s:
                     return result
 

@@ -128,6 +128,7 @@ class Precautions:
     def agree(self, step: int, maxima: Sequence[int]) -> None:
         """Decide about `step`, whose update begins now, given the maxima of all ranks' votes."""
         votes = _Votes(*maxima)
+        # These votes have the duration of the previous step's work, so record it before `_work` moves on.
         if self._work != NO_WORK:
             self._durations[self._work].append(votes.work_ms / 1000)
         self._work = self._next_work

@@ -45,6 +45,7 @@ def promote_resumed(context: RoundContext, settings: CheckpointSettings, send: C
     transfer = Transfer(began, context.world_size, limit_s, limit_s if settings.save_is_total else inf)
 
     def copy() -> SaveReport | None:
+        # A round that has restored from memory may end before the local shard is written. Its sidecar comes last.
         while resume.writing and not Path(local, local_name(resume.save), sidecar_name(context.rank)).exists():
             transfer.check()
             sleep(POLL_S)
@@ -89,6 +90,8 @@ def _copy_shard(resume: Resume, own: SaveReport, local: Path, durable: Location,
     if old.extra:
         sizes[0] = old.items[share].at
     new = replace(old, save=own.save, items=old.items[:share], extra=0, seal=b"")
+    # A seal covers the checkpoint's ID, which changes. Renew only a valid one, or the copy would make untrusted pickles
+    # trusted.
     if old.seal:
         with suppress(NoKey):
             keys = read_keys(durable)

@@ -98,6 +98,7 @@ class ReplicaFinder:
         with self._lock:
             if self._threads.over.is_set() or (save.epoch, save.round) != (self._context.epoch, self._context.round):
                 return False
+            # A rank that abstains is counted, but waits for no answer.
             if hashed.checksums:
                 self._unanswered[save] = answer or self._answer
             self._requests.put(hashed)
@@ -172,6 +173,7 @@ class ReplicaFinder:
         data = msgspec.msgpack.encode((hashed.checksums, hashed.sizes))
         name = digest_of(data).hex()
         if hashed.checksums:
+            # Replicas have equal lists, so most ranks need not send theirs.
             if not store.check([self._key(save, "list", name)]):
                 store.set(self._key(save, "list", name), data)
             store.append(self._key(save, "members"), f"{self._context.rank}:{name} ")
@@ -188,6 +190,7 @@ class ReplicaFinder:
             if not self._poll(is_planned, hashed.wait_s, save):
                 return ()
         plan = self._key(save, "plan", name)
+        # A rank that came late with a list of its own has no plan, and writes everything.
         writers = msgspec.msgpack.decode(store.get(plan), type=tuple[int, ...]) if store.check([plan]) else ()
         store.add(self._key(save, "read"), 1)
         self._last = save
@@ -196,6 +199,7 @@ class ReplicaFinder:
     def _plan(self, save: SaveId) -> None:
         """Assign each identical tensor to one of the ranks registered so far, unless another rank is doing that."""
         store = self._store
+        # The counter elects one planner, because two plans could each leave a tensor to the other's writer.
         if self._threads.over.is_set() or store.add(self._key(save, "planners"), 1) != 1:
             return
         members: dict[str, list[int]] = {}

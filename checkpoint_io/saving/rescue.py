@@ -65,6 +65,7 @@ class Rescues:
         staging = pipeline.buffers.staging
         if staging is None or not pipeline.writer.serves_readers:
             return offer
+        # Without a free buffer, the step can be staged only if an ordinary checkpoint has done so already.
         if staging.is_busy and pipeline.pending.steps.get(offer.step) is None:
             return offer
         has_chunks = not all(item.is_per_rank for item in staging.layout.items)
@@ -92,6 +93,7 @@ class Rescues:
         context = pipeline.current_context()
         pipeline.overlap.finish()
         pipeline.end_store_threads()  # otherwise the writer process would wait for the checksums of dead ranks
+        # A later attempt at the same rescue skips the shards that are written already.
         if order.attempt == 0:
             self._streamed.clear()
         own_checkpoint = pipeline.pending.get(context.save_id(order.step))
@@ -101,6 +103,7 @@ class Rescues:
                 shards.stage(state_of(context.rank), order.tiers[0])
             wanted = order.tiers
             failure: Exception | None = None
+            # This rank's own shard comes last, so that no small shard waits behind it.
             for rank in reversed(ranks):
                 tiers = [tier for tier in wanted if (rank, tier) not in self._streamed]
                 if rank == context.rank and own_checkpoint is not None and not order.starts_over:
@@ -271,6 +274,7 @@ class RescueWriter:
         """Copy this rank's shard into a staging buffer, if one can take it. tier: the one that is written first."""
         pipeline = self._pipeline
         rank = self._context.rank
+        # The writer process takes each checkpoint only once, so the shard is streamed instead.
         if pipeline.writer.is_writing(self._save):
             return
         flat = pipeline.flatten(state, rank)
@@ -278,6 +282,7 @@ class RescueWriter:
         sizes = _shareable_sizes(whole)
         division = self._divide(sizes)
         omitted: dict[str, int] = {}
+        # With the algorithm `atomic`, each rank's local shard must have all its tensors.
         if not self._is_atomic:
             omitted = {name: stager for name, stager in division.stagers.items() if stager != rank}
         order = self._order(rank, flat)
@@ -285,6 +290,7 @@ class RescueWriter:
         if checksums is None:
             return
         self._hashed = {name: (flat.tensors[name], checksums[name]) for name in sizes}
+        # `ShardContents.assign` expects the writers of the staged tensors first, and then those of the omitted ones.
         staged = [name for name in division.writers if name not in omitted]
         self._staged_order = replace(
             order,
@@ -313,7 +319,7 @@ class RescueWriter:
         try:
             with closing(self._borrowed):
                 return transfer.run(work, transfer.reporting(progress, self._pipeline.send_report))
-        except WriteTimeout:
+        except WriteTimeout:  # also an OSError, but it leaves no time for streaming
             raise
         except OSError:
             self.close()

@@ -132,6 +132,7 @@ class Saver:
         pipeline = self.pipeline
         staging = pipeline.buffers.staging
         objects = pipeline.schedule.is_turned_off or self._unfinished_precaution() is not None
+        # A standby checkpoint gives up its buffer, so only other checkpoints leave none for the precaution.
         if next_work and staging is not None and staging.is_busy and not self.standbys:
             objects = True
         return self.precautions.vote(next_work, objects=objects)
@@ -140,6 +141,7 @@ class Saver:
         """Return whether all ranks save `step`, which has reached its boundary, with `is_precaution`."""
         if self.precautions.due_step != step:
             return False
+        # If that tier is due, the ordinary checkpoint protects the step.
         return self.pipeline.settings.storing_tier not in self.pipeline.schedule.tiers(step)
 
     def _unfinished_precaution(self) -> Saving | None:
@@ -293,6 +295,7 @@ class Saver:
             return True
         if self._displace_precaution(context):
             return True
+        # A precaution is deleted soon, so it must not replace a checkpoint of the user's.
         if Tier.DURABLE in request.plan.tiers and request.plan.reason is not SaveReason.PRECAUTION:
             self._replace_queued(context)
         if when_busy is WhenBusy.WAIT_FOR_LOCAL:
@@ -316,6 +319,7 @@ class Saver:
         """If all buffers are busy, free that of a periodic checkpoint that is queued behind a slow write."""
         writer = self.pipeline.writer
         staging = self.pipeline.buffers.staging
+        # The writer renews `replaceable_at` several times a second, so an old value means that it is not responding.
         can_replace = monotonic() - writer.replaceable_at < REPLACE_S
         if can_replace and staging is not None and staging.is_busy:
             with context.atomic():
@@ -328,6 +332,7 @@ class Saver:
         staging = self.pipeline.buffers.staging
         sharing = self.pipeline.buffers.sharing
         assert sharing is not None
+        # Skip before the agreement, so that no other rank leaves its tensors to this one.
         if not waits and staging is not None and staging.is_busy:
             raise BuffersBusy(BUSY[bool(staging.shortage)])
         omitted = sharing.agree(self._sharing_topic(request), shard.flat, shard.layout)
@@ -356,6 +361,7 @@ class Saver:
     def _report_not_saved(self, request: SaveRequest, why: str, failure: ShardFailure) -> None:
         pipeline = self.pipeline
         pipeline.pending.steps[request.save.step] = None
+        # Both exchanges of checksums, on the node and in the world, would otherwise wait for this rank.
         if pipeline.buffers.sharing is not None:
             pipeline.buffers.sharing.skip(self._sharing_topic(request))
         pipeline.abstain(request.save)
@@ -377,6 +383,7 @@ class Saver:
         """Wait for the outcome of a step's first checkpoint, and return whether `last=True` requires a second one."""
         pipeline = self.pipeline
         save = request.save
+        # A step gets at most two attempts. A third one would find the second's keys in the store.
         if request.plan.reason is not SaveReason.LAST or self._repeated == save:
             return False
         self._repeated = save
@@ -391,6 +398,7 @@ class Saver:
                 return False
         if pipeline.replicas is not None:
             pipeline.replicas.repeated = save
+        # The writer refuses a checkpoint that one of its processes may still be working on.
         return not pipeline.writer.is_writing(save)
 
     def _log_not_repeated(self, request: SaveRequest) -> None:

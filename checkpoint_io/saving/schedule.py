@@ -83,6 +83,7 @@ class Schedule:
         for due_steps in self._former:
             due_steps.end()
         self._former = [self._due_steps.pop(tier) for tier in changed if tier in self._due_steps]
+        # Iterate over a copy, because `settled` changes the set in another thread.
         self._measured = {(save, tier) for save, tier in self._measured.copy() if tier not in changed}
         for tier in changed:
             self._cadences.pop(tier, None)
@@ -95,6 +96,7 @@ class Schedule:
         running = [*self._due_steps.values(), *self._former]
         self._due_steps = {}
         self._former = []
+        # A list, because `all` must not stop before every thread is told to end.
         have_ended = [due_steps.end() for due_steps in running]
         return all(have_ended)
 

@@ -92,6 +92,7 @@ class NodeSharing:
         ties = flat.ties
 
         def conclude(found: NodeChecksums) -> None:
+            # Ignore an exchange that has failed, or that a newer prediction has replaced.
             if found.members and sizes is self._predicted:
                 self._omitted = omitted = self._left_to_others(samples, sizes, ties, found).keys()
                 self._on_prediction(omitted)

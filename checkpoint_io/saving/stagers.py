@@ -86,6 +86,7 @@ class _BufferStager(ABC):
                     request, shard, queued_s=queued_s, layout_id=prepared.number, buffer_id=buffer.index
                 )
                 remaining_copy = self._fill(buffer, prepared.layout, request, shard)
+                # After `_fill`, which has waited for the device, so that a collective that has failed is known.
                 check_collectives()
             except BaseException:
                 prepared.staging.release(buffer.index)

@@ -114,6 +114,7 @@ class Staging:
                 error = StagingError(f"staging: {unexpected!r}")
                 error.__cause__ = unexpected
             with self._changed:
+                # After a `resize` in the meantime, the buffer stays pending and is laid out again.
                 if layout is self._layout:
                     self._laid_out(buffer, error)
                 self._changed.notify_all()
@@ -123,6 +124,7 @@ class Staging:
             self._states[buffer.index] = _State.FREE
             self._error = None
         elif any(other.layout is self._layout for other in self.buffers):
+            # One buffer is enough to save, so the failure is only a shortage.
             self._states[buffer.index] = _State.UNAVAILABLE
             self.shortage = str(error)
             buffer.free()
@@ -143,6 +145,7 @@ class Staging:
                     return buffer
                 if _State.PENDING not in self._states:
                     return None
+                # If the first buffer is laid out and in use, this save needs the second one.
                 self.defers_second = self.defers_second and set(self._states) == {_State.PENDING}
                 self.start()
                 if not self._changed.wait(until - monotonic()) and monotonic() >= until:
@@ -193,6 +196,8 @@ class Staging:
             self.release(buffer.index)
             raise
         self.hold(buffer)
+        # The borrower overwrites the frames and registers another size, so the buffer must be laid out and sent to the
+        # writer again.
         buffer.layout = None
         buffer.known_size = 0
         return buffer
@@ -210,6 +215,7 @@ class Staging:
         """Like `acquire`, but only if a buffer is ready now and has yet to be pinned."""
         with self._changed:
             free = [buffer for buffer in self.buffers if self._states[buffer.index] is _State.FREE]
+            # `_take` returns the first free buffer, or raises `_error`.
             if not free or not free[0].needs_pinning or self._error is not None:
                 return None
             return self._take()
@@ -231,6 +237,7 @@ class Staging:
         with self._changed:
             if self._states[index] not in _IN_USE:
                 return
+            # A busy buffer is normally released by its write, which ends the deferral; see `defers_second`.
             self.defers_second = self.defers_second and self._states[index] is not _State.BUSY
             current = self.buffers[index].layout is self._layout
             self._states[index] = _State.FREE if current else _State.PENDING

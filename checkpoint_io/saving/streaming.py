@@ -111,6 +111,7 @@ class StreamedShard:
         check_collectives()
         for tier in order.tiers:
             try:
+                # Hash once for all tiers, but inside the `try`, so that an error becomes an outcome.
                 if tier is order.tiers[0]:
                     checksums, sizes = self.hash(tier, {})
                     writers = assign(Hashed(order.save, checksums, sizes, order.gather_s(monotonic() - began)))
@@ -162,6 +163,7 @@ class StreamedShard:
         sidecar = partial(contents.sidecar, tier, key)
         optional = order.is_optional(tier)
         lock = _writing.setdefault((directory, order.rank), threading.Lock())
+        # The holder may be stuck on a frozen disk, so keep checking the deadline.
         while not lock.acquire(timeout=POLL_S):
             transfer.check()
         try:

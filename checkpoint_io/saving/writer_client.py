@@ -205,6 +205,7 @@ class Child:
             is_reported = reply.tier in flight.left or (flight.abandoned and isinstance(reply, Written))
             flight.left = tuple(tier for tier in flight.left if tier is not reply.tier)
             flight.silent.discard(reply.tier)
+        # Keep an abandoned checkpoint until the process is done with it, so that `is_writing` is true until then.
         if not flight.silent and not flight.reads:
             del self.flights[reply.save]
         return reply if is_reported else None
@@ -214,6 +215,7 @@ class Child:
         self.replaceable_at = deadlines.replaceable_at
         for save, due in deadlines.due:
             flight = self.flights.get(save)
+            # Progress must not extend the limit that `abandon` has set.
             if flight is not None and not flight.abandoned:
                 flight.due = due + GRACE_S
 
@@ -231,6 +233,7 @@ class Child:
         flight = self.flights.get(order.save)
         if flight is not None and (flight.left or isinstance(order, AssignWriters)):
             self.try_send(order)
+            # A standby checkpoint has no deadline, but a dropped one must release its buffer.
             if flight.is_standby:
                 flight.due = min(flight.due, now + ABANDON_LIMIT_S)
 
@@ -413,6 +416,7 @@ class Writer:
         """Register a staging buffer layout. The newest LAYOUTS are kept, to be sent to a replacement writer process."""
         data = encode(layout)
         with self._open():
+            # Remove it first, so that a reused ID counts as the newest.
             self._layouts.pop(layout.layout, None)
             self._layouts[layout.layout] = data
             while len(self._layouts) > LAYOUTS:
@@ -573,6 +577,7 @@ class Writer:
     # ---- under the lock -------------------------------------------------------------------------------------
 
     def _open(self) -> threading.Lock:
+        """Return the lock. Raises RuntimeError after `close`, and in a forked child, where it may be held forever."""
         if self._pid != os.getpid():
             raise RuntimeError(f"this writer belongs to process {self._pid}; a forked child cannot save")
         if self._closed:
@@ -614,6 +619,7 @@ class Writer:
                 if is_last_try:
                     raise
         child.flights[order.save] = flight
+        # Otherwise the monitor thread wakes in time by itself.
         if due < self._wakes:
             self._wake_thread()
 
@@ -681,6 +687,7 @@ class Writer:
         self._sleep()
         with self._lock:
             now = self._clock()
+            # Iterate over copies, because a process that has ended is removed from the list.
             for child in list(self._children):
                 self._receive_replies(child)
             while self._to_forward:
@@ -710,6 +717,7 @@ class Writer:
             os.eventfd_read(self._wakeup_fd)
 
     def _receive_replies(self, child: Child) -> None:
+        # Check this first, so that all replies of a dead process are read before its checkpoints are failed.
         gone = has_ended(child.pidfd, 0)
         while child.socket.fileno() >= 0:
             try:
@@ -729,6 +737,7 @@ class Writer:
             if isinstance(reply, Written):
                 self._restarts.succeeded()
             report = child.handle_reply(reply)
+            # Readers may still need the buffer, so `release_held` reports this release.
             if isinstance(report, BufferReleased) and report.save in self._held:
                 self._held[report.save] = report
             elif report is not None:
@@ -765,10 +774,13 @@ class Writer:
             kill(child.pidfd)
 
     def _end(self, child: Child, now: float) -> None:
+        """Take the next step in stopping a process after `close`: ask it to exit, and later kill it."""
+        # The controller may rely on an offered shard, so the process is left to finish it without this rank.
         if any(flight.is_offered and flight.left for flight in child.flights.values()):
             self._children.remove(child)
             child.close()
         elif child.ends == inf:
+            # Round -1 cancels all checkpoints, which the process would otherwise finish when the socket closes.
             child.try_send(Abandon(-1, -1))
             self._outbox.extend(child.fail(child.lost))
             child.socket.close()

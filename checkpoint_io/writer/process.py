@@ -198,9 +198,10 @@ class ShardWriter:
         return None
 
     def _offer(self, is_offered: Callable[[SaveId], bool]) -> None:
-        """Replace the shards that stay readable after their writes, and hash them before a reader waits for that."""
+        """Keep exactly the shards for which `is_offered` is true readable, even after they are written."""
         self._queue_standbys(is_offered)
         self._offered = [task for task in {*self._tasks, *self._offered} if is_offered(task.order.save)]
+        # Hash them now, before a reader has to wait for that.
         for task in self._offered:
             threading.Thread(target=task.offer, name="perdure-offer", daemon=True).start()
 
@@ -274,10 +275,12 @@ class ShardWriter:
             if self._paused_until:
                 self._paused_until = 0.0
                 self._changed.notify_all()
+            # Only a write that stays on this node may wait, because it would not survive the loss of the node anyway.
             if limit_s and all(task.order.durable_dir is None for task in self._tasks):
                 self._paused_until = monotonic() + limit_s
 
     def _remember_layout(self, layout: UseLayout) -> None:
+        # Evict in the same order as the rank, which does not send a layout again while it remembers it.
         self._layouts.pop(layout.layout, None)
         self._layouts[layout.layout] = layout
         if len(self._layouts) > LAYOUTS:
@@ -304,6 +307,7 @@ class ShardWriter:
         chosen = [task for task in self._standbys if is_chosen(task.order.save)]
         for task in chosen:
             self._standbys.remove(task)
+            # The deadline counts from now, because a standby checkpoint may have been staged long ago.
             task.transfer = Transfer.of(msgspec.structs.replace(task.order, began=monotonic()))
             self._queue(task)
 
@@ -390,6 +394,7 @@ class ShardWriter:
                 self._report_progress()
                 due = tuple((task.order.save, task.transfer.due) for task in self._tasks)
                 moved_at = max((task.transfer.moved_at for task in self._active.values()), default=0.0)
+                # A shard that has a local copy has released its buffer already.
                 can_release = any(task.order.is_periodic and task.copy is None for task in self._behind_slow_write())
             if due and _has_room(self._end):
                 self._reply(Deadlines(due, moved_at, monotonic() if can_release else 0.0))
@@ -438,6 +443,7 @@ class ShardWriter:
         if not checksums or task.dropped:
             return
         wait_s = task.order.gather_s(monotonic() - began)
+        # The order has the writers already if there can be no comparison, as after a fault.
         if task.writers is None:
             self._reply(Hashed(task.order.save, checksums, sizes, wait_s))
         with self._changed:
@@ -462,8 +468,10 @@ class ShardWriter:
             self._supersede(older)
 
     def _free_buffer(self, task: SaveTask, shard: WrittenShard) -> None:
+        # Keeping the buffer makes the rank skip or wait, which bounds the queue.
         if len(self._queues[Tier.DURABLE]) >= MAX_QUEUED:
             return
+        # All copies share this buffer, because only the durable tier's thread reads them.
         if not self._buffer:
             self._buffer = bytearray(CHUNK)
         try:
@@ -538,7 +546,7 @@ class ShardWriter:
         except DamagedCopy as error:
             self._reply(Damaged(order.save, Tier.LOCAL, clip(str(error), WHY_LIMIT)))
             return ShardUnwritable(f"its copy on the local tier is damaged: {error}")
-        except Dropped:
+        except Dropped:  # `_finish` reports the tier as given up
             return None
         if tier is Tier.LOCAL and order.durable_dir is not None:
             self._free_buffer(task, shard)
@@ -593,6 +601,7 @@ class ShardWriter:
         with self._changed:
             task.unanswered.remove(tier)
         self._reply(Failed(task.order.save, tier, clip(why, WHY_LIMIT), failure))
+        # Failures are otherwise reported by the rank.
         if self._is_orphan and not task.dropped:
             report = task.order.report(SaveEvent.FAILED, tier)
             self._report_to_agent(msgspec.structs.replace(report, failure=failure, why=clip(why, WHY_LIMIT)))

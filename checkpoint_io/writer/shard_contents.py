@@ -74,6 +74,7 @@ class ShardContents:
             item = replace(self._staged[number], digest=checksum(self._staged[number]))
             self._staged[number] = item
             self._share.items[number] = item
+        # Tied tensors share a place in the buffer, but each needs its own in the file, even without `assign`.
         has_tied_tensors = len({item.at for item in self._staged}) < len(self._staged)
         if has_tied_tensors:
             self._place(left_to_others=())

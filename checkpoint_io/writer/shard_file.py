@@ -66,6 +66,7 @@ class Copy:
 
     def chunks(self) -> Iterator[Sequence[memoryview]]:
         for number, at in enumerate(range(0, self.size, CHUNK)):
+            # The digests cover whole chunks of the source, so the last chunk is read beyond `size` and then cut.
             view = self._buffer[: min(CHUNK, self._written.size - at)]
             self._fill(view, at)
             if xxh3_64_intdigest(view) != self._written.digests[number]:

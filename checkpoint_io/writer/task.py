@@ -87,6 +87,7 @@ class SaveTask:
             return self.contents.hash(self._checksum)
 
     def _checksum(self, item: Item) -> bytes:
+        # A cancelled shard stops hashing, because that would delay the release of its buffer.
         if item.fqn not in self._checksums and not self.dropped:
             self.transfer.advance()
             self._checksums[item.fqn] = checksum_of(item, [self.buffer[item.data_at : item.data_at + item.nbytes]])
@@ -107,6 +108,7 @@ class SaveTask:
             return self._offered
 
     def _staged_files(self, memory: memoryview) -> tuple[MemoryFile, ...]:
+        # Not `self.contents`, which describes the files and may lack the tensors that other ranks write.
         contents = ShardContents(self.order, self._layout)
         contents.hash(self._checksum)
         contents.keep_in_buffer()

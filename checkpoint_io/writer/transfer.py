@@ -99,6 +99,7 @@ class Transfer:
     def progress(self, shard: SaveReport, moved_at: float) -> SaveReport | None:
         """Return a progress report, if one is due. moved_at: when this shard, or the one ahead of it, last advanced."""
         now = monotonic()
+        # Report only real progress, because a report extends the wait for this shard.
         if moved_at <= self._reported_at or not self._pacer.is_due(now):
             return None
         self._reported_at = now
@@ -131,6 +132,7 @@ class Transfer:
                 self.check()
                 wait(thread)
         except BaseException:
+            # The thread may still be running, and must not publish anything from now on.
             self._is_abandoned = True
             raise
         return done.result()

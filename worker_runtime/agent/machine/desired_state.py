@@ -42,6 +42,7 @@ class DesiredState:
     def replace(self, directive: Directive) -> list[Action]:
         """Replace the agent's desired state. The hang timeouts in it take effect only with `update_limits`."""
         self.directive = directive
+        # Learned timeouts last until the next round replaces them, so they also apply while a round is aborted.
         if directive.phase is Phase.RUN:
             self._learned = directive.limits
         return self._order_daemon(directive.daemon_orders)

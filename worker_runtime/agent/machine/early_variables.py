@@ -34,7 +34,7 @@ class EarlyVariables:
         self.ports: EarlyPorts | None = None
         """Set by the service. If None, processes are started immediately and without these variables."""
         self._directive: Directive | None = None
-        """The latest desired state that had rank assignments for this agent, or would have had them."""
+        """The latest desired state that describes a world, whether or not this agent has ranks in it."""
         self._first_local_size = 0
         """The number of ranks on this node when the agent first learned of a world; 0 if the agent had none."""
         self._started_as: dict[Slot, tuple[int, int]] = {}
@@ -76,10 +76,12 @@ class EarlyVariables:
             more[FIRST_PORT] = str(latest.master_port)
         assignment = next((assignment for assignment in latest.assignments if assignment.slot == local.slot), None)
         if assignment is None or assignment.rank >= size:
+            # Beyond both the first and the present world, and different for each slot of the node.
             unused_rank = max(size, latest.world_size) + local.state.index
             assignment = SlotAssignment(local.slot, local.generation, unused_rank)
             more[SPARE] = "1"
             directive = msgspec.structs.replace(directive, master_addr="127.0.0.1", master_port=self.ports.unserved)
+        # A node without ranks must not be mistaken for an active node either.
         if not latest.assignments:
             directive = msgspec.structs.replace(directive, group_rank=max(nodes, latest.group_world_size))
         self._started_as[local.slot] = assignment.rank, size
@@ -105,5 +107,6 @@ class EarlyVariables:
         if local.stage is not Stage.STARTING or local.is_unmodified or local.killing:
             return []
         assignment = assignment_of(local, directive)
+        # An unmodified script reads its rank from the environment, which cannot be changed after the start.
         fits = assignment is not None and self._started_as.get(local.slot) == (assignment.rank, directive.world_size)
         return unmodified.adopt(local, directive, check_at, fits=fits)

@@ -27,11 +27,13 @@ def after_controller_exit(code: int, *, agents: int, connected: bool) -> Leave |
         return None
     if code == ExitCode.USAGE:
         return Leave(code, "the controller could not start the job; see its error above")
+    # Even if the controller has exited with 0, a job that it has not ended is no success.
     return Leave(code or int(ExitCode.INTERNAL), "the controller exited without ending the job")
 
 
 def controller_stop_signal(agent_code: int, *, drained: bool, is_failover: bool) -> int:
     """Return the signal for the agent's own controller, if the agent exits before that controller has ended the job."""
+    # An agent that is ended by a signal exits with 128 plus its number.
     received = agent_code - 128
     if received in ENDING and not drained:
         return received

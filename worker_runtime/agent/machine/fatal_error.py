@@ -47,6 +47,7 @@ def fatal_error_of(code: int, last_output: str) -> FatalError | None:
     """
     if code not in CRASHES:
         return None
+    # A CUDA error comes first, because the message of the abort that follows it may omit it.
     if logged := _WATCHDOG_CUDA_ERROR.search(last_output):
         return _fatal_error(logged["text"], ())
     if thrown := _last_match(_TERMINATE, last_output):

@@ -21,8 +21,10 @@ GATHER_S = 0.1
 def may_wait(message: object, local: LocalSlot, slots: Iterable[LocalSlot], directive: Directive) -> bool:
     """Whether a rank's `message` can be batched: it only confirms `directive`, and another local rank has yet to."""
     fault = local.state.fault
+    # A fault of the rank's own may be the root cause, so the controller needs it at once.
     if directive.world_size < GATHER_FROM or (fault is not None and not fault.peer_error):
         return False
+    # A process that is dead or being killed is not worth waiting for.
     living = (slot for slot in slots if slot.alive and not slot.killing)
     if directive.phase is Phase.RUN and isinstance(message, Entered):
         return any(slot.entering == directive.round for slot in living)
@@ -51,6 +53,7 @@ class Outbox:
 
     def flush_except_reports(self, now: float) -> list[Action]:
         """Return the collected actions, but keep the reports to the controller for the next `flush`."""
+        # The first report of a batch sets the deadline, so that later ones cannot keep postponing it.
         if self.deadline is None:
             self.deadline = now + GATHER_S
         actions = self._actions

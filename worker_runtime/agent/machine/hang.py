@@ -132,6 +132,8 @@ class RankProgress:
     def last(self, *, with_ping: bool) -> float:
         """Return when the rank last made progress."""
         stamps = [stamp for stamp in (self.auto, self.ping if with_ping else None) if stamp is not None]
+        # Both the interpreter and the training must advance, so the older of those two counts. Any other sign of
+        # progress is enough by itself.
         return max(min(stamps, default=0.0), self.heartbeat or 0.0, self.active or 0.0, self.pause_until, self.left)
 
     def interpreter_runs(self, now: float, limits: "Limits") -> bool:
@@ -160,6 +162,7 @@ def progress_of(beat: BeatReading, *, stopped: bool = False, compile_s: float = 
         pause_max_s = compile_s
     return RankProgress(
         auto=beat.auto_ns / 1e9 if beat.auto_ns else None,
+        # Without an automatic timestamp there is no runtime, so the ping and the step were only observed.
         ping=beat.ping_ns / 1e9 if beat.ping_ns and beat.auto_ns else None,
         pause_until=pause_until,
         step=beat.step if beat.auto_ns else -1,
@@ -200,6 +203,7 @@ class Limits:
         warm_up_is_set: the user has set `section_warmup_timeout`, possibly to its default value
         soft_is_set: the user has set `soft_timeout`, possibly to its default value
         """
+        # The default warm-up timeout must not override an out-of-section timeout that the user has set.
         is_users_choice = outside_is_set and not warm_up_is_set
         self.warm_up_outside = "rank_out_of_section_timeout" if is_users_choice else "section_warmup_timeout"
         """The setting that limits the time outside of sections during warm-up, if it is longer than `outside_s`."""
@@ -227,8 +231,10 @@ class Limits:
 
     def escalation_s(self, limit_s: float) -> tuple[float, float]:
         """Return the seconds until the interrupt and until the kill, for an activity with the timeout `limit_s`."""
+        # Without `soft_timeout` no rank is interrupted, so the kill takes the place of the interrupt.
         if self.soft_s == OFF:
             return OFF, OFF if self.hard_s == OFF else limit_s
+        # A rank has the same time to obey its interrupt, whichever timeout has expired.
         return limit_s, limit_s + self.hard_s - self.soft_s
 
     def of_section(self, section: RankSection) -> float:
@@ -266,6 +272,7 @@ def running_timeouts(
                 hangs_since - limits.soft_s, limits.soft_s, limits.hard_s, "hung despite the interrupt", "", hard
             )
         ]
+    # An interrupted rank cannot ping and must leave its sections, so their timeouts no longer protect it.
     if not with_ping:
         return [_general_timeout(progress.last(with_ping=False), limits)]
     if progress.sections:
@@ -285,6 +292,7 @@ def running_timeouts(
 
 
 def _latest(timeouts: list[RunningTimeout]) -> RunningTimeout:
+    """Return the timeout that expires last. It stands for all of them if a rank hangs only once all have expired."""
     return max(timeouts, key=lambda timeout: timeout.since + min(timeout.soft_s, timeout.hard_s))
 
 
@@ -294,6 +302,7 @@ def _interpreter_timeouts(progress: RankProgress, limits: Limits) -> list[Runnin
         return []
     if progress.stopped and limits.soft_is_set:  # a stopped process does no work in any phase
         return [_general_timeout(max(progress.last(with_ping=False), progress.runtime_ran), limits)]
+    # Setup, the code after the training, and sections other than `step` may stay in native code for long.
     if progress.is_starting or progress.has_trained:
         return []
     if progress.has_own_limits and not limits.soft_is_set:
@@ -380,6 +389,7 @@ def _timeout(since: float, limit_s: float, limits: Limits, what: str, setting: s
 
 def _section_timeout(section: RankSection, progress: RankProgress, limits: Limits) -> RunningTimeout:
     limit_s = limits.of_section(section)
+    # Name the warm-up timeout only if it has extended the section's own.
     is_warm = limit_s == limits.sections.get(section.name, OFF)
     setting = f"rank_section_timeouts: {section.name}" if is_warm else "section_warmup_timeout"
     if progress.active is not None and section.name == "step" and limits.step_is_default and limits.soft_s > limit_s:

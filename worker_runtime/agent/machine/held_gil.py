@@ -44,8 +44,10 @@ def check_silence(
     local: LocalSlot, progress: RankProgress, now: float, *, limit_s: float, not_before: float
 ) -> list[Action]:
     """Request the stacks of a process that has ignored its interrupt for `limit_s`, counted from `not_before` on."""
+    # `check_at` is None for a process that is not watched, for example because it is being killed.
     if local.check_at is None or not ignores_interrupt(local, progress, now):
         return []
+    # `inspected_at` spaces out the requests if earlier stacks have shown an import, or could not be read.
     since = max(not_before, local.interrupted_at, local.inspected_at, progress.runtime_ran, progress.pause_until)
     if now < since + limit_s:
         return []

@@ -49,15 +49,18 @@ class Idleness:
         before = self.report
         passed_s = min(now - self._sampled_at, LONGEST_SAMPLE_S)
         counters = {slot: rank.counters for slot, rank in ranks.items()}
+        # A rank that is not observed may be working, so it rules out a stall.
         is_idle = bool(ranks) and counters == self._counters and None not in counters.values()
         idle_s = before.idle_s + passed_s if is_idle else 0.0
         self._sampled_at = now
         self._counters = counters
+        # A rank that is newly found stopped starts at 0, because it may have stopped just now.
         self._stopped_s = {
             slot: self._stopped_s.get(slot, -passed_s) + passed_s for slot, rank in ranks.items() if rank.is_stopped
         }
         step = max((rank.step for rank in ranks.values()), default=-1)
         limit_s = max((STALL_S, *(STALL_STEPS * rank.step_s for rank in ranks.values())))
+        # A script that reports to `RankMonitorClient` is checked with those timeouts instead (`hang.py`).
         has_timeout = soft_is_set and not any(rank.has_own_timeouts for rank in ranks.values())
         self.report = StallReport(
             before.agent,
@@ -69,6 +72,7 @@ class Idleness:
             idle_s,
             step,
         )
+        # The idle time changes with every sample, which alone is not worth a message.
         return self.report.state != before.state
 
 

@@ -85,12 +85,14 @@ def _activity(local: LocalSlot, progress: RankProgress, limits: Limits, now: flo
     if local.state.fault is not None:
         return Activity.NONE
     in_collective = progress.in_collective(now, limits)
+    # A rank that is seen in a collective but keeps executing Python only passes through it, and may be working.
     is_blocked = in_collective and (progress.auto is None or now - progress.auto >= limits.shortest_s / 4)
     if not is_blocked and (work := _long_work(progress, limits, now)):
         return work
     if not in_collective and not progress.may_wait_for_gpu(now):
         return Activity.NONE
     progress = replace(progress, pause_until=max(progress.pause_until, local.waited_until))
+    # The timeouts of a covered rank restart at every sample, so they cannot show that it is still waiting.
     is_late = local.covered or check_hang(progress, now, limits, with_ping=True, share=ASK_SHARE).soft
     return Activity.WAITING if is_late else Activity.NONE
 

@@ -183,6 +183,7 @@ class AgentMachine:
         local.check_at = None
         if local.is_unmodified:
             return self._outbox.flush()
+        # An exit after the resilient function is normal, and a kill by this agent is no new fault.
         is_expected = local.stage is Stage.OUTSIDE or bool(local.killing)
         local.change(stage=Stage.DYING, step=step)
         if local.state.fault is None and not is_expected:
@@ -209,8 +210,10 @@ class AgentMachine:
     def located(self, slot: Slot, generation: int, round: int, position: Position, stacks: str) -> list[Action]:
         """Handle the position and stack traces that a `LocateRank` action has found for a rank."""
         local = self.table.find(slot, generation)
+        # Reading the stacks takes time, during which the process may have been replaced or entered another round.
         if local is None or local.state.round != round:
             return self._outbox.flush()
+        # Both `held_gil.py` and the controller ask for stacks, and the answers look alike.
         if local.is_inspected:
             self._outbox.add(*held_gil.judge_stacks(local, position, stacks))
         else:
@@ -250,6 +253,7 @@ class AgentMachine:
 
     def link_lost(self, now: float) -> list[Action]:
         """Handle the loss of the connection to the controller."""
+        # A repeated loss must not restart the timeouts, and after the end of the job a loss is expected.
         if self._controller.is_connected and not self.job.is_over:
             self._controller.controller_lost(self.job.settings.takeover_timeout, now)
             text = "lost the connection to the controller; training continues"
@@ -288,6 +292,7 @@ class AgentMachine:
     def _apply_shorter_timeouts(self, local: LocalSlot, now: float) -> None:
         """Check a slot early if a directive has shortened its timeouts, because its process may already hang."""
         self._outbox.add(*self._watchdog.check_recovery(local, now))
+        # The check moves to `now` and no earlier, because `tick` would take a missed deadline for a suspension.
         if local.check_at is not None and local.check_at > self._first_check_at(now):
             local.check_at = now
 
@@ -299,6 +304,7 @@ class AgentMachine:
         code = code_of_signal(number)
         is_warning = number in WARNINGS
         if slot is not None:
+            # One signal to a job reaches many of its ranks, which must not count as repeated requests.
             return self.stop(code, f"{name} to rank {slot}", now, warns=is_warning, forces=False)
         drains = number == signal.SIGTERM and self._drains_at_sigterm
         return self.stop(code, f"{name} to agent {self._agent}", now, warns=is_warning, drains=drains)
@@ -348,6 +354,7 @@ class AgentMachine:
     def slots_to_check(self, now: float) -> list[Slot]:
         """Return the slots whose progress `tick(now)` needs: all watched slots if any hang check is due."""
         watched = {local.slot: local.check_at for local in self.slots.values() if local.check_at is not None}
+        # If one rank is hung, the others are checked early too; see `NEARLY` in `hang.py`.
         if any(check_at <= now for check_at in watched.values()):
             return list(watched)
         return []

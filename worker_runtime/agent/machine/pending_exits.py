@@ -24,6 +24,7 @@ LONGEST_S = 1800.0
 
 def track_lingering(local: LocalSlot, now: float) -> None:
     """Start or stop timing the process when it leaves or re-enters a resilient function."""
+    # An exit cannot be undone, so `exit_timeout` keeps running whatever the slot's stage is.
     if local.after_function is not None and local.after_function.exits:
         return
     if local.stage is not Stage.OUTSIDE:
@@ -72,6 +73,7 @@ def check_lingering(local: LocalSlot, now: float, limit_s: float, *, observe_onl
         return local.kill(text)
     if now < state.remind_at:
         return []
+    # Waiting for as long as has elapsed doubles the interval.
     state.remind_at = now + min(max(elapsed, 1e-3), LONGEST_S)
     if state.exits:
         text = f"still exiting after {elapsed:.0f} of {limit_s:g} s (exit_timeout){where}"

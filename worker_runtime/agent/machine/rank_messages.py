@@ -83,6 +83,7 @@ def _ready(local: LocalSlot, message: Ready, step: int) -> list[Action]:
     if fault is None or is_failed_health_check(message.fault):
         fault = message.fault  # a failed health check replaces the fault that ended the round, which was reported
     elif fault.kind is FaultKind.SOFT_HANG and local.state.position is None:
+        # The agent has not located the hung rank, so use the rank's own account of where it was interrupted.
         place = fault.place or message.where
         fault = msgspec.structs.replace(fault, place=place, in_collective=message.in_collective)
         if place:

@@ -39,6 +39,7 @@ class JobTerms:
 def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     """Return the actions that move the live process in `local` toward the desired state `directive`."""
     actions: list[Action] = []
+    # A directive may be older than the slot's process, and its kill must not hit the replacement of its target.
     for kill in directive.kill:
         if kill.slot == local.slot and kill.generation == local.generation:
             actions += local.kill(kill.why, hangs=not kill.planned, logs=not kill.planned)
@@ -72,6 +73,7 @@ def position_actions(local: LocalSlot, directive: Directive) -> list[Action]:
         local.located = directive.round
         return [LocateRank(local.slot, local.generation, directive.round)]
     position = local.state.position
+    # Stacks are large, so the agent keeps them until the controller asks for those of this rank.
     if local.slot in directive.show and position is not None and not position.stacks and local.stacks:
         local.change(position=msgspec.structs.replace(position, stacks=local.stacks))
         return [Report((local.state,))]
@@ -84,6 +86,7 @@ def _answer_offer(local: LocalSlot, offer: RescueOffer, directive: Directive) ->
         order = directive.rescue
     else:
         order = RescueOrder(offer.round, attempt=offer.attempt)
+    # An order for an earlier attempt does not answer this offer, and each offer is answered once.
     if order is None or order.attempt < offer.attempt or local.rescued >= (offer.round, offer.attempt):
         return []
     local.rescued = (offer.round, offer.attempt)
@@ -94,8 +97,10 @@ def _may_leave_function(local: LocalSlot, directive: Directive) -> bool:
     """Whether the process may leave its resilient function because the job has completed that function."""
     if local.state.functions >= directive.completed:
         return False
+    # A return counts only in the round that has completed the function. An earlier round was aborted.
     if local.stage is Stage.RETURNED:
         return directive.phase is Phase.RELEASE and local.state.round == directive.round
+    # A hot spare, or a process that has started late, skips the function.
     return local.is_at_barrier
 
 
@@ -130,6 +135,7 @@ def _skip_round(local: LocalSlot, round: int) -> list[Action]:
 def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     """Order a process at the restart barrier to enter the directive's round, if it has a rank assignment."""
     assignment = assignment_of(local, directive)
+    # A process that is back from this round must not enter it again while the directive still says RUN.
     if assignment is None or not local.is_at_barrier or local.state.round >= directive.round:
         return []
     local.entering = directive.round
@@ -155,6 +161,7 @@ def _stop_round(local: LocalSlot, directive: Directive) -> list[Action]:
         train_on = TrainOn(directive.round, directive.called_off)
         if train_on != local.train_on:
             local.train_on = train_on
+            # Forget the stop that was called off, so that the next one is sent even if its messages are equal.
             local.held = None
             local.stop_at = None
             actions.append(_send(local, train_on))
@@ -196,6 +203,7 @@ def _cancel_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
 def _spill_checkpoints(local: LocalSlot, directive: Directive) -> list[Action]:
     order = SpillSaves(directive.round, directive.spills, directive.is_local_failing)
     known = local.spills
+    # A rank starts each round without spills, so an empty order need not be sent.
     if known is None or known.round != order.round:
         known = SpillSaves(order.round, ())
     if order == known:

@@ -61,6 +61,7 @@ def check_step(local: LocalSlot, now: float, limit: float, *, observe_only: bool
     if recovering is None or due is None or now < due:
         return []
     local.recovering = None
+    # `observe_only` spares only a slow step. After a failed one, the process cannot be used again.
     if recovering.failed:
         return _replace_process(local, recovering.step, hangs=False)
     why = f"{recovering.step} did not finish within {limit:g} s (recovery_timeout)"

@@ -47,7 +47,9 @@ class Shutdown:
         job = self._job
         table = self._table
         since = self._first_signal_at
+        # Slurm repeats some signals within a moment. Only a user repeats Ctrl-C, so that counts at once.
         is_second = forces and since is not None and (now - since >= REPEAT_WINDOW_S or code == ExitCode.INTERRUPTED)
+        # A scheduler's warning is followed by its SIGTERM, which must not count as a second request.
         if forces and not warns and since is None:
             self._first_signal_at = now
         self._is_requested = True
@@ -62,10 +64,12 @@ class Shutdown:
             if is_evicted_now:
                 self._evict(self._eviction, now)
         elif job.directive.drained:
+            # The job continues without this agent, so the signal is not passed on to the controller.
             self._drain_exit = code, reason
             self.leave_if_drained(now)
         elif code not in self._requested_codes:  # the controller decides which of several codes wins
             self._requested_codes.add(code)
+            # A warning never stops the ranks by itself, and a job that is ending has answered already.
             if not warns and not job.directive.ends:
                 lead_s = job.settings.lead_s if job.directive.phase is Phase.RUN else 0.0
                 self._deadline_code, self.deadline = code, now + max(lead_s, STOP_ANSWER_S)
@@ -87,6 +91,7 @@ class Shutdown:
             return
         self._is_requested = True
         code = int(ExitCode.USAGE)
+        # A job that has begun can continue without this node, so a late agent must not end it.
         if self._job.directive.round == NO_ROUND:
             self._outbox.add(StopRequest(code, self.objection))
             self._deadline_code = code
@@ -106,6 +111,7 @@ class Shutdown:
             # Other agents were lost and the job needs this one after all, so the signal now stops the whole job.
             self._outbox.add(StopRequest(*self._drain_exit))
             self._drain_exit = None
+        # The end of the job answers a stop request, so the agent must not cut the ranks' orderly stop short.
         if job.is_over or job.directive.ends:
             self.deadline = None
 

@@ -169,7 +169,7 @@ class LocalSlot:
         )
 
     def exit_record(self, record: ExitRecord) -> ExitRecord:
-        """Return `record` with why the process was killed. One killed for a slow exit keeps its intended exit code."""
+        """Add to `record` why the process was killed. After a kill for a slow exit, restore the intended exit code."""
         after = self.after_function
         if after is None or not after.overdue or after.code is None:
             return msgspec.structs.replace(record, killed_by=self.killing)

@@ -41,6 +41,7 @@ class SlotTable:
     def create(self, agent: AgentName, indices: range) -> None:
         for index in indices:
             slot = slot_name(agent, index)
+            # `startup_timeout` does not run until `begin` sets the start time.
             self.slots[slot] = LocalSlot.new(slot, index, 1, inf, is_unmodified=self.is_unmodified)
 
     def find(self, slot: Slot, generation: int) -> LocalSlot | None:
@@ -55,6 +56,7 @@ class SlotTable:
 
     def begin(self, now: float) -> None:
         """Start the first process of each slot, unless their environment variables are still unknown."""
+        # An unmodified script need not wait, because its process starts only with a rank assignment.
         if self.early.are_awaited and not self.is_unmodified:
             return
         self.begun = True
@@ -95,10 +97,12 @@ class SlotTable:
         # After the function has completed, the job also waits for every process that is not going to be replaced.
         is_awaited = over or (directive.phase is Phase.RELEASE and generation <= local.generation)
         if local.stage is Stage.GONE and generation > local.generation and not over:
+            # Only once the old process is gone, because until then it may hold the slot's GPU.
             self._replace(local, generation, now)
         elif local.stuck and local.stage is not Stage.GONE and is_awaited:
             self._leave_behind(local)
         elif not self.is_unmodified and unmodified.is_idle(local) and not over:
+            # The script has turned out to call a resilient function, so an idle slot can hold a hot spare.
             self._outbox.add(*unmodified.make_room(local))
             self._replace(local, local.generation + 1, now)
         elif local.alive:
@@ -166,6 +170,7 @@ class SlotTable:
         if not local.killing:  # the process started to die by itself, so its children are still alive
             why = "the process does not exit"
             self._outbox.add(KillProcess(local.slot, local.generation, why, at_once=True))
+            # A process that had chosen its exit code is not reported as killed.
             if local.after_function is None or local.after_function.code is None:
                 local.killing = why
         local.change(stage=Stage.GONE, exit=local.exit_record(ExitRecord(-signal.SIGKILL)))

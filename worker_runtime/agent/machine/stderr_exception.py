@@ -51,6 +51,7 @@ def exception_of(stderr: str) -> LastException | None:
     frames = [(match["file"], match["line"]) for match in _FRAME.finditer(last[: error.start()])] if error else []
     if error is None or not (head or frames):  # a SyntaxError in the main script has a frame but no header
         return None
+    # The user's own line says more than the library's line that has raised the exception.
     own = [frame for frame in frames if not _LIBRARY.search(frame[0]) and not is_library(frame[0])]
     place = ":".join((own or frames or [("",)])[-1])
     name = error["name"].rpartition(".")[2]

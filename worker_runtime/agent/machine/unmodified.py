@@ -72,6 +72,7 @@ def _enter_round(local: LocalSlot, directive: Directive, terms: JobTerms) -> lis
 
 
 def _leave_round(local: LocalSlot, current: int, cause: str) -> list[Action]:
+    # A script that has finished must run again, because its round was aborted.
     if not _has_process(local):
         return _reset(local, current)
     local.interrupted = current
@@ -104,6 +105,7 @@ def _retire(local: LocalSlot, why: str, *, logs: bool = True) -> list[Action]:
 
 def _release(local: LocalSlot) -> list[Action]:
     """Report that the slot has completed the job, with the exit status of its script."""
+    # Report both stages, as for a process that leaves its resilient function and then exits.
     local.change(stage=Stage.OUTSIDE, functions=local.state.functions + 1)
     outside = local.state
     local.change(stage=Stage.GONE, exit=local.left or ExitRecord(0))
@@ -113,6 +115,7 @@ def _release(local: LocalSlot) -> list[Action]:
 def _reset(local: LocalSlot, round: int) -> list[Action]:
     """Reset the slot to wait for a rank assignment after `round`, under the next generation."""
     fresh = LocalSlot.new(local.slot, local.state.index, local.generation + 1, local.spawned, is_unmodified=True)
+    # In place, because the slot table and the callers refer to `local`.
     for name in LocalSlot.__slots__:
         setattr(local, name, getattr(fresh, name))
     local.change(round=round)
@@ -197,6 +200,7 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
         record = msgspec.structs.replace(record, code=chosen)
     record = _with_uncaught_exception(record, local.unwinding)
     raised = exception_of(record.stderr) if record.code == _UNCAUGHT else None
+    # Such an exception is the script's own fault, even if the agent was killing the script at the time.
     own_error = raised is not None and not raised.peer_error and not raised.is_from_signal
     # A script that destroys its process group in `finally` makes its peers fail first, and may be killed before it
     # has printed its traceback.
@@ -209,11 +213,13 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
     by_itself = chosen is not None or not local.killing or own_error
     local.entering = None
     if directive.phase is not Phase.END and round is not None:
+        # After SIGTERM for an orderly stop, any exit counts as a return, because a script may have no handler.
         if local.stopped == current or (by_itself and record.code == 0):
             local.left = record if record.code >= 0 else msgspec.structs.replace(record, killed_by=local.killing)
             signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
             local.change(stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None)
             return [Report((local.state,))]
+        # The agent has killed the script to end the round, which is no fault.
         if local.interrupted == current and not by_itself:
             return _reset(local, current)
     if raised is not None and by_itself:

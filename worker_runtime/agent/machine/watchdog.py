@@ -71,10 +71,12 @@ class SlotWatchdog:
 
     def check_sample(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         """Look in a periodic sample of the pages for interrupted processes that cannot abort; see `held_gil.py`."""
+        # Ranks that were suspended with the agent look silent, so their silence counts only from here.
         if now - self._sampled_at > SAMPLE_GAP_S:
             self._samples_since = now
         self._sampled_at = now
         job = self._job
+        # Either setting forbids killing a rank for its lack of progress.
         if job.settings.observe_only or job.settings.hard_timeout == OFF:
             return
         limit_s = step_limit_s(job.settings, job.directive)
@@ -119,6 +121,8 @@ class SlotWatchdog:
             # The trainer saves by its own means and does not ping meanwhile. `preempt_time` bounds that instead.
             local.check_at = None if local.killing else now + limits.shortest_s
             return False
+        # An interrupted rank cannot ping. But one that was hung before may keep executing Python, for example in a loop
+        # that swallows the interrupt, so only its ping shows that it is still hung.
         with_ping = is_hung or not is_interrupted
         # A section may legitimately have run for long before the interrupt, so count the timeout from the interrupt.
         start = 0.0
@@ -142,6 +146,7 @@ class SlotWatchdog:
             if result.hard:
                 self._outbox.add(*held_gil.replace_holder(local, now, limit="at hard_timeout"))
             return False
+        # The first fault of a round stands, so a rank that hangs after an exception is not reported again.
         if fault is None:
             found = local.new_fault(FaultKind.SOFT_HANG if result.soft else FaultKind.HARD_HANG, result.text)
             runs = progress.interpreter_runs(now, limits)
