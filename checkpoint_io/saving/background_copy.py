@@ -138,16 +138,18 @@ class BackgroundCopy:
             while done < item.nbytes:
                 done += os.pwrite(self._fd, source[done:], item.data_at + done)
         except OSError as error:
-            return (
-                f"the trainer has freed {item.fqn!r} before the update" if error.errno == errno.EFAULT else str(error)
-            )
+            if error.errno == errno.EFAULT:
+                return f"the trainer has freed {item.fqn!r} before the update"
+            return str(error)
         return ""
 
     def _verify(self) -> str:
         with ThreadPoolExecutor(HASH_THREADS, "perdure-verify") as pool:
             found = list(pool.map(self._checksum, self._items))
-        changed = (item.fqn for item, each in zip(self._items, found, strict=True) if each != self._checksums[item.fqn])
-        return next((f"the trainer has changed {name!r} before the update" for name in changed), "")
+        for item, checksum in zip(self._items, found, strict=True):
+            if checksum != self._checksums[item.fqn]:
+                return f"the trainer has changed {item.fqn!r} before the update"
+        return ""
 
     def _checksum(self, item: Item) -> bytes:
         data = self._staged[item.data_at : item.data_at + item.nbytes]

@@ -96,8 +96,8 @@ def _in_two_threads(copies: list[Copy], nbytes: int) -> Generator[None]:
 
     def copy() -> None:
         with as_raw_tensors():
-            while (each := next_of(left)) is not None:
-                each()
+            while (next_copy := next_of(left)) is not None:
+                next_copy()
 
     def help_out() -> None:
         with helping:

@@ -39,14 +39,14 @@ def check_against_torch() -> None:
             raise TorchDiffers(f"{advice} ({field} is {getattr(written, field, None)}, not {getattr(wanted, field)})")
     tensor = written.state_dict_metadata["w"]
     index, info = next(iter(written.storage_data.items()))
-    for each in (written, tensor, tensor.properties, tensor.chunks[0], index, info, written.storage_meta):
+    for part in (written, tensor, tensor.properties, tensor.chunks[0], index, info, written.storage_meta):
         missing = [
             field.name
-            for field in fields(each)
-            if field.name not in vars(each) and field.default is MISSING and field.default_factory is MISSING
+            for field in fields(part)
+            if field.name not in vars(part) and field.default is MISSING and field.default_factory is MISSING
         ]
         if missing:
-            raise TorchDiffers(f"{advice} ({type(each).__name__} has the new fields {', '.join(missing)})")
+            raise TorchDiffers(f"{advice} ({type(part).__name__} has the new fields {', '.join(missing)})")
 
 
 def _sample() -> list[Sidecar]:
@@ -65,7 +65,7 @@ def _sample() -> list[Sidecar]:
 
 def _wanted() -> dcp.Metadata:
     def described(dtype: torch.dtype, size: list[int], offsets: list[list[int]], sizes: list[int]) -> Any:
-        chunks = [dcp.ChunkStorageMetadata(torch.Size(each), torch.Size(sizes)) for each in offsets]
+        chunks = [dcp.ChunkStorageMetadata(torch.Size(offset), torch.Size(sizes)) for offset in offsets]
         return dcp.TensorStorageMetadata(dcp.TensorProperties(dtype=dtype), torch.Size(size), chunks)
 
     return dcp.Metadata(

@@ -31,9 +31,9 @@ def _shape(words: int) -> tuple[int, int]:
 def sum_on_devices(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
     """Return the checksum of each summable tensor. Waits once for the current stream of each device."""
     found: dict[str, bytes] = {}
-    for device in {each.device for each in tensors.values()}:
+    for device in {tensor.device for tensor in tensors.values()}:
         with as_raw_tensors():
-            sums = {name: _sums(each) for name, each in tensors.items() if each.device == device}
+            sums = {name: _sums(tensor) for name, tensor in tensors.items() if tensor.device == device}
             joined = torch.cat([part for parts in sums.values() for part in parts])
             host = torch.empty(len(joined), dtype=torch.int64, device="cpu").copy_(joined)
             pieces = host.split_with_sizes([sum(map(len, parts)) for parts in sums.values()])

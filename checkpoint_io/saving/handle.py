@@ -36,7 +36,12 @@ class Saving:
         self._pending.acquire()
 
     def __repr__(self) -> str:
-        state = "failed" if self.failures else "done" if self.done else "being written"
+        if self.failures:
+            state = "failed"
+        elif self.done:
+            state = "done"
+        else:
+            state = "being written"
         return f"<Saving step={self.step} {state}>"
 
     @property

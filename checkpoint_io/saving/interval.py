@@ -85,14 +85,16 @@ def next_interval(steps: int, cost: Cost, rate: FaultRate, ranks: int, *, contin
     """Return the new interval in steps and the reason for it, or `steps` and an empty string if it is unchanged."""
     between_s = between_faults_s(rate, ranks)
     wanted_s = cost.durable_s if continuous else best_interval_s(cost, between_s, rate.recovery_s)
-    return _approach(steps, math.ceil(wanted_s / cost.step_s), cost, "" if continuous else _risk(cost, rate, between_s))
+    wanted = math.ceil(wanted_s / cost.step_s)
+    risk = "" if continuous else _risk(cost, rate, between_s)
+    return _approach(steps, wanted, cost, risk)
 
 
 def _risk(cost: Cost, rate: FaultRate, between_s: float) -> str:
     why = f", a checkpoint costs {_time(cost.held_s)} of training, a fault"
-    return (
-        f"{why} {'occurs' if rate.faults else 'is assumed'} every {_time(between_s)} ({rate.faults or 'none'} so far)"
-    )
+    if rate.faults:
+        return f"{why} occurs every {_time(between_s)} ({rate.faults} so far)"
+    return f"{why} is assumed every {_time(between_s)} (none so far)"
 
 
 def _approach(steps: int, wanted: int, cost: Cost, risk: str) -> tuple[int, str]:

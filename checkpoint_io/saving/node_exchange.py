@@ -151,7 +151,9 @@ class NodeExchange:
         count = self._expected_count()
 
         def is_complete(ranks: Set[int]) -> bool:
-            return len(ranks) >= count if own.expected is None else own.expected <= ranks
+            if own.expected is None:
+                return len(ranks) >= count
+            return own.expected <= ranks
 
         store.append(f"{key}/arrivals", f"{self._context.rank}:{name} ")
         arrivals = store.get(f"{key}/arrivals")
@@ -163,7 +165,7 @@ class NodeExchange:
         for other in set(names.values()) - lists.keys():
             lists[other] = msgspec.msgpack.decode(store.get(f"{key}/{other}"), type=frozenset[bytes])
         self._has_missed_ranks |= not is_complete(names.keys())
-        return NodeChecksums({rank: lists[each] for rank, each in names.items()}, is_complete(names.keys()))
+        return NodeChecksums({rank: lists[digest] for rank, digest in names.items()}, is_complete(names.keys()))
 
     def _expected_count(self) -> int:
         """Return how many ranks to wait for. A rank with a small state never takes part, and is awaited only once."""

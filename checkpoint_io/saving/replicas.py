@@ -204,7 +204,9 @@ class ReplicaFinder:
             return
         members: dict[str, list[int]] = {}
         with suppress(ForgedValue):  # without a plan, every rank writes everything
-            entries = store.get(self._key(save, "members")) if store.check([self._key(save, "members")]) else b""
+            entries = b""
+            if store.check([self._key(save, "members")]):  # missing if all ranks so far abstain, and `get` would block
+                entries = store.get(self._key(save, "members"))
             for entry in entries.decode().split():
                 rank, _, name = entry.partition(":")
                 members.setdefault(name, []).append(int(rank))
@@ -240,10 +242,12 @@ class ReplicaFinder:
         return False
 
     def _key(self, save: SaveId, *parts: str) -> str:
-        name = f"{save.step}-{save.epoch:x}-{save.round}{'-again' if save == self.repeated else ''}"
+        name = f"{save.step}-{save.epoch:x}-{save.round}"
+        if save == self.repeated:
+            name += "-again"
         return "/".join(("perdure/replicas", name, *parts))
 
     def _keys_of(self, save: SaveId, lists: Iterable[str]) -> list[str]:
         """A checkpoint's store keys. `planned` comes first, so that no rank reads a plan that is being deleted."""
-        keys = [self._key(save, each) for each in ("planned", "members", "count", "planners", "read")]
+        keys = [self._key(save, kind) for kind in ("planned", "members", "count", "planners", "read")]
         return keys + [self._key(save, kind, name) for name in lists for kind in ("list", "plan")]

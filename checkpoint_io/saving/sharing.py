@@ -119,7 +119,7 @@ class NodeSharing:
         found = self._exchange.gather(Contribution(f"{topic}/samples", samples.values(), wait_s))
         if found.is_skipped:
             raise PeerSkipped
-        counts = Counter(sample for each in found.members.values() for sample in each)
+        counts = Counter(sample for held in found.members.values() for sample in held)
         # If ranks are missing, the members hash everything, so that those ranks can omit it later.
         common = {sample for sample, count in counts.items() if count > 1 or not found.is_complete}
         items = [item for item in layout.items if samples.get(item.fqn) in common]
@@ -127,7 +127,7 @@ class NodeSharing:
             return ()
         ties = flat.ties
         checksums = self.checksums = TensorReader(tensors).checksums(items, self._exchange.report_progress)
-        expected = {rank for rank, each in found.members.items() if not common.isdisjoint(each)}
+        expected = {rank for rank, held in found.members.items() if not common.isdisjoint(held)}
         own = [*checksums.values(), *map(_mark, ties.items())]
         found = self._exchange.gather(Contribution(f"{topic}/checksums", own, wait_s, expected))
         others = self._left_to_others(checksums, sizes, ties, found)
@@ -139,7 +139,7 @@ class NodeSharing:
     ) -> dict[str, int]:
         """Return the other member that stages each tensor, for the tensors that this rank does not stage."""
         members = sorted(found.members.items())
-        holders = {name: tuple(rank for rank, each in members if checksum in each) for name, checksum in own.items()}
+        holders = {name: tuple(rank for rank, held in members if checksum in held) for name, checksum in own.items()}
         # Tied tensors go to one member. That needs the same tie on all holders, or their assignments would differ.
         tied = {
             name: first
@@ -149,7 +149,7 @@ class NodeSharing:
             and all(_mark((name, first)) in found.members[rank] for rank in holders[name])
         }
         assigned = writers_of(
-            {name: (each, sizes[name]) for name, each in holders.items() if each and name not in tied}
+            {name: (ranks, sizes[name]) for name, ranks in holders.items() if ranks and name not in tied}
         )
         assigned |= {name: assigned[first] for name, first in tied.items()}
         return {name: rank for name, rank in assigned.items() if rank != self._rank}

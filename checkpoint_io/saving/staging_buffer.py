@@ -64,7 +64,8 @@ class StagingBuffer:
     def reserve(self, layout: Layout) -> None:
         """Set the staging buffer's next size. It is at least one page, because an empty file cannot be mapped."""
         shrinks = layout.is_divided and self.allocated > _SLACK * layout.buffer_bytes
-        self.size = max(0 if shrinks else self.allocated, layout.buffer_bytes, PAGE)
+        kept = 0 if shrinks else self.allocated
+        self.size = max(kept, layout.buffer_bytes, PAGE)
 
     def lay_out(self, layout: Layout, stopped: Callable[[], bool] = lambda: False) -> None:
         """Prepare this staging buffer for `layout`, reusing its memory if that is large enough. Raises StagingError."""
@@ -177,7 +178,7 @@ class StagingBuffer:
     def fill(self, sources: Sequence[Tensor], left_out: Set[str] = frozenset()) -> None:
         """Copy a state's tensors, except those named in `left_out`, into this staging buffer, and wait."""
         # Without this check, the copy would silently broadcast or convert.
-        if [source.shape for source in sources] != self._shapes or [each.dtype for each in sources] != self._dtypes:
+        if [source.shape for source in sources] != self._shapes or [source.dtype for source in sources] != self._dtypes:
             raise StagingError("the tensors to copy do not match the layout of the staging buffer")
         on_cpu = dict[str, Tensor]()
         on_devices = dict[str, Tensor]()

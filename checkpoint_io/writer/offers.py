@@ -119,5 +119,5 @@ def _receive(end: socket.socket, limit_s: float) -> list[MemoryFile]:
             data, descriptors, _, _ = socket.recv_fds(end, 1, 3)
             if not data:
                 raise OSError("its staging buffer has been released")
-            return [MemoryFile(each) for each in descriptors]
+            return [MemoryFile(descriptor) for descriptor in descriptors]
     raise TimeoutError(f"its writer process has made no progress for {limit_s:g} s")

@@ -44,7 +44,8 @@ class Transfer:
 
     @classmethod
     def of(cls, order: WriteSave) -> "Transfer":
-        transfer = cls(order.began, order.world_size, order.deadline_s, order.deadline_s if order.is_total else inf)
+        total_s = order.deadline_s if order.is_total else inf
+        transfer = cls(order.began, order.world_size, order.deadline_s, total_s)
         transfer._until += order.queued_s
         return transfer
 
@@ -80,7 +81,10 @@ class Transfer:
     @property
     def write_s(self) -> float:
         """The time since the write to the current tier began."""
-        return 0.0 if (began := self._tier_began) is None else monotonic() - began
+        began = self._tier_began  # read once, because the writing thread may reset it
+        if began is None:
+            return 0.0
+        return monotonic() - began
 
     @property
     def due(self) -> float:

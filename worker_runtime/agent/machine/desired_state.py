@@ -33,7 +33,9 @@ class DesiredState:
 
     def accept_controller(self, incarnation: int, settings: Settings) -> list[Action]:
         """Adopt a controller's settings. A new controller starts without orders for the checkpoint daemon."""
-        actions = self._order_daemon(NO_ORDERS) if incarnation > self.incarnation else []
+        actions: list[Action] = []
+        if incarnation > self.incarnation:
+            actions = self._order_daemon(NO_ORDERS)
         self.incarnation = max(self.incarnation, incarnation)
         self._configured = settings
         self.update_limits()

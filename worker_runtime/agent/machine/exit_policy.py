@@ -37,11 +37,15 @@ def controller_stop_signal(agent_code: int, *, drained: bool, is_failover: bool)
     received = agent_code - 128
     if received in ENDING and not drained:
         return received
-    return signal.SIGKILL if is_failover or drained else signal.SIGTERM  # SIGKILL leaves the job to the next controller
+    if is_failover or drained:
+        return signal.SIGKILL  # leaves the job to the next controller
+    return signal.SIGTERM
 
 
 def allocation_delay_s(agent_code: int, order: int, *, ran_last_controller: bool) -> float | None:
     """Return how long an exiting agent waits before it releases the Slurm allocation; None if it does not do so."""
     if ran_last_controller:
         return 0.0
-    return order * TURN_S if agent_code == ExitCode.CONTROLLER_LOST else None  # all agents exit at once, so take turns
+    if agent_code == ExitCode.CONTROLLER_LOST:
+        return order * TURN_S  # all agents exit at once, so take turns
+    return None

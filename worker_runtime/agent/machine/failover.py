@@ -50,6 +50,7 @@ class ControllerWatch:
         """Return whether to start a failover controller now, and if so schedule the next attempt."""
         if self.failover_at is None or now < self.failover_at:
             return False
+        assert not self.is_connected, "a failover is scheduled only while the agent has no controller"
         # A `takeover_timeout` above the limit is kept, so that the pause never shrinks.
         self._pause_s = min(self._pause_s * 2, max(LONGEST_PAUSE_S, self._pause_s))
         self.failover_at = now + self._pause_s

@@ -146,7 +146,9 @@ class RankProgress:
             return ""
         if not self.interpreter_runs(now, limits):
             return ": not executing Python (in native code, or frozen)"
-        return ": executing Python" if self.ping is None else f": no step after step {self.step}, but executing Python"
+        if self.ping is None:
+            return ": executing Python"
+        return f": no step after step {self.step}, but executing Python"
 
 
 def progress_of(beat: BeatReading, *, stopped: bool = False, compile_s: float = 0.0) -> RankProgress:
@@ -166,7 +168,7 @@ def progress_of(beat: BeatReading, *, stopped: bool = False, compile_s: float = 
         ping=beat.ping_ns / 1e9 if beat.ping_ns and beat.auto_ns else None,
         pause_until=pause_until,
         step=beat.step if beat.auto_ns else -1,
-        sections=tuple(RankSection(each.name, each.entered_ns / 1e9, each.before) for each in beat.sections),
+        sections=tuple(RankSection(entry.name, entry.entered_ns / 1e9, entry.before) for entry in beat.sections),
         left=beat.left_ns / 1e9,
         uses_sections=beat.uses_sections,
         completed=beat.completed,
@@ -233,7 +235,8 @@ class Limits:
         """Return the seconds until the interrupt and until the kill, for an activity with the timeout `limit_s`."""
         # Without `soft_timeout` no rank is interrupted, so the kill takes the place of the interrupt.
         if self.soft_s == OFF:
-            return OFF, OFF if self.hard_s == OFF else limit_s
+            kill_s = OFF if self.hard_s == OFF else limit_s
+            return OFF, kill_s
         # A rank has the same time to obey its interrupt, whichever timeout has expired.
         return limit_s, limit_s + self.hard_s - self.soft_s
 
@@ -439,7 +442,9 @@ def check_hang(
     ]
     worst = max(timeouts, key=lambda timeout: now - timeout.since - min(timeout.soft_s, timeout.hard_s))
     limit = worst.hard if any(hard) else worst.soft
-    paused = f" after a pause of {progress.pause_max_s:g} s expired" if progress.pause_max_s and with_ping else ""
+    paused = ""
+    if progress.pause_max_s and with_ping:
+        paused = f" after a pause of {progress.pause_max_s:g} s expired"
     return HangCheck(
         soft=any(soft),
         hard=any(hard),

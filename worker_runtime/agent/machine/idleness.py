@@ -62,10 +62,12 @@ class Idleness:
         limit_s = max((STALL_S, *(STALL_STEPS * rank.step_s for rank in ranks.values())))
         # A script that reports to `RankMonitorClient` is checked with those timeouts instead (`hang.py`).
         has_timeout = soft_is_set and not any(rank.has_own_timeouts for rank in ranks.values())
+        if has_timeout:
+            limit_s = min(limit_s, soft_s)
         self.report = StallReport(
             before.agent,
             before.round,
-            _level(idle_s, min(limit_s, soft_s) if has_timeout else limit_s),
+            _level(idle_s, limit_s),
             has_timeout and step >= 0 and idle_s >= soft_s,
             tuple(slot for slot, seconds in self._stopped_s.items() if seconds >= soft_s / 2),
             tuple(slot for slot, seconds in self._stopped_s.items() if seconds >= soft_s),
@@ -77,4 +79,7 @@ class Idleness:
 
 
 def _level(idle_s: float, limit_s: float) -> int:
-    return 0 if idle_s < limit_s else 1 + int(log2(idle_s / limit_s)) + int((idle_s - limit_s) / LONGEST_LEVEL_S)
+    if idle_s < limit_s:
+        return 0
+    doublings = int(log2(idle_s / limit_s))
+    return 1 + doublings + int((idle_s - limit_s) / LONGEST_LEVEL_S)

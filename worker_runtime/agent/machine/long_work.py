@@ -59,7 +59,8 @@ def sample(
     found = {local.slot: _activity(local, pages[local.slot], limits, now) for local in inside}
     # Without a controller, work on other nodes cannot be ruled out, and no hang could be recovered from anyway.
     unknown = not connected and directive.world_size > len(directive.assignments)
-    work = max([Activity.DECLARED if unknown else directive.work, *found.values()])
+    work_elsewhere = Activity.DECLARED if unknown else directive.work
+    work = max([work_elsewhere, *found.values()])
     changed: list[LocalSlot] = []
     for local in inside:
         activity = found[local.slot]
@@ -69,7 +70,9 @@ def sample(
         if covered or local.covered:  # once more at the end: the wait may have lasted until just now
             local.waited_until = now
         local.covered = covered
-        reported = activity if directive.waiting or activity is Activity.WAITING else Activity.NONE
+        reported = Activity.NONE
+        if directive.waiting or activity is Activity.WAITING:
+            reported = activity
         if reported is not local.state.activity:
             local.change(activity=reported)
             changed.append(local)

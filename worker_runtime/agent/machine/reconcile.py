@@ -38,6 +38,7 @@ class JobTerms:
 
 def reconcile_slot(local: LocalSlot, directive: Directive, terms: JobTerms) -> list[Action]:
     """Return the actions that move the live process in `local` toward the desired state `directive`."""
+    assert local.alive, "a dead process gets no orders: `SlotTable` replaces it"
     actions: list[Action] = []
     # A directive may be older than the slot's process, and its kill must not hit the replacement of its target.
     for kill in directive.kill:

@@ -56,7 +56,8 @@ class Shutdown:
         is_evicted_now = drains and self._eviction is None
         if is_evicted_now:
             self._eviction = StopRequest(code, reason, drains=True)
-        if is_second or job.is_over or (not self._controller.is_connected and not table.begun) or not table.slots:
+        is_unstarted_and_alone = not self._controller.is_connected and not table.begun
+        if is_second or job.is_over or is_unstarted_and_alone or not table.slots:
             self.stop_locally(code, reason, now)
             if is_second:
                 table.kill_all_now("received a second stop signal")
@@ -72,7 +73,8 @@ class Shutdown:
             # A warning never stops the ranks by itself, and a job that is ending has answered already.
             if not warns and not job.directive.ends:
                 lead_s = job.settings.lead_s if job.directive.phase is Phase.RUN else 0.0
-                self._deadline_code, self.deadline = code, now + max(lead_s, STOP_ANSWER_S)
+                self._deadline_code = code
+                self.deadline = now + max(lead_s, STOP_ANSWER_S)
             self._outbox.add(StopRequest(code, reason))
 
     def _evict(self, request: StopRequest, now: float) -> None:
@@ -81,7 +83,8 @@ class Shutdown:
         if not job.directive.ends:
             has_work = self._controller.is_connected or job.directive.phase is Phase.RUN
             lead_s = job.settings.lead_s if has_work else 0.0
-            self._deadline_code, self.deadline = request.code, now + max(lead_s, STOP_ANSWER_S)
+            self._deadline_code = request.code
+            self.deadline = now + max(lead_s, STOP_ANSWER_S)
         self._outbox.add(request)
         self.leave_if_drained(now)
 

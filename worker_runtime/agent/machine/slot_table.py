@@ -154,6 +154,8 @@ class SlotTable:
             self._outbox.add(Spawn(local.slot, local.generation, spare))
 
     def _replace(self, local: LocalSlot, generation: int, now: float) -> None:
+        assert local.stage is Stage.GONE, "a slot has one process at a time"
+        assert generation > local.generation, "late events of the old process must not match the new one"
         new = self.slots[local.slot] = LocalSlot.new(
             local.slot, local.state.index, generation, now, is_unmodified=self.is_unmodified
         )

@@ -15,9 +15,9 @@ class SlowestTimes:
     def add(self, world_size: int, seen: Iterable[SeenTime], group_timeout_s: float) -> SectionTimes | None:
         """Merge one process's section durations. Return the merged ones to report, or None if they are unchanged."""
         known = self._known.get(world_size, SectionTimes(world_size, ()))
-        times = {each.name: each for each in known.seen}
-        for each in seen:
-            times[each.name] = each.with_other(times.get(each.name, each))
+        times = {section.name: section for section in known.seen}
+        for section in seen:
+            times[section.name] = section.with_other(times.get(section.name, section))
         timeouts = [timeout for timeout in (known.group_timeout_s, group_timeout_s) if timeout > 0]
         merged = SectionTimes(world_size, tuple(times.values()), min(timeouts, default=0.0))
         if merged == known:

@@ -47,9 +47,14 @@ def exception_of(stderr: str) -> LastException | None:
     if missing := _NO_MODULE.search(text):
         return LastException("ModuleNotFoundError", f"ModuleNotFoundError: {missing[1]}", "", peer_error=False)
     _, head, last = text.rpartition(_HEAD)
-    error = _ERROR.search(last, 0 if head or not (frame := _FRAME.search(last)) else frame.end())
-    frames = [(match["file"], match["line"]) for match in _FRAME.finditer(last[: error.start()])] if error else []
-    if error is None or not (head or frames):  # a SyntaxError in the main script has a frame but no header
+    start = 0
+    if not head and (first_frame := _FRAME.search(last)):
+        start = first_frame.end()  # without a header, `last` also has the output that precedes the traceback
+    error = _ERROR.search(last, start)
+    if error is None:
+        return None
+    frames = [(match["file"], match["line"]) for match in _FRAME.finditer(last[: error.start()])]
+    if not head and not frames:  # a SyntaxError in the main script has a frame but no header
         return None
     # The user's own line says more than the library's line that has raised the exception.
     own = [frame for frame in frames if not _LIBRARY.search(frame[0]) and not is_library(frame[0])]
@@ -57,6 +62,7 @@ def exception_of(stderr: str) -> LastException | None:
     name = error["name"].rpartition(".")[2]
     detail = error["text"] or ""
     # Chained exceptions are printed first, and any of them may be the peer error.
-    errors = [(each["name"].rpartition(".")[2], each["text"] or "") for each in _ERROR.finditer(text, text.find(_HEAD))]
+    chained = _ERROR.finditer(text, text.find(_HEAD))
+    errors = [(match["name"].rpartition(".")[2], match["text"] or "") for match in chained]
     peer_error = any(blames_a_peer((kind,), what) for kind, what in errors)
     return LastException(name, f"{name}: {detail}" if detail else name, place, peer_error)

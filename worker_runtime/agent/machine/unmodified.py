@@ -129,6 +129,7 @@ def is_idle(local: LocalSlot) -> bool:
 
 def make_room(local: LocalSlot) -> list[Action]:
     """Report an idle slot as gone, so that a hot spare process can be started in it."""
+    assert not _has_process(local), "a process that is reported as gone without a kill would keep running"
     local.change(stage=Stage.GONE, exit=ExitRecord(0, killed_by="replaced by a hot spare process"))
     return [Report((local.state,))]
 
@@ -195,7 +196,9 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
     round = local.current_round
     current = NO_ROUND if round is None else round
     after = local.after_function
-    chosen = after.code if after is not None and after.overdue else None
+    chosen = None
+    if after is not None and after.overdue:
+        chosen = after.code
     if chosen is not None:  # the script had finished, and was killed because its exit took too long
         record = msgspec.structs.replace(record, code=chosen)
     record = _with_uncaught_exception(record, local.unwinding)
@@ -204,7 +207,9 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
     own_error = raised is not None and not raised.peer_error and not raised.is_from_signal
     # A script that destroys its process group in `finally` makes its peers fail first, and may be killed before it
     # has printed its traceback.
-    cut_short = local.unwinding if local.interrupted == current and not own_error and chosen is None else None
+    cut_short = None
+    if local.interrupted == current and not own_error and chosen is None:
+        cut_short = local.unwinding
     if cut_short is not None and not cut_short.peer_error:
         raised = None
         own_error = True
@@ -215,7 +220,10 @@ def exited(local: LocalSlot, record: ExitRecord, directive: Directive) -> list[A
     if directive.phase is not Phase.END and round is not None:
         # After SIGTERM for an orderly stop, any exit counts as a return, because a script may have no handler.
         if local.stopped == current or (by_itself and record.code == 0):
-            local.left = record if record.code >= 0 else msgspec.structs.replace(record, killed_by=local.killing)
+            if record.code >= 0:
+                local.left = record
+            else:
+                local.left = msgspec.structs.replace(record, killed_by=local.killing)
             signalled = record.code < 0 or record.code == ExitCode.TERMINATED  # a shell reports SIGTERM as 143
             local.change(stage=Stage.RETURNED, round=current, pid=0, exit_code=record.code if signalled else None)
             return [Report((local.state,))]

@@ -98,16 +98,20 @@ class SlotWatchdog:
             local.recovering_since = now
 
     def _startup_deadline(self, local: LocalSlot) -> float | None:
-        is_starting = local.stage is Stage.STARTING and not local.killing
-        return local.spawned + self._job.settings.startup_timeout if is_starting else None
+        if local.stage is not Stage.STARTING or local.killing:
+            return None
+        return local.spawned + self._job.settings.startup_timeout
 
     def _check_hangs(self, pages: Mapping[Slot, RankProgress], now: float) -> None:
         """Run the hang checks that are due. If a rank is hung, also report those that are close to their timeout."""
-        watched = [s for s in self._table.slots.values() if s.check_at is not None and s.slot in pages]
-        found = [
-            self._check_hang(s, pages[s.slot], now) for s in watched if s.check_at is not None and s.check_at <= now
-        ]
-        for local in watched if any(found) else ():
+        watched = [local for local in self._table.slots.values() if local.check_at is not None and local.slot in pages]
+        has_new_hang = False
+        for local in watched:
+            if local.check_at is not None and local.check_at <= now:
+                has_new_hang |= self._check_hang(local, pages[local.slot], now)
+        if not has_new_hang:
+            return
+        for local in watched:
             if local.state.fault is None:
                 self._check_hang(local, pages[local.slot], now, NEARLY)
 
