@@ -31,6 +31,7 @@ def cancel(job: JobState, save: SaveId) -> None:
     listed = job.round.checkpoints.cancelled
     writing = {each for each, _ in job.round.transfers.writes}
     if save not in listed:
+        # An older cancellation stays listed only while a rank may still have to act on it.
         kept = [each for each in listed if each in writing or _is_awaited(job, job.saves.records.get(each))]
         job.round.checkpoints.cancelled = tuple(sorted((*kept, save))[-LISTED:])
         if job.round.checkpoints.cancelled != listed:

@@ -38,6 +38,7 @@ def begin(job: JobState, record: CheckpointRecord, tier: Tier, worth_s: float) -
     order = round.rescue.order
     if order is not None and order.step == record.step:
         stood_in = {rank for rank, _ in order.stand_ins}
+    # A written local shard releases its staging buffer, so the next round cannot read it from memory.
     is_copied_from_files = tier is Tier.DURABLE and record.step <= round.transfers.released_step
     carried.is_readable = not is_copied_from_files and _is_within_nodes(carried, stood_in)
     job.saves.carried[key] = carried
@@ -70,6 +71,7 @@ def take(job: JobState, report: SaveReport) -> bool:
     carried = job.saves.carried.get((report.save, report.tier))
     if carried is None or report.rank not in carried.write.shards:
         return False
+    # The write has advanced, so `review_carried_writes` starts the deadline for a stall anew.
     job.timers.pop(Timer.CARRIED, None)
     progress.restart_end_deadlines(job, report.save.step)
     if report.event is SaveEvent.WRITTEN:
@@ -92,6 +94,7 @@ def give_up(job: JobState, key: WriteKey, why: str = "") -> None:
         if tier is outcomes.storing_tier(job) and _has_trained_beyond(job, save):
             outcomes.note_failed(job, save, why)
     retention.drop(job, job.saves.records[save], tier)
+    # A cancellation applies to both tiers, and the write to the other one may still be wanted.
     if save not in job.saves.carried_saves:
         cancellation.cancel(job, save)
 
@@ -142,8 +145,10 @@ def plan_resume(job: JobState, record: CheckpointRecord, tier: Tier) -> ResumePl
 def excuses(job: JobState, cause: Fault) -> bool:
     """Handle a failed round. Return whether it has only failed to restore from memory."""
     plan = job.round.resumes_from
+    # A rank that has finished a later step has restored successfully.
     if plan is None or plan.resume.writing is None or cause.step > plan.resume.step:
         return False
+    # A SIGKILL comes from outside the process, and a death whose signal is not known yet may be one.
     if is_bare_death(cause) or (cause.kind, cause.code) == (FaultKind.SIGNAL, signal.SIGKILL):
         return False
     for carried in job.saves.carried.values():

@@ -37,6 +37,7 @@ def drop_uncertified(job: JobState) -> None:
     round = job.round
     dispute = round.validation.dispute
     is_compared = round.checkpoints.saved_step <= round.validation.agreed_step + 2 * _interval(job)
+    # Without an agreement in this round, there is no evidence that any checkpoint is better than another.
     if (dispute is None and not (job.saves.doubted and is_compared)) or round.validation.agreed_step < 0:
         return
     reachable = job.daemons.reachable()

@@ -72,6 +72,7 @@ def _plan_for(job: JobState, record: CheckpointRecord, assignments: Mapping[int,
     reachable = job.daemons.reachable()
     resume = Resume(record.save, record.world_size, b"", durable=record.durable_is_good)
     if record.local_is_good(reachable):
+        # A restore compares digests only if the job has received them from the ranks themselves.
         if record.seen:
             digests = (record.local.digests[rank] for rank in range(record.world_size))
             resume = replace(resume, digest=checkpoint_digest(digests))
@@ -89,6 +90,7 @@ def _describe_missing_step(job: JobState, wanted: int) -> str:
     available = "no other step has one either"
     if steps:
         available = f"complete: {_steps(steps)}"
+    # The controller knows only the newest checkpoints, so the list may be incomplete.
     if len(steps) >= RESUME_CANDIDATES:
         available += f"; {job.recommended('checkpoints')} lists older ones too"
     return f"no complete checkpoint of step {wanted} (ckpt_step); {available}"
@@ -137,6 +139,7 @@ def better_if_committed(job: JobState) -> CheckpointRecord | None:
     reachable = job.daemons.reachable()
     better: CheckpointRecord | None = None
     for record in _best_first(job, _allowed(job, first=False)):
+        # Keep looking within the same step: if another checkpoint of it is usable, the wait gains nothing.
         if better is not None and record.step != better.step:
             break
         if record.is_usable(reachable):

@@ -34,6 +34,7 @@ def unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
         text = f"{SETTING_OF_TIER[directory.tier]} on node {agent.node}: {directory.why}"
         if directory.tier is Tier.LOCAL and directory.is_unwritable:
             agent.directory_error = text
+        # Without `save`, the local tier is the one that stores the job's work.
         prevents_start = not job.round.assignments and (directory.tier is Tier.DURABLE or job.settings.save is None)
         if prevents_start and directory.is_outage:
             agent.storage_outage = text

@@ -28,10 +28,12 @@ def note_commit(job: JobState, step: int, nbytes: int, free_bytes: int | None) -
     growth = job.saves.growth
     if free_bytes is None or not nbytes or growth.is_logged:
         return
+    # After a fallback or in the next function, the steps no longer continue those measured so far.
     if not growth.commits or step <= growth.first_step:
         growth = job.saves.growth = DiskGrowth(first_step=step, first_at=job.now)
     growth.commits += 1
     fitting = free_bytes // nbytes
+    # The records alone are too few once the controller has forgotten old checkpoints (`record_limits.py`).
     held = max(growth.commits, sum(record.durable_is_good for record in job.saves.records.values()))
     coming, outlook = _coming(job, step, held)
     if fitting >= min(coming, AMPLE):
@@ -77,7 +79,8 @@ def _until_last_step(job: JobState, step: int) -> int | None:
 
 
 def _advice(job: JobState, capacity: int) -> str:
-    """capacity: the number of checkpoints that fit, including the present ones."""
+    """Return how to avoid a full disk. capacity: the number of checkpoints that fit, including the present ones."""
+    # Leave room for one more, because the oldest is deleted only after the next commit.
     kept = min(capacity - 1, ADVISED_K)
     if not 0 < kept < (job.settings.most_recent_k or math.inf):
         return "free some space"

@@ -16,6 +16,7 @@ def note_round(job: JobState) -> None:
         _add_run_time(job, round.times.runs_since, job.now)
         return
     faults = rate.faults + 1
+    # A recovery that could not be timed counts as an average one, and so leaves the mean unchanged.
     last_s = rate.recovery_s
     if round.times.fault is not None and not round.times.untimed:
         last_s = job.now - round.times.fault

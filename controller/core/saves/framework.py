@@ -56,6 +56,7 @@ def on_checkpoint(job: JobState, event: FrameworkCheckpoint) -> None:
     save = SaveId(event.step, job.epoch, event.round)
     script = job.script
     function = job.function_of(save)
+    # Without a duration, the framework has only loaded the checkpoint.
     if event.seconds is not None:
         outcomes.note_stored(job, save)
         job.saves.tallies[Tier.DURABLE].note(function, event.step, tried=True, saved=True)

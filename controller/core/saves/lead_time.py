@@ -29,6 +29,7 @@ def needed_s(job: JobState) -> float:
 def note_projection(job: JobState, report: SaveReport, write_s: float) -> None:
     """Record that the unfinished checkpoint of `report` will take `write_s` on the tier that stores it."""
     if report.nbytes >= PROJECTED_SHARE * report.total_bytes or report.write_s >= job.settings.lead_s / 2:
+        # The time before the write began, such as the wait behind other shards, counts too.
         job.speeds.projected_s = report.seconds - report.write_s + write_s
         _update_carryover(job)
 
@@ -49,4 +50,5 @@ def note_stored(job: JobState, seconds: float) -> None:
 
 
 def _update_carryover(job: JobState) -> None:
+    # The next attempt allows `preempt_time` anyway, so only a longer time is worth passing on.
     job.speeds.next_stop_s = needed_s(job) if needed_s(job) > job.settings.preempt_time else 0.0

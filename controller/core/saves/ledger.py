@@ -95,6 +95,7 @@ def take(job: JobState, agent: AgentRecord, reports: tuple[SaveReport, ...], *, 
                 retention.pruned(job, report)
             case SaveEvent.STARTED:
                 _started(job, report)
+    # Forgetting scans all records, so it runs once per new checkpoint and not once per shard.
     if len(job.saves.records) > known_count and job.round.assignments:
         record_limits.forget_deleted(job)
         record_limits.forget_old_commits(job)
@@ -168,6 +169,7 @@ def _new_record(job: JobState, report: SaveReport) -> CheckpointRecord:
     function = job.function_of(save) if ours else report.function
     record = CheckpointRecord(save, world_size, ours, seen=round is not None, function=function)
     for tier, on_tier in record.on.items():
+        # A late report must not revive a checkpoint whose record has been forgotten.
         if record_limits.was_deleted(job, save, tier):
             on_tier.move_to(TierState.DELETED)
     return record
@@ -202,6 +204,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
         if not from_scan:
             _note_rank_report(job, record, report)
         certification.drop_if_doubted(job, record, report.tier)
+    # The shard may have been written after the deletion ran.
     if on_tier.dropped:
         retention.drop_again(job, report)
         return
@@ -210,6 +213,7 @@ def _written(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan
     if not on_tier.complete and len(on_tier.digests) == record.world_size:
         _complete(job, record, report.tier, round, agent)
     elif on_tier.cannot_complete(record.world_size):
+        # The last report may be a success although another rank has failed before.
         retention.drop(job, record, report.tier)
 
 
@@ -258,6 +262,7 @@ def _add_holder(job: JobState, record: CheckpointRecord, report: SaveReport) -> 
         return
     holders.append(report.node)
     record.local.held.setdefault(report.node, []).append(report.rank)
+    # The first holder is the shard's writer. Later ones are the replicas that this orders.
     if len(holders) == 1 and record.seen and job.settings.replication:
         shard_replication.order_first(job, record, report.rank)
     _end_replication(job, report)
@@ -284,6 +289,7 @@ def _replace_shard(job: JobState, record: CheckpointRecord, report: SaveReport) 
 def _end_replication(job: JobState, report: SaveReport) -> bool:
     """End the order to replicate a checkpoint shard that `report` answers. Return False if there was none."""
     was_ordered = orders.end_replication(job, report.save, report.rank, report.node)
+    # Retention may have kept an older checkpoint only until this one was replicated.
     if was_ordered and report.save not in job.saves.copying and job.saves.records[report.save].local.complete:
         retention.drop_superseded(job, Tier.LOCAL)
     return was_ordered
@@ -334,6 +340,7 @@ def _complete_locally(job: JobState, record: CheckpointRecord, *, is_of_round: b
     text = f"{record.save} is complete on the local tier: {amount}; after {record.local.seconds:.2f} s"
     if local_log.admit(job, record):
         job.log(LocalSaveEvent(text, level="debug", step=record.step))
+    # Only now may the durable part be cancelled: earlier, that would have ended the local writes too.
     if is_of_round and ShardFailure.REPLACED in record.durable.failures.values():
         cancellation.consider(job, record)
     retention.drop_superseded(job, tier)
@@ -377,6 +384,7 @@ def _failed(job: JobState, report: SaveReport, *, from_scan: bool) -> None:
     if report.tier is outcomes.storing_tier(job) and report.failure is not ShardFailure.GIVEN_UP:
         outcomes.note_shard_failed(job, report)
     _note_error(job, record, report, is_replica=False)
+    # A rescue may write the shard again, so a failure at its step is not final.
     if not on_tier.dropped and 0 <= report.rank < record.world_size and record.step != job.round.rescue.step:
         on_tier.failed.add(report.rank)
         if on_tier.cannot_complete(record.world_size):
@@ -402,6 +410,7 @@ def _is_own_shard(job: JobState, report: SaveReport) -> bool:
 
 
 def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_replica: bool) -> None:
+    # Nobody has asked for a precaution, so leaving it out is not worth a warning.
     if report.is_precaution and report.failure.is_skip:
         return
     if report.failure is ShardFailure.REPLACED:
@@ -428,6 +437,7 @@ def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_rep
 
 
 def _log_replaced(job: JobState, report: SaveReport) -> None:
+    # A spill is an extra, so its loss does not show that the save interval is too short.
     if report.save.step in job.round.transfers.spills:
         return
     which = wording.checkpoint(job.settings, report.save, report.tier)
@@ -482,6 +492,7 @@ def _commit_if_wanted(job: JobState, record: CheckpointRecord, agent: AgentRecor
     if original is not None:
         _drop_duplicate(job, record, original)
         return
+    # Both would take the same final name. `_retry_queued` decides again when that commit has ended.
     if any(rival.save in job.saves.commits for rival in rivals):
         record.durable.move_to(TierState.QUEUED)
         return
@@ -564,6 +575,7 @@ def _rivals(job: JobState, record: CheckpointRecord) -> list[CheckpointRecord]:
 
 def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_scan: bool) -> None:
     """Handle a report that a checkpoint has its final name. from_scan: it already had that at the initial scan."""
+    # The commit may have run after the deletion, so the files may still exist.
     if record_limits.was_deleted(job, report.save, Tier.DURABLE):
         orders.prune_durable(job, report.save)
         return
@@ -584,6 +596,7 @@ def _committed(job: JobState, report: SaveReport, agent: AgentRecord, *, from_sc
     _mark_committed(job, record, report)
     if was_known or (from_scan and is_old):
         return  # this job's own commits are logged even if they happened while no controller ran
+    # It was certified before its commit, when it could not be marked yet.
     if record.certified and not from_scan:
         orders.certify(job, record.save)
     if was_ordered or not is_old:
@@ -609,6 +622,7 @@ def _note_new_commit(job: JobState, record: CheckpointRecord, report: SaveReport
     if record.ours:
         job.saves.tallies[Tier.DURABLE].note(record.function, record.step, saved=True)
         lead_time.note_stored(job, record.durable.seconds + report.seconds)
+    # Extra checkpoints do not accumulate, and none follows the last one.
     if record.ours and not record.is_extra and not record.is_last:
         disk_space.note_commit(job, record.step, record.durable.nbytes, report.free_bytes)
 

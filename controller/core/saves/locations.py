@@ -51,6 +51,7 @@ def plan_local_resume(
     plan.places = {rank: places[:REPLICAS_LISTED] for rank, places in plan.places.items()}
     plan.resume = replace(plan.resume, partial=True)
     if not resume.durable:
+        # Drained nodes may be shut down at any time, so they serve only if there is no other.
         _assign_locators(plan, addresses, sorted(reachable - daemons.drained() or reachable))
     return plan
 

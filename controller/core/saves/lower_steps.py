@@ -30,10 +30,12 @@ def _resumed_step(job: JobState) -> int:
 
 
 def discard(job: JobState, record: CheckpointRecord, report: SaveReport) -> None:
-    """Handle a written or failed shard of such a checkpoint."""
+    """Handle a written or failed shard of a checkpoint below the step that its round resumes from."""
     why = f"it is below step {_resumed_step(job)}, from which this round was to resume"
+    # Only the checkpoint of `last=True` or of a stop is required, so only its loss is a failure.
     if report.last or 0 < job.stop.step <= record.step:
         outcomes.note_failed(job, record.save, why)
+    # Every rank reports on the checkpoint. Log and cancel at the first report only.
     if not any(on_tier.dropped for on_tier in record.on.values()):
         fix = "call restore on every rank before the first save, and count on from the step that it returns"
         text = f"{record.save} is not kept, because {why}: {fix}"

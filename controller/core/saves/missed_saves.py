@@ -39,6 +39,7 @@ def beaten(job: JobState, event: ProgressReported) -> None:
     updated: list[int] = []
     saves: tuple[tuple[int, int], ...] = ()
     for beat in event.ranks:
+        # A heartbeat omits a rank's saves if they equal those of the rank before it.
         saves = saves if beat.saves is None else beat.saves
         rank = assignments.get(beat.index)
         if rank is not None and beat.round == round.index:
@@ -50,6 +51,7 @@ def beaten(job: JobState, event: ProgressReported) -> None:
     _forget_old_pings(job)
     for record in _pending(job):
         is_passed = any(not record.has_reported(rank) and _has_passed(round, rank, record) for rank in updated)
+        # The first test covers only this agent's ranks, and spares most heartbeats the test of all ranks.
         if is_passed and not _may_get_a_shard(round, record):
             _give_up(job, record, _unreported_ranks(record), "went past this step without saving")
 
@@ -152,6 +154,7 @@ def _has_passed(round: RoundState, rank: int, record: CheckpointRecord) -> bool:
         return False  # the rank saved it, or the heartbeat's history is too short to know
     if any(saved > step for saved in called):
         return True
+    # A trainer may count its pings and its checkpoints differently, so compare pings only with pings.
     here = round.checkpoints.pinged.get(step, -1)
     beyond = [pinged for saved, pinged in round.checkpoints.pinged.items() if saved > step and pinged > here]
     return bool(beyond) and beat.step > min(beyond)
@@ -163,6 +166,7 @@ def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str
     # Warn only once: the reason stays the same, and the final summary gives the count.
     level = "warning" if job.saves.passed == 1 else "debug"
     job.log(SavePassedEvent(text, level=level, step=record.step, ranks=ranks))
+    # A checkpoint that was never meant for the storing tier cannot fail to be stored.
     if record.alone in (None, outcomes.storing_tier(job)):
         outcomes.note_failed(job, record.save, f"{wording.ranks(ranks)} {why}; {_RULE}")
     ledger.give_up(job, record, ranks)

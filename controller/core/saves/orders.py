@@ -206,6 +206,7 @@ def agent_lost(job: JobState, agent: AgentRecord) -> None:
     for write in job.saves.carried.values():
         write.leave_node(agent.node)
     siblings = [sibling for sibling in job.roster.on_node(agent.node) if not sibling.lost]
+    # No daemon serves the node now, so a replication from or to it cannot finish.
     if not any(sibling.attached for sibling in siblings):
         for save, rank, node in list(job.saves.copied_from.get(agent.node, ())):
             end_replication(job, save, rank, node)

@@ -63,6 +63,7 @@ def note_shard_failed(job: JobState, report: SaveReport) -> None:
     if report.failure.is_harmless_skip:
         outcomes.skipped = max(outcomes.skipped, (save.round, save.step))
     elif not (job.round.faults.findings and report.failure is ShardFailure.WRITER_GONE):
+        # The exception is a writer that is gone after a fault: an interrupted checkpoint has not failed (rule 2).
         why = f"rank {report.rank} could not write its shard: {report.why}"
         note_failed(job, save, why, is_refused=report.failure is ShardFailure.REFUSED)
 

@@ -23,6 +23,7 @@ def take(job: JobState, report: SaveReport) -> None:
     """Apply a report that a shard has advanced, is written or has failed. Call this before the ledger applies it."""
     round = job.round
     save = report.save
+    # This is a daemon's report on a replica, which the end of the job also waits for.
     if (save, report.rank) in job.saves.replicas.get(report.node, ()):
         if report.event is SaveEvent.PROGRESS:
             restart_end_deadlines(job, save.step)
@@ -73,6 +74,7 @@ def _advanced(job: JobState, report: SaveReport) -> None:
     transfers = job.round.transfers
     record = job.saves.records.get(save)
     is_settled = record is not None and (record.on[tier].complete or record.on[tier].has_reported(report.rank))
+    # A late progress report must not revive a write that has ended.
     if is_settled or record_limits.was_deleted(job, save, tier):
         return
     write = transfers.writes.setdefault((save, tier), Write())

@@ -45,6 +45,7 @@ RESCUES_KEPT = 2
 
 
 def may_come_from_state(cause: Fault) -> bool:
+    # These are faults of another rank or of the network.
     if cause.peer_error or cause.error == LINK_FLAP:
         return False
     return cause.kind in _STATE_FAULTS or (cause.kind is FaultKind.SIGNAL and cause.code in _CRASHES)
@@ -161,6 +162,7 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     nodes = {round.assignments[rank].agent.node for rank in failed}
     unread.setdefault(save, set()).update(nodes)
     only_these_nodes = [each for each, readers in unread.items() if readers <= nodes]
+    # A single unreadable checkpoint may itself be the cause, so try another one first if there is one.
     if save not in only_these_nodes or (len(only_these_nodes) < 2 and has_other(job, save)):
         return False
     if suspicions.exclusion_count == MAX_EXCLUSIONS or not _can_do_without(job, round, nodes):
@@ -211,6 +213,7 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
 def _drop_old_rescues(job: JobState) -> None:
     rescues = [r for r in job.saves.records.values() if r.is_extra and r.durable.quarantined and not r.durable.dropped]
     needed = {each.save for each in _unconfirmed(job)}
+    # An unconfirmed quarantine may be lifted, and the checkpoint is then needed again.
     for record in sorted(rescues, key=lambda record: record.age)[:-RESCUES_KEPT]:
         if record.save not in needed:
             retention.drop(job, record, Tier.DURABLE)

@@ -33,6 +33,7 @@ def forget_if_deleted(job: JobState, record: CheckpointRecord) -> None:
 
 def _is_gone(record: CheckpointRecord) -> bool:
     tiers = (record.durable, record.local)
+    # The record is all that says that the files on the tier are damaged.
     is_damaged = any((tier.bad or tier.bad_shards) and not tier.dropped for tier in tiers)
     return not (record.durable.in_use or _has_local_shards(record) or is_damaged)
 
@@ -103,6 +104,7 @@ def was_deleted(job: JobState, save: SaveId, tier: Tier) -> bool:
         return True
     if (record := saves.records.get(save)) is not None:
         return record.on[tier].dropped
+    # Only this job's local checkpoints are known to be deleted in the order of their age.
     if tier is Tier.DURABLE or save.epoch != job.epoch or saves.last_local is None or not saves.last_local.ours:
         return False
     last = saves.last_local.save

@@ -27,6 +27,7 @@ def decide(job: JobState) -> bool:
         _answer(job, again=False)
     elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):
         outcomes.note_repeated(job, save)
+        # Both attempts have one name, so a cancellation of the first would end the second too.
         checkpoints.cancelled = tuple(each for each in checkpoints.cancelled if each != save)
         _answer(job, again=True)
     return False
@@ -51,6 +52,7 @@ def _clear_first_attempt(job: JobState, save: SaveId) -> bool:
     record = job.saves.records.get(save)
     if record is not None:
         on = record.on[tier]
+        # The first attempt is complete, and its commit may still make a second one unnecessary.
         if on.state in (TierState.QUEUED, TierState.COMMITTING):
             return False
         if on.in_use and not on.dropped:

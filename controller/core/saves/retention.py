@@ -98,6 +98,7 @@ def pruned(job: JobState, report: SaveReport) -> None:
         job.saves.note_dropped(report.save, Tier.DURABLE, job.epoch)
     else:
         record.leave_node(report.node)
+    # Ranks of the current round may still report on the checkpoint, so its record stays for now.
     if not record.local.held and (is_over(job, record.save) or record.save.epoch != job.epoch):
         record_limits.forget_if_deleted(job, record)
 
@@ -155,10 +156,12 @@ def _surplus_of_function(job: JobState, present: list[CheckpointRecord]) -> list
             return False  # decided above
         if record.save in kept_saves or record is fallback or _may_be_in_use(job, record):
             return False
+        # It is being committed, or may be queued behind another commit of its step.
         if record.step in committing_steps and not record.is_committed:
             return False
         if record.durable.complete and record.durable.state is not TierState.COMMIT_FAILED:
             return is_at_limit and _worth(job, record) < _worth(job, kept[-1])
+        # It is unfinished or could not be committed, so it does not count towards `most_recent_k`.
         return record.age < regular[0].age and not _is_in_flight(job, record, record.durable)
 
     return old_extras + [record for record in present if is_surplus(record)]

@@ -56,6 +56,7 @@ def _order_missing(job: JobState, record: CheckpointRecord, rank: int, ordered: 
     if not sources or missing <= 0:
         return
     taken = {*record.local.holders[rank], *ordered}
+    # Ask for more partners than are missing, because some of them may have the shard or an order already.
     free = [node for node in daemons.partners(sources[0], missing + len(taken) - 1) if node not in taken]
     order = Replicate(record.save, ShardPlace(rank, sources[0], daemons.address(sources[0])))
     for node in free[:missing]:
@@ -74,6 +75,7 @@ def order_missing_replicas(job: JobState) -> bool:
         if not record.local.dropped:
             _order_missing(job, record, rank)
     saves.deferred_shards.clear()
+    # While agents are reconnecting, the set of nodes is about to change again.
     if saves.copied_for == job.roster.version or job.links or Timer.ATTACH in job.timers:
         return False
     if job.phase not in (*IN_THE_FUNCTION, JobPhase.RELEASED) or job.round.to_enter or job.round.faults.findings:
@@ -93,6 +95,7 @@ def _scan_all_shards(job: JobState) -> None:
     _warn_if_too_few(job, len(reachable - daemons.drained()))
     newest = max((r for r in present if r.local_is_good(reachable)), key=lambda record: record.age, default=None)
     wanted = [r for r in present if r is newest or r.save in saves.copying or (r.seen and not r.local.complete)]
+    # An order names its source by address, which is useless once that daemon is gone or has moved.
     orders.stop_replicating(job, lambda order: order.place.address != daemons.address(order.place.node))
     ordered: dict[tuple[SaveId, int], list[str]] = {}
     for node, shards in saves.replicas.items():

@@ -26,6 +26,7 @@ def note_call(job: JobState, report: SaveReport) -> None:
     """Derive the step time from the first report on each checkpoint of a running round."""
     transfers = job.round.transfers
     step = report.save.step
+    # `report.seconds` counts from the call of `save`, so the duration of the write does not enter the step time.
     at = job.now - report.seconds
     last = transfers.last_call
     if job.round.times.untimed or job.round.rescue.step >= 0 or (last is not None and step <= last[0]):
@@ -55,6 +56,7 @@ def rest_s(job: JobState, key: WriteKey, *, alone: bool = False) -> float | None
         return None
     by_rank: dict[int, float] = {}
     for (other, on), write in job.round.transfers.writes.items():
+        # A rank writes its shards in order, so the times of its older ones add up.
         if on is tier and (other == save or (other < save and not alone)):
             for rank, shard in write.shards.items():
                 by_rank[rank] = by_rank.get(rank, 0.0) + max((shard.projected_s or whole_s) - shard.write_s, 0.0)
@@ -87,6 +89,7 @@ def step_s(job: JobState) -> float | None:
 def _mean_step_s(job: JobState, step: int, at: float) -> float | None:
     round = job.round
     first = round.resumes_from.resume.step if round.resumes_from is not None else 0
+    # After a failover, `runs_since` is no longer the time at which the round's steps began.
     if round.times.runs_since is None or round.transfers.has_failed_over or step <= first:
         return None
     return max(at - round.times.runs_since, 0.0) / (step - first)

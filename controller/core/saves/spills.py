@@ -35,6 +35,7 @@ def note_failed(job: JobState, report: SaveReport) -> None:
     """Handle a rank's failure to write its own shard."""
     known = job.speeds.failing.get(report.tier)
     is_known = known is not None and (known.round, known.step) >= (report.save.round, report.save.step)
+    # Every rank may report the same checkpoint, and a skip says nothing about the tier.
     if is_known or not report.failure.is_storage_error:
         return
     job.speeds.failing[report.tier] = report.save
@@ -75,6 +76,7 @@ def _next_spill(job: JobState, step: int) -> int:
         return 0
     step_s = speeds.step_s(job)
     write_s = speeds.write_s(job, Tier.DURABLE)
+    # Order one spill at a time. The first one also has to measure the tier before the next can be placed.
     if not step_s or step < max(transfers.spills, default=0) or (write_s is None and step in transfers.spills):
         return 0
     distance = SPACING * (write_s or 0.0) / step_s

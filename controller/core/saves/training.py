@@ -122,6 +122,7 @@ def identify(job: JobState) -> None:
         record, element=scan.element, epochs=(*record.epochs, *_adopted(job, scan, record, local, durable))
     )
 
+    # The new epoch must exceed all known ones, even if this host's clock is behind that of an earlier job.
     recorded = (each.age[0] for each in (*state.on_nodes, scan.stored or record))
     job.epoch = new_epoch(record.id, job.epoch, max((*recorded, *(save.epoch for save in local | durable))))
     in_use = {save.epoch for save in local} | {max((save.epoch for save in durable), default=0)}
@@ -129,6 +130,7 @@ def identify(job: JobState) -> None:
     record = replace(record, directory=scan.directory, epochs=tuple(epochs), revision=0, has_ended=False)
 
     for agent, reports in state.held.items():
+        # An agent that has been replaced may have had another disk. Its successor reports its own.
         if job.roster.agents.get(agent.name) is agent:
             own = tuple(report for report in reports if record.owns(report.save.epoch))
             ledger.take(job, agent, own, from_scan=True)

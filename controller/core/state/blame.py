@@ -99,6 +99,7 @@ def find_root_cause(findings: Sequence[Finding]) -> RootCause:
     """
     cause, *others = sorted(findings, key=_order)
     companions = tuple(finding for finding in others if finding.strength is Strength.CULPRIT)
+    # Culprits sort first, so the companions are a prefix of `others`.
     victims = tuple(others[len(companions) :])
     if cause.strength is not Strength.CULPRIT and any(finding.is_undecided for finding in findings):
         cause = _of_job(cause, f"a hang of an unknown rank: {cause.fault.message}")

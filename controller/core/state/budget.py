@@ -192,6 +192,7 @@ class Budget:
         """Reset the step and failure counters for the next resilient function."""
         self.first_rounds.append(next_round)
         self._count_from(-1, next_round)
+        # A requeued job completes the earlier functions again, which is no progress.
         if self._is_new(-1):
             self._progressed()
 
@@ -228,8 +229,10 @@ class Budget:
         finding = round.faults.attribute().cause
         cause = finding.fault
         step = cause.step
+        # The rank has finished no step in this round, so it stood at the step of its checkpoint.
         if step < 0 and restored is not None:
             step = restored
+        # The time for which the rank hung before that was detected is not training.
         worked_s = max(round.times.ran_s - cause.stale_s, 0.0)
         if worked_s >= FIRST_STEPS_S:
             self.sound = True
@@ -244,6 +247,7 @@ class Budget:
             self._progressed()
 
         if not self._excuse_first_loss(round, finding):
+            # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
             is_catching_up = round.checkpoints.saved_step >= 0 and step > self.streak.step >= 0
             if has_new_step or is_long or is_catching_up or not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
@@ -265,6 +269,8 @@ class Budget:
 
     def _may_have_trained(self, cause: Fault, step: int) -> bool:
         """Whether a round has neither failed in its setup, nor at a step at which an earlier round failed."""
+        # In a trainer that is known to report steps, a failure before the first is in the setup. That does not hold for
+        # the loss of a node.
         is_setup = cause.step < 0 <= self.furthest_step and cause.kind not in _LOST
         return not is_setup and step not in self._failed_steps
 
@@ -334,6 +340,7 @@ class Budget:
 
         The delay is at most `barrier_timeout`, so it never outlasts the other timer of the planning phase.
         """
+        # The cap keeps the power within the range of a float.
         exponent = min(self.rounds_without_progress - 2, 16)
         if exponent < 0 or self._skips_backoff:
             return 0.0

@@ -30,6 +30,7 @@ class CheckpointDaemons:
     def reachable(self) -> frozenset[str]:
         """Return the nodes whose checkpoint shards every rank can read."""
         speakers = self._nodes().speakers
+        # A job on one node reads its shards from disk, so it needs no address.
         return frozenset(agent.node for agent in speakers if agent.daemon_address or len(speakers) == 1)
 
     def drained(self) -> set[str]:
@@ -81,6 +82,7 @@ class _Nodes:
     @cached_property
     def drained(self) -> set[str]:
         agents = self._roster.attached | self._roster.away
+        # A node with several agents is drained only if all of them are.
         return {a.node for a in agents if a.drained} - {a.node for a in agents if not a.drained}
 
     @cached_property
@@ -95,6 +97,7 @@ class _Ring:
         sizes: dict[str, int] = {}
         keys: dict[AgentRecord, tuple[int, str]] = {}
         for agent in speakers:
+            # Sorting by the position within the group interleaves the groups.
             sizes[agent.group] = number = sizes.get(agent.group, -1) + 1
             keys[agent] = (number, agent.group)
         self._ring = sorted(speakers, key=lambda agent: keys[agent])
@@ -114,12 +117,14 @@ class _Ring:
 
     def _choose(self, start: int, count: int) -> Iterator[str]:
         ring = self._ring
+        # Nodes of the same group may fail together, so they only make up for a lack of others.
         near = list[str]()
         distance = 1
         while count and distance < len(ring):
             place = (start + distance) % len(ring)
             node = ring[place].node
             is_near = ring[place].group == ring[start].group
+            # With enough of those in reserve, skip the whole run of the group.
             distance += self._run[place] if is_near and len(near) >= count else 1
             if node in self._drained:
                 continue

@@ -232,7 +232,10 @@ class CasesSought(msgspec.Struct, frozen=True, tag="cases_sought"):
 
 
 class CasesRead(msgspec.Struct, frozen=True, tag="cases_read"):
-    """The read of `CasesSought` has ended. `cases` is also empty if it has failed or timed out."""
+    """The controller has finished reading the rejected results of earlier jobs in a checkpoint directory.
+
+    cases: empty if there are none, and also if the read has failed or timed out.
+    """
 
     directory: str
     cases: tuple[tuple[CaseKey, Case], ...] = ()

@@ -104,6 +104,7 @@ def _pending_operations(positions: Mapping[int, Position]) -> list[PendingOperat
     for pending in found.values():
         operation = pending.operation
         there = pending.inside if operation.number else _partners(positions, pending)
+        # A rank that has entered the collective and already left it is not missing.
         pending.missing = frozenset(
             rank
             for rank in ranks_of(operation.ranks).difference(there)
@@ -133,6 +134,7 @@ def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanat
     if len(by_name) == 1:
         who = wording.ranks(pending.inside)
         return Explanation((), tuple(pending.inside), f"{who}: all have entered {pending}, but it does not complete")
+    # The ranks have called different collectives. The minority is taken to be wrong.
     few = min(by_name, key=lambda name: (len(by_name[name]), name))
     others = {rank: name for rank, name in pending.inside.items() if name != few}
     group = pending.operation.label or pending.operation.group

@@ -408,6 +408,7 @@ class JobState:
         """End the wait for reconnecting agents. Each postponed timer then runs for at most its own duration."""
         del self.timers[Timer.ATTACH]
         for timer, (at, seconds) in self.postponed.items():
+            # Leave a timer alone that has been removed or set otherwise since it was postponed.
             if self.timers.get(timer) == at:
                 self.timers[timer] = min(at, self.now + seconds)
         self.postponed.clear()

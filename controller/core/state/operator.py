@@ -66,7 +66,7 @@ class PendingRequest:
     scan: int | None = None
     """The number of the scan of the durable tier that it has ordered; see `OperatorState.search`."""
     real_path: str = ""
-    """That of a new `save`, once the ranks have checked it."""
+    """The real path of a new `save` directory, once the ranks have checked it."""
     first_save: SaveId = _NOT_AGREED
     """While SAVING, the earliest checkpoint that fulfils it. While RESTARTING, the step and round that follow it."""
     verified: SaveId | None = None
@@ -143,7 +143,7 @@ class Moves:
     home: str = ""
     """While the current directory has no committed checkpoint: the one from which a later attempt would resume."""
     real_path: str = ""
-    """That of the current directory."""
+    """The real path of the current `save` directory."""
 
     def former_directory(self, save: SaveId, current: str | None) -> str:
         """Return the directory of a durable checkpoint, or an empty string if that is the `current` one."""

@@ -91,10 +91,12 @@ class RecoveryHistory:
         failed, self._failed, fault = self._failed, {}, cause.fault
         if fault.kind in HANGS or "CUDA error" in fault.message:
             failed.pop(cause.rank, None)  # no abort could have saved that process
+        # A few ranks that could not recover say nothing about the setup.
         if len(failed) < FAILED_SHARE * world_size:
             failed.clear()
         is_early = fault.step < 0 and has_steps and fault.kind in HANGS | {FaultKind.EXCEPTION}
         is_replacement = self._renew_after == round - 1 or (self._single_after == round - 1 and not fault.reused)
+        # If new processes fail early too, reuse is not the cause, and their replacement was not needed.
         self._new_ones_fail = is_early and (self._new_ones_fail or is_replacement)
         self._was_needed = self._was_needed and not self._new_ones_fail
         failed_at_once = is_early and fault.reused and not self._new_ones_fail

@@ -53,6 +53,7 @@ class ResumePlan:
         """Return the `Resume` message with shard locations for `node`, whose ranks in the new round are `ranks`."""
         if not self.resume.local and not self.staged:
             return self.resume
+        # Nodes that need the same locations share one message. In a wide plan that lists all shards, all do.
         key = (node, ranks if self.resume.partial else ())
         if self.wide and not self.resume.partial:
             key = ("", ())

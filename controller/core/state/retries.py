@@ -93,6 +93,7 @@ class Retries:
         function, step = max(reached, (self._past.function, self._past.step))
         retries = self._row(reached) + self._is_asked_for
         rollback = self._past.rolled_back_to
+        # A requeue after a failure counts as a retry, and gives the next attempt all its restarts.
         carried = 0 if self._is_asked_for else restarts
         return AttemptCarryover(
             retries, function, step, self._failed_at, rolled_back_to=rollback, carried_restarts=carried

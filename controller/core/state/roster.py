@@ -224,6 +224,7 @@ class SlotRecord:
         elif state.generation < known.generation:
             return False
         else:
+            # A new process inherits neither the rank of the previous one nor the order to kill it.
             self.condemned = ""
             self.rank = self.ready_since = None
             self.wanted = max(self.wanted, state.generation)
@@ -237,6 +238,7 @@ class SlotRecord:
         agent = self.agent
         was = self.standing
         stage = state.stage
+        # The stage of a dead process no longer shows whether it had left the function, so keep the last answer.
         if stage not in _ENDS:
             self.outside = stage is Stage.OUTSIDE
         self.standing = standing_of(
@@ -315,6 +317,7 @@ def is_on_its_way(record: SlotRecord, function: int, respawn: bool) -> bool:
     """Whether a process is on its way to the restart barrier of `function`, or will be after a respawn."""
     if record.standing is _READY:  # the common case
         return record.state.functions < function
+    # A process that ends only because it cannot recover in process is replaced even without `respawn`.
     if record.standing in LEAVING and (respawn or record.has_failed_recovery):
         return True
     return record.standing in COMING or record.lags(function)

@@ -102,6 +102,8 @@ class RoundState:
             self.assignments_of = before.assignments_of.copy()
             self._reassign(before.unassigned(moved, self.size), moved)
         else:
+            # No process has changed. Sharing the tables costs nothing per rank, and lets others test for that with
+            # `is`.
             self.rank_of = before.rank_of
             self.assignments_of = before.assignments_of
             self.ranks_on = before.ranks_on

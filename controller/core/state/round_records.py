@@ -252,6 +252,7 @@ class RoundRescue:
 
     def decline(self, round: int) -> None:
         """Answer the offers with an order that has nothing to write."""
+        # Keep the step of an earlier attempt, which `step` must still report.
         self.order = replace(self.order or RescueOrder(round), tiers=(), attempt=self.next_attempt)
 
     @property

@@ -147,6 +147,7 @@ class OnTier:
 
     def cannot_complete(self, world_size: int) -> bool:
         """Whether every rank has reported and at least one has failed, so the checkpoint can never complete."""
+        # The sum spares most reports the union. It is not enough, because a rank may be in both sets.
         if not self.failed or self.complete or len(self.failed) + len(self.digests) < world_size:
             return False
         return len(self.failed | self.digests.keys()) >= world_size
@@ -235,6 +236,7 @@ class CheckpointRecord:
 
     def lose_name_to(self, other: "CheckpointRecord") -> None:
         """Record that `other` has the final name of this step."""
+        # The commit moves such a checkpoint aside, where it stays usable.
         if (self.is_kept and self.is_committed) or (self.durable_is_good and self.function != other.function):
             self.set_aside = True
         else:
@@ -280,6 +282,7 @@ class CheckpointRecord:
         local = self.local
         for rank in local.held.pop(node, ()):
             local.holders[rank].remove(node)
+        # The record may stay for a while, and these tables grow with the number of ranks.
         if local.complete and local.dropped and not local.held:
             local.digests = {}
             local.holders = {}

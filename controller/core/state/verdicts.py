@@ -121,6 +121,7 @@ def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
         return msgspec.structs.replace(case, slot=slot)  # the device now belongs to another agent or attempt
     if not case.is_open:
         return case
+    # A training that is not deterministic gives no evidence against the first device.
     if found is not None and found.check == OUTCOME and found.harmless:
         return msgspec.structs.replace(case, verdict=Verdict.INCONCLUSIVE)
     elsewhere = device != case.device
@@ -156,7 +157,10 @@ class Verdicts:
         return tuple(self.cases.items())[-CASES_KEPT:]
 
     def doubted(self, function: int, world_size: int) -> dict[tuple[int, int], tuple[str, ...]]:
-        """Return the result checks still under investigation, by step and rank; empty for a closed case that recurs."""
+        """Return the names of the checks that are still under investigation, by step and rank.
+
+        A step and rank whose cases are all closed is listed without names if its result will be rejected again.
+        """
         found: dict[tuple[int, int], tuple[str, ...]] = {}
         for key, case in self.cases.items():
             if case.comes_again and (key.function, key.world_size) == (function, world_size):

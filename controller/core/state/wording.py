@@ -21,7 +21,7 @@ LIST_LIMIT = 16
 def what(fault: Fault, *, short: bool = False) -> str:
     """Describe a fault in one line: `ValueError: boom at /home/me/train.py:12, step 20`.
 
-    short: omit the boilerplate in messages of gloo and torch; see `plain`
+    short: omit the boilerplate in messages of gloo and torch; see `without_boilerplate`
     """
     message = without_boilerplate(fault.message) if short else one_line(fault.message)
     where = f" at {fault.place}" if fault.place else ""

@@ -64,6 +64,7 @@ def of_rescue(job: JobState, step: int, tier: Tier) -> Tradeoff:
     best = best_unfinished_write(job)
     if best is not None:
         (save, _), other = best
+        # The job would wait for that write anyway, so a rescue of the same step is not refused for its cost.
         if other.pays and save.step == step:
             return Tradeoff(cost_s, inf)
         if other.pays:
@@ -143,6 +144,7 @@ def _has_forgone(job: JobState, fallback_step: int) -> bool:
     """Whether an earlier round gave up its unsaved steps and fell back to the same step."""
     forgone = job.speeds.forgone
     is_same_step = forgone.function == job.completed and forgone.fallback_step == fallback_step
+    # The current round's own decision must not make it reverse that decision.
     return is_same_step and forgone.round < job.round.index
 
 

@@ -73,6 +73,7 @@ def plan(job: JobState, step: int, *, may_wait: bool) -> RescuePlan | None:
     rescue = job.round.rescue
     save = SaveId(step, job.epoch, job.round.index)
     offers = _offers_of(job, step)
+    # Keep the first attempt's view: by now, the rescue's own shards would look like the trainer's.
     if rescue.attempts:
         joins = rescue.attempts[0].joins
         is_periodic = rescue.is_periodic
@@ -202,6 +203,7 @@ def _preferred_tiers(job: JobState, save: SaveId, *, prefers_durable: bool) -> l
     avoided = set(job.speeds.failing)
     if _has_lost_shards(job, save):
         avoided.add(Tier.LOCAL)
+    # Even a failing durable tier is a better chance than a local one that may be gone.
     if costs.may_lose_local_tier(job):
         avoided.discard(Tier.DURABLE)
     tiers.sort(key=lambda tier: tier in avoided)
@@ -218,6 +220,7 @@ def _has_lost_shards(job: JobState, save: SaveId) -> bool:
 
 def _was_tried(job: JobState, tier: Tier, offers: Mapping[int, RescueOffer], finished: Collection[Tier]) -> bool:
     """Whether the same survivors have tried `tier`. They reach an order's second tier only by finishing its first."""
+    # The survivors can only become fewer, so the same number of them means the same ranks.
     orders = (order for order in job.round.rescue.attempts if len(order.absent) + len(offers) == job.round.size)
     return any(tier is order.tiers[0] or (tier in order.tiers and order.tiers[0] in finished) for order in orders)
 

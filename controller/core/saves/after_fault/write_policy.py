@@ -61,6 +61,7 @@ def answer_offers(job: JobState, *, may_wait: bool = True) -> bool:
         may_wait = may_wait and job.is_pending(Timer.WRITE)
         if may_wait and writes.is_unsettled(job, state.unsettled):
             return False
+    # The comparison of sizes spares most events the comparison of the sets.
     if not offers or len(round.to_settle) > len(offers) or not round.to_settle <= offers.keys():
         return False
     newest = max(offer.step for offer in offers.values())
@@ -151,6 +152,7 @@ def _forget_failures(job: JobState, order: RescueOrder) -> None:
         retention.reopen(job, save, tier)
     elif save in job.saves.records:
         job.saves.records[save].on[tier].failed.clear()
+    # A replica writes that shard anew, so the progress of the absent rank's own write is obsolete.
     for rank, _ in order.stand_ins:
         progress.end_shard(job, (save, tier), rank)
 
@@ -173,6 +175,7 @@ def check_rescue(job: JobState) -> None:
     missing = list(round.assignments)
     if record is not None:
         for tier, on_tier in record.on.items():
+            # Retention was suspended until the health checks had passed.
             if on_tier.complete:
                 retention.drop_superseded(job, tier)
         if any(on_tier.complete or on_tier.is_carried for on_tier in record.on.values()):
@@ -336,6 +339,7 @@ def review_carried_writes(job: JobState) -> bool:
     if job.is_due(Timer.CARRIED):
         carried_writes.give_up_all(job, _stalled(stall_s))
         return True
+    # Progress removes the timer. A running one is only ever shortened, when the phase lowers `stall_s`.
     if Timer.CARRIED not in job.timers or job.timers[Timer.CARRIED] > job.now + stall_s:
         job.arm(Timer.CARRIED, stall_s)
     lost = [key for key, write in job.saves.carried.items() if write.is_lost]

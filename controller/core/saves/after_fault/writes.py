@@ -8,7 +8,8 @@ from ...state.transfers import WriteKey
 from .. import retention
 
 MAX_FAILED_RESTORES = 2
-"""After this many from memory, the trainer is taken to read shards of other nodes, and no write is carried again."""
+"""After this many failed restores from memory, the trainer is taken to read shards of other nodes, and no write is
+carried again."""
 
 
 def can_complete(job: JobState, key: WriteKey) -> bool:
@@ -24,6 +25,7 @@ def can_complete(job: JobState, key: WriteKey) -> bool:
             return False
         written_count = len(record.on[tier].digests)
     unwritten = round.transfers.writes[key].shards
+    # Some rank has neither written nor staged its shard, and it has left the round.
     if len(unwritten) + written_count < round.size:
         return False
     held_by_ranks = unwritten.keys() - staged_ranks(job, key)
