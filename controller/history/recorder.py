@@ -278,11 +278,30 @@ class HistoryRecorder:
             detail = detail and NO_DETAIL
             end = end and msgspec.structs.replace(end, stderr="")
         return RankFailure(
-            finding.rank, at, record.node, record.agent.host, state.pid if state else 0, fault.slot, fault.generation,
-            fault.round, fault.kind.value, fault.message, detail, fault.code, fault.error, fault.place, fault.step,
-            fault.entered, fault.peer_error, fault.in_collective, fault.stale_s, fault.interpreter_runs, fault.reused,
-            fault.of_job, end,
-        )  # fmt: skip
+            rank=finding.rank,
+            at=at,
+            node=record.node,
+            host=record.agent.host,
+            pid=state.pid if state else 0,
+            slot=fault.slot,
+            generation=fault.generation,
+            round=fault.round,
+            kind=fault.kind.value,
+            message=fault.message,
+            detail=detail,
+            code=fault.code,
+            error=fault.error,
+            place=fault.place,
+            step=fault.step,
+            entered=fault.entered,
+            peer_error=fault.peer_error,
+            in_collective=fault.in_collective,
+            stale_s=fault.stale_s,
+            interpreter_runs=fault.interpreter_runs,
+            reused=fault.reused,
+            of_job=fault.of_job,
+            exit=end,
+        )
 
 
 def _state_of(each: _OpenRound, record: SlotRecord, generation: int) -> SlotState | None:

@@ -29,10 +29,10 @@ def consider(job: JobState, record: CheckpointRecord) -> None:
 def cancel(job: JobState, save: SaveId) -> None:
     """Order all ranks to abandon their unwritten shards of a checkpoint."""
     listed = job.round.checkpoints.cancelled
-    writing = {each for each, _ in job.round.transfers.writes}
+    writing = {unfinished for unfinished, _ in job.round.transfers.writes}
     if save not in listed:
         # An older cancellation stays listed only while a rank may still have to act on it.
-        kept = [each for each in listed if each in writing or _is_awaited(job, job.saves.records.get(each))]
+        kept = [older for older in listed if older in writing or _is_awaited(job, job.saves.records.get(older))]
         job.round.checkpoints.cancelled = tuple(sorted((*kept, save))[-LISTED:])
         if job.round.checkpoints.cancelled != listed:
             job.touch_all()

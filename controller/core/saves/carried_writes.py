@@ -130,6 +130,7 @@ def readable_tier(job: JobState, record: CheckpointRecord, assignments: Mapping[
 
 def plan_resume(job: JobState, record: CheckpointRecord, tier: Tier) -> ResumePlan:
     """Return the plan for a round that restores from the staging buffers of a carried write."""
+    assert record.on[tier].is_carried, "only a carried write still has its staging buffers"
     carried = job.saves.carried[record.save, tier]
     reachable = job.daemons.reachable()
     plan = ResumePlan(Resume(record.save, record.world_size, local=tier is Tier.LOCAL, partial=True, writing=tier))

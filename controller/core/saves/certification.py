@@ -37,8 +37,9 @@ def drop_uncertified(job: JobState) -> None:
     round = job.round
     dispute = round.validation.dispute
     is_compared = round.checkpoints.saved_step <= round.validation.agreed_step + 2 * _interval(job)
+    may_be_corrupted = dispute is not None or (job.saves.doubted and is_compared)
     # Without an agreement in this round, there is no evidence that any checkpoint is better than another.
-    if (dispute is None and not (job.saves.doubted and is_compared)) or round.validation.agreed_step < 0:
+    if not may_be_corrupted or round.validation.agreed_step < 0:
         return
     reachable = job.daemons.reachable()
     certified = [record for record in _recent_history(job) if record.certified]
@@ -48,15 +49,12 @@ def drop_uncertified(job: JobState) -> None:
         own = (record for record in job.saves.records.values() if record.ours and record.function == job.completed)
         doubted = [record for record in own if record.age > max(ages)]
         round.validation.fallback_age = max(ages)
+    elif dispute is not None:
+        before = SaveId(round.validation.agreed_step - 1, job.epoch, round.index)
+        round.validation.fallback_age = age_of(before, ours=True)
+        doubted = [record for record in _recent_history(job) if record.step >= round.validation.agreed_step]
     else:
-        if dispute is not None:
-            before = SaveId(round.validation.agreed_step - 1, job.epoch, round.index)
-            round.validation.fallback_age = age_of(before, ours=True)
-        doubted = [
-            record
-            for record in _recent_history(job)
-            if dispute is not None and record.step >= round.validation.agreed_step
-        ]
+        return
     for record in doubted:
         for tier, on in record.on.items():
             if on.in_use and not on.dropped:

@@ -25,7 +25,9 @@ def is_progress(report: SaveReport) -> bool:
 def note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
     """Let a stop wait for such saves, as it does for perdure's."""
     stop = job.stop
-    for report in filter(is_progress, reports) if stop.holds else ():
+    if not stop.holds:
+        return
+    for report in filter(is_progress, reports):
         if report.save.step in stop.advancing or len(stop.advancing) < progress.STOP_STEPS:
             stop.advancing.add(report.save.step)
             stop.advanced_at = job.now

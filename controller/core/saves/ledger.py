@@ -311,6 +311,7 @@ def _complete(
     job: JobState, record: CheckpointRecord, tier: Tier, round: RoundState | None, agent: AgentRecord
 ) -> None:
     """Handle a checkpoint whose shards are all written on `tier`. `agent` reported the last one."""
+    assert len(record.on[tier].digests) == record.world_size, "a checkpoint is complete with one shard for each rank"
     record.on[tier].move_to(TierState.COMPLETE)
     if round is not None:
         _count_for_round(job, record, round)

@@ -86,7 +86,9 @@ def _split(shards: Iterable[tuple[ShardPlace, ...]]) -> Iterator[list[ShardPlace
     size = 0
     for places in shards:
         for choice, place in enumerate(places):
-            size += _SPAN_BYTES if (choice, place.node) in named else _SPAN_BYTES + _name_bytes(place)
+            size += _SPAN_BYTES
+            if (choice, place.node) not in named:  # `holders_of` names a node once for all its shards of one choice
+                size += _name_bytes(place)
             named.add((choice, place.node))
         part += places
         if size >= TABLE_BYTES:

@@ -40,7 +40,8 @@ def beaten(job: JobState, event: ProgressReported) -> None:
     saves: tuple[tuple[int, int], ...] = ()
     for beat in event.ranks:
         # A heartbeat omits a rank's saves if they equal those of the rank before it.
-        saves = saves if beat.saves is None else beat.saves
+        if beat.saves is not None:
+            saves = beat.saves
         rank = assignments.get(beat.index)
         if rank is not None and beat.round == round.index:
             round.checkpoints.beats[rank] = RankBeat(beat.index, beat.round, beat.step, saves)
@@ -174,5 +175,5 @@ def _give_up(job: JobState, record: CheckpointRecord, ranks: list[int], why: str
 
 def _since(record: CheckpointRecord) -> float:
     """Return when the pending checkpoint `record` last advanced."""
-    assert record.reported_at is not None
+    assert record.reported_at is not None, "a checkpoint is awaited only from its first report on"
     return record.reported_at

@@ -146,6 +146,7 @@ def end_replication(job: JobState, save: SaveId, rank: int, node: str) -> bool:
     order = orders.pop((save, rank), None)
     if order is None:
         return False
+    assert job.saves.copying[save] > 0, "`copying` counts every order in `replicas`"
     del job.saves.copied_from[order.place.node][save, rank, node]
     if not orders:
         del job.saves.replicas[node]

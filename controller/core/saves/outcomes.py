@@ -120,7 +120,9 @@ def _error(outcomes: SaveOutcomes, key: RoundAndStep) -> str:
         return ""
     if outcomes.failed == key:
         return outcomes.why
-    return "it was skipped, because the staging buffers were in use (pass last=True)" if outcomes.skipped == key else ""
+    if outcomes.skipped == key:
+        return "it was skipped, because the staging buffers were in use (pass last=True)"
+    return ""
 
 
 def is_stored(job: JobState, step: int) -> bool:
@@ -166,9 +168,13 @@ def _is_beyond(record: SlotRecord, save: RoundAndStep) -> bool:
 def _require_stop(job: JobState, step: int) -> None:
     outcomes = current(job)
     round = job.round
-    resume = round.resumes_from.resume if round.resumes_from is not None and job.settings.save is None else None
-    is_written = resume is not None and (resume.writing is None or outcomes.stored >= (resume.save.round, resume.step))
-    resumed = resume.step if resume is not None and is_written else 0
+    resumed = 0
+    # `resumable.last_step` ignores the local tier, which stores the work of a job without `save`.
+    if round.resumes_from is not None and job.settings.save is None:
+        resume = round.resumes_from.resume
+        # A checkpoint that was restored from memory counts only once its write has finished.
+        if resume.writing is None or outcomes.stored >= (resume.save.round, resume.step):
+            resumed = resume.step
     may_have_its_own = job.settings.save is None and not round.to_return
     is_expected = (uses_checkpointer(job) and not may_have_its_own) or job.script.own_saves_round == round.index
     if step > max(resumed, resumable.last_step(job)) and is_expected:
@@ -188,21 +194,25 @@ def _conclude(job: JobState) -> None:
         pinged = [record.state.step for record in round.assignments.values() if record.state.round == round.index]
         pinged += [finding.fault.step for finding in round.faults.findings.values()]  # of processes that are replaced
         reached = max(resumed, round.checkpoints.saved_step, *pinged)  # if no step was agreed, as between rounds
-        _require_stop(job, next((step for step in (round.rescue.step, job.stop.step) if step > 0), reached))
-    if (
-        not round.to_return
-        and outcomes.begun[0] == round.index
-        and outcomes.skipped != outcomes.begun > outcomes.stored
-    ):
-        note_failed(job, SaveId(outcomes.begun[1], job.epoch, round.index), "it was unfinished when the job ended")
+        if round.rescue.step > 0:
+            _require_stop(job, round.rescue.step)
+        elif job.stop.step > 0:
+            _require_stop(job, job.stop.step)
+        else:
+            _require_stop(job, reached)
+    begun_round, begun_step = outcomes.begun
+    is_unfinished = outcomes.begun != outcomes.skipped and outcomes.begun > outcomes.stored
+    if not round.to_return and begun_round == round.index and is_unfinished:
+        note_failed(job, SaveId(begun_step, job.epoch, round.index), "it was unfinished when the job ended")
 
 
 def unstored(job: JobState) -> str:
     """Return why the job's work is not stored, or an empty string."""
     for outcomes in job.outcomes.values():
         if outcomes.required > outcomes.stored:
+            text = f"the checkpoint of the last step, {outcomes.required[1]}, is missing"
             why = _error(outcomes, outcomes.required)
-            return f"the checkpoint of the last step, {outcomes.required[1]}, is missing{f': {why}' if why else ''}"
+            return f"{text}: {why}" if why else text
         if outcomes.failure:  # another function's checkpoints do not contain this one's work
             return outcomes.failure
     return ""
@@ -212,5 +222,6 @@ def checked_end(job: JobState, reason: str) -> tuple[int, str]:
     """Return the exit code and reason of a job that would end with code 0 for `reason`."""
     _conclude(job)
     if job.settings.require_stored and (why := unstored(job)):
-        return ExitCode.NOT_STORED, f"the work is not stored{'' if job.completes_training else f' ({reason})'}: {why}"
+        early_end = "" if job.completes_training else f" ({reason})"
+        return ExitCode.NOT_STORED, f"the work is not stored{early_end}: {why}"
     return ExitCode.COMPLETED, reason

@@ -125,7 +125,9 @@ def _log(job: JobState, report: SaveReport, write: Write, finished_bytes: int) -
     rest_s = speeds.rest_s(job, (report.save, report.tier))
     which = wording.checkpoint(job.settings, report.save, report.tier)
     text = f"{which}: {size(nbytes)} written after {report.seconds:.0f} s"
-    text += f"; {counted(len(write.shards), 'rank')} still writing" + (f", for about {rest_s:.0f} s" if rest_s else "")
+    text += f"; {counted(len(write.shards), 'rank')} still writing"
+    if rest_s:
+        text += f", for about {rest_s:.0f} s"
     job.log(SaveProgressEvent(text, step=report.save.step, tier=report.tier.value, nbytes=nbytes))
 
 

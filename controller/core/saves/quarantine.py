@@ -81,10 +81,10 @@ def is_damaged(job: JobState) -> bool:
 def refuted_at(job: JobState, cause: Fault) -> int | None:
     """If the failure that caused a quarantine has recurred without that step's checkpoint, return its earlier step."""
     plan = job.round.resumes_from
-    for each in _unconfirmed(job):
-        is_without_it = plan is None or plan.resume.save != each.save
-        if is_without_it and not each.is_unreadable and each.signature == cause.signature:
-            return each.step
+    for suspicion in _unconfirmed(job):
+        is_without_it = plan is None or plan.resume.save != suspicion.save
+        if is_without_it and not suspicion.is_unreadable and suspicion.signature == cause.signature:
+            return suspicion.step
     return None
 
 
@@ -161,19 +161,20 @@ def _exclude_failed_readers(job: JobState, round: RoundState, plan: ResumePlan) 
     }
     nodes = {round.assignments[rank].agent.node for rank in failed}
     unread.setdefault(save, set()).update(nodes)
-    only_these_nodes = [each for each, readers in unread.items() if readers <= nodes]
+    only_these_nodes = [unread_save for unread_save, readers in unread.items() if readers <= nodes]
     # A single unreadable checkpoint may itself be the cause, so try another one first if there is one.
     if save not in only_these_nodes or (len(only_these_nodes) < 2 and has_other(job, save)):
         return False
     if suspicions.exclusion_count == MAX_EXCLUSIONS or not _can_do_without(job, round, nodes):
         return False
-    for each in only_these_nodes:
-        if each in records:
-            _release(job, records[each], "the nodes that could not read it are excluded")
+    for unread_save in only_these_nodes:
+        if unread_save in records:
+            _release(job, records[unread_save], "the nodes that could not read it are excluded")
     suspicions.exclusion_count += 1
+    assert suspicions.exclusion_count <= MAX_EXCLUSIONS, "no more spares are used up once the limit is reached"
     # Forget the excluded nodes, so that the next node with a broken file system counts as the first.
-    suspicions.unread = {each: rest for each, readers in unread.items() if (rest := readers - nodes)}
-    which = " and ".join(str(each) for each in only_these_nodes)
+    suspicions.unread = {unread_save: rest for unread_save, readers in unread.items() if (rest := readers - nodes)}
+    which = " and ".join(str(unread_save) for unread_save in only_these_nodes)
     why = f"{wording.listing(sorted(nodes))} cannot read {which}, and no other node has reported a problem"
     job.leave_out((record for record in job.roster.slots() if record.agent.node in nodes), why)
     return True
@@ -192,7 +193,8 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
     save = plan.resume.save
     record = job.saves.records.get(save)
     is_durable = plan.resume.durable or (record is not None and record.durable.in_use and save in plan.resume.carried)
-    used = [tier for tier in tiers if (plan.resume.local if tier is Tier.LOCAL else is_durable)]
+    was_used = {Tier.LOCAL: plan.resume.local, Tier.DURABLE: is_durable}
+    used = [tier for tier in tiers if was_used[tier]]
     for tier in used:
         if record is not None:
             record.on[tier].quarantined = True
@@ -212,7 +214,7 @@ def quarantine_checkpoint(job: JobState, plan: ResumePlan, tiers: tuple[Tier, ..
 
 def _drop_old_rescues(job: JobState) -> None:
     rescues = [r for r in job.saves.records.values() if r.is_extra and r.durable.quarantined and not r.durable.dropped]
-    needed = {each.save for each in _unconfirmed(job)}
+    needed = {suspicion.save for suspicion in _unconfirmed(job)}
     # An unconfirmed quarantine may be lifted, and the checkpoint is then needed again.
     for record in sorted(rescues, key=lambda record: record.age)[:-RESCUES_KEPT]:
         if record.save not in needed:
@@ -228,9 +230,9 @@ def lift(job: JobState, why: str, *, unreadable: bool = True) -> bool:
     unreadable: include the checkpoints that ranks could not read.
     """
     suspicions = job.saves.suspicions
-    unread = {each.save for each in suspicions.known if each.is_unreadable}
-    lifted = sorted({each.save for each in _unconfirmed(job) if unreadable or each.save not in unread})
-    suspicions.known = [each for each in suspicions.known if each.save not in lifted]
+    unread = {suspicion.save for suspicion in suspicions.known if suspicion.is_unreadable}
+    lifted = sorted({suspicion.save for suspicion in _unconfirmed(job) if unreadable or suspicion.save not in unread})
+    suspicions.known = [suspicion for suspicion in suspicions.known if suspicion.save not in lifted]
     for record in filter(None, map(job.saves.records.get, lifted)):
         _release(job, record, why)
     return bool(lifted)
@@ -238,7 +240,7 @@ def lift(job: JobState, why: str, *, unreadable: bool = True) -> bool:
 
 def lift_refuted(job: JobState) -> None:
     """Lift the quarantines after their failure has recurred, so that a later job resumes from the newest checkpoint."""
-    readable = [each.save for each in _unconfirmed(job) if not each.is_unreadable]
+    readable = [suspicion.save for suspicion in _unconfirmed(job) if not suspicion.is_unreadable]
     lift(job, "the same failure occurred without it")
     for record in filter(None, map(job.saves.records.get, readable)):
         _drop_repeated_steps(job, record)
@@ -259,14 +261,10 @@ def _release(job: JobState, record: CheckpointRecord, why: str) -> None:
 
 def _drop_repeated_steps(job: JobState, record: CheckpointRecord) -> None:
     """Delete this job's checkpoints below an earlier job's `record`, which a later job would take for a rollback."""
-    ours = [each for each in job.saves.records.values() if each.ours and each.function == record.function]
-    if (
-        record.ours
-        or not record.durable_is_good
-        or any(each.step >= record.step and each.durable.sound for each in ours)
-    ):
+    ours = [own for own in job.saves.records.values() if own.ours and own.function == record.function]
+    if record.ours or not record.durable_is_good or any(own.step >= record.step and own.durable.sound for own in ours):
         return
-    for each in ours:
-        for tier, on in each.on.items():
-            if each.step < record.step and on.in_use and not on.dropped:
-                retention.drop(job, each, tier)
+    for own in ours:
+        for tier, on in own.on.items():
+            if own.step < record.step and on.in_use and not on.dropped:
+                retention.drop(job, own, tier)

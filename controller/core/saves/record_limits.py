@@ -62,9 +62,11 @@ def _old(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecor
     recent = good[-RESUME_CANDIDATES:]
     lowest_step = min(record.step for record in recent)
     needed = resume_candidates((record.save for record in good), youngest=job.epoch, step=job.settings.ckpt_step)
-    needed |= resume_candidates((each.save for each in good if not job.training.abandons(each)), youngest=job.epoch)
+    on_branch = (record.save for record in good if not job.training.abandons(record))
+    needed |= resume_candidates(on_branch, youngest=job.epoch)
     needed |= _needed_for_mismatch(job, good)
-    needed |= {each.save for each in good for pending in job.operator.pending if each.step == pending.request.step}
+    requested_steps = {pending.request.step for pending in job.operator.pending}
+    needed |= {record.save for record in good if record.step in requested_steps}
     return [
         record
         for record in records
@@ -88,7 +90,9 @@ def _needed_for_mismatch(job: JobState, good: list[CheckpointRecord]) -> set[Sav
     if not interval or job.replicas_drift:
         return set()
     agreed_step = job.round.validation.agreed_step
-    since = (agreed_step if agreed_step >= 0 else good[-1].step - interval) - interval
+    if agreed_step < 0:  # the replicas have not agreed in this round yet
+        agreed_step = good[-1].step - interval
+    since = agreed_step - interval
     earlier = [record.save for record in good if record.step < since]
     certified = [record.save for record in good if record.certified]
     return {*earlier[-1:], *certified[-1:], *(record.save for record in good if record.ours and record.step >= since)}

@@ -28,7 +28,7 @@ def decide(job: JobState) -> bool:
     elif len(checkpoints.repeating) == job.round.size and _clear_first_attempt(job, save):
         outcomes.note_repeated(job, save)
         # Both attempts have one name, so a cancellation of the first would end the second too.
-        checkpoints.cancelled = tuple(each for each in checkpoints.cancelled if each != save)
+        checkpoints.cancelled = tuple(other for other in checkpoints.cancelled if other != save)
         _answer(job, again=True)
     return False
 

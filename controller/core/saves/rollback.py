@@ -26,8 +26,8 @@ def wanted_step(job: JobState) -> int | None:
 def inherit(job: JobState, record: TrainingRecord, *, is_copy: bool) -> TrainingRecord:
     """Apply the rollbacks of earlier jobs, once all checkpoints are known. Return this attempt's record."""
     if (pending := record.pending) is not None:  # the attempt may have been killed before it updated the record
-        saved = (each for each in job.saves.records.values() if each.save.epoch == pending.epoch)
-        if any(each.durable.complete or each.local.complete or each.spent for each in saved):
+        saved = (checkpoint for checkpoint in job.saves.records.values() if checkpoint.save.epoch == pending.epoch)
+        if any(checkpoint.durable.complete or checkpoint.local.complete or checkpoint.spent for checkpoint in saved):
             record = take_effect(record)
     job.training.rollbacks = record.rollbacks
     job.training.is_rollback_done = is_done = not is_copy and _is_rollback_done(job, record)
@@ -66,14 +66,14 @@ def take_effect(record: TrainingRecord) -> TrainingRecord:
     """Return `record` with its pending rollback in effect. That undoes the rollbacks since its base was saved."""
     if (pending := record.pending) is None:
         return record
-    earlier = (each for each in record.rollbacks if each.epoch <= pending.base_epoch)
+    earlier = (rollback for rollback in record.rollbacks if rollback.epoch <= pending.base_epoch)
     return replace(record, rollbacks=(*earlier, pending)[-ROLLBACKS_KEPT:], pending=None, is_step_used=True)
 
 
 def undo(job: JobState, pending: PendingRequest, why: str) -> bool:
     """Return to the branch that an operator's tentative rollback has left, and fail its request. Returns True."""
     training = job.training
-    assert training.record is not None
+    assert training.record is not None, "a rollback is applied only to a training that has a record"
     earlier, training.rollbacks = training.before_rollback
     training.record = replace(training.record, pending=earlier, revision=training.record.revision + 1)
     step = max(_best_step(job), 0)

@@ -135,7 +135,8 @@ def kept_for_node_loss(job: JobState, good: list[CheckpointRecord]) -> list[Chec
 def _safety(record: CheckpointRecord, nodes: set[str], wanted: int) -> tuple[int, int]:
     """Return a key that is greater for safer checkpoints: the fewest replicas of any shard, then fewer sole holders."""
     holders = [nodes.intersection(record.local.usable_holders(rank)) for rank in range(record.world_size)]
-    return min(wanted, *map(len, holders)), -len({node for each in holders if len(each) == 1 for node in each})
+    sole_holders = {node for of_shard in holders if len(of_shard) == 1 for node in of_shard}
+    return min(wanted, *map(len, holders)), -len(sole_holders)
 
 
 def _not_yet_durable(job: JobState, records: list[CheckpointRecord]) -> list[CheckpointRecord]:
@@ -167,17 +168,18 @@ def log_lag(job: JobState, record: CheckpointRecord) -> None:
 
 def may_follow(job: JobState) -> bool:
     """Whether more orders to replicate checkpoints may follow after the pause in which they are batched."""
-    return Timer.COPIES in job.timers and (
-        bool(job.saves.deferred_shards) or job.saves.copied_for != job.roster.version
-    )
+    if Timer.COPIES not in job.timers:
+        return False
+    return bool(job.saves.deferred_shards) or job.saves.copied_for != job.roster.version
 
 
 def are_awaited(job: JobState) -> bool:
     """Whether the job's last checkpoint is only on the local tier and is still being replicated."""
     last = job.saves.last_local
-    return (
-        last is not None and (last.save in job.saves.copying or may_follow(job)) and bool(_not_yet_durable(job, [last]))
-    )
+    if last is None:
+        return False
+    is_being_replicated = last.save in job.saves.copying or may_follow(job)
+    return is_being_replicated and bool(_not_yet_durable(job, [last]))
 
 
 def has_protected_checkpoint(job: JobState, after: int) -> bool:

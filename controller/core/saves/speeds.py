@@ -41,12 +41,12 @@ def write_s(job: JobState, tier: Tier) -> float | None:
     if samples := sorted(job.speeds.write_s[tier]):
         return samples[(len(samples) - 1) // 2]
     writes = (write for (_, on), write in job.round.transfers.writes.items() if on is tier)
-    return max((each for write in writes if (each := projected_s(write)) is not None), default=None)
+    return max((seconds for write in writes if (seconds := projected_s(write)) is not None), default=None)
 
 
 def projected_s(write: Write) -> float | None:
     """Return how long the slowest shard of a write takes at its rate so far, or None before the first byte."""
-    return max((each for shard in write.shards.values() if (each := shard.projected_s) is not None), default=None)
+    return max((seconds for shard in write.shards.values() if (seconds := shard.projected_s) is not None), default=None)
 
 
 def rest_s(job: JobState, key: WriteKey, *, alone: bool = False) -> float | None:
@@ -83,7 +83,9 @@ def work_s(job: JobState, since_step: int, step: int) -> float:
 def step_s(job: JobState) -> float | None:
     """Return the duration of a step. Before a round's second checkpoint, this includes a share of its setup."""
     last = job.round.transfers.last_call
-    return job.speeds.step_s.get(job.completed) or (_mean_step_s(job, *last) if last else None)
+    if measured_s := job.speeds.step_s.get(job.completed):
+        return measured_s
+    return _mean_step_s(job, *last) if last else None
 
 
 def _mean_step_s(job: JobState, step: int, at: float) -> float | None:

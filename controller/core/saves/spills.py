@@ -67,8 +67,10 @@ def _next_spill(job: JobState, step: int) -> int:
     transfers = job.round.transfers
     every = settings.non_persistent_save_interval
     durable_every = settings.save_interval
-    every = RETRY_STEPS if every == "auto" else every
-    durable_every = None if durable_every == "auto" else durable_every
+    if every == "auto":
+        every = RETRY_STEPS
+    if durable_every == "auto":
+        durable_every = None
     # Continuous checkpoints leave the tier no time, and a framework decides by itself what its directory holds.
     if settings.save is None or every is None or isinstance(durable_every, str) or settings.trainer_save_dir:
         return 0
@@ -81,7 +83,11 @@ def _next_spill(job: JobState, step: int) -> int:
         return 0
     distance = SPACING * (write_s or 0.0) / step_s
     spill = math.ceil((step + max(distance, NOTICE_S / step_s)) / every) * every
-    return 0 if durable_every and spill + distance >= (step // durable_every + 1) * durable_every else spill
+    if durable_every:
+        next_periodic = (step // durable_every + 1) * durable_every
+        if spill + distance >= next_periodic:
+            return 0  # that checkpoint stores the work soon, and the spill could delay it
+    return spill
 
 
 def missed_spill(job: JobState, report: SaveReport) -> SaveReport | None:

@@ -18,10 +18,11 @@ def note_directory(job: JobState) -> None:
     if record is None or not job.completed or has_save or directory is None:
         return
     known = _stage(job)
-    directory = _relative(directory, home) if home else directory
+    if home:
+        directory = _relative(directory, home)
     if known is None or known.directory != directory:
         stage = StageHome(job.completed, directory, job.epoch if known else 0)
-        stages = (*(each for each in record.stages if each is not known), stage)
+        stages = (*(other for other in record.stages if other is not known), stage)
         job.training.record = replace(record, stages=stages, revision=record.revision + 1)
 
 
@@ -32,7 +33,7 @@ def first_epoch(job: JobState) -> int:
 
 def _stage(job: JobState) -> StageHome | None:
     stages = job.training.record.stages if job.training.record else ()
-    return next((each for each in stages if each.function == job.completed), None)
+    return next((stage for stage in stages if stage.function == job.completed), None)
 
 
 def _relative(directory: str, home: str) -> str:

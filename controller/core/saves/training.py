@@ -53,22 +53,26 @@ def on_inventory(job: JobState, event: InventoryReceived) -> None:
         if job.phase is JobPhase.FORMING:
             state.scans[scan.home] = max(scan, state.scans.get(scan.home, scan), key=_evidence)
             state.on_nodes.update(scan.on_node)
-            state.held.setdefault(agent, []).extend(each for each in event.reports if each.tier is Tier.LOCAL)
+            state.held.setdefault(agent, []).extend(report for report in event.reports if report.tier is Tier.LOCAL)
             if scan.problem:
                 job.end(ExitCode.USAGE, scan.problem)
-        event = replace(event, reports=tuple(each for each in event.reports if _is_own(job, each)))
+        event = replace(event, reports=tuple(report for report in event.reports if _is_own(job, report)))
     ledger.on_inventory(job, event)
     search = job.operator.search
     if search is not None and scan is not None and event.last and scan.included_step == search[1]:
         job.operator.search = None
-        state.stored_epoch = scan.stored.age[0] if scan.stored and scan.stored.pending is None else 0
+        if scan.stored and scan.stored.pending is None:
+            state.stored_epoch = scan.stored.age[0]
+        else:
+            state.stored_epoch = 0
         job.touch_all()
     _note_progress(job, event.reports)
 
 
 def _evidence(scan: TrainingScan) -> tuple[tuple[int, int], bool]:
     """Rank the scans of one home. A node may lack the mount, or see an outdated state of it."""
-    return scan.stored.age if scan.stored else NEVER_STORED, bool(scan.saved_here or scan.saved_elsewhere)
+    age = scan.stored.age if scan.stored else NEVER_STORED
+    return age, bool(scan.saved_here or scan.saved_elsewhere)
 
 
 def on_saves(job: JobState, event: SavesReported) -> None:
@@ -92,7 +96,7 @@ def _note_progress(job: JobState, reports: tuple[SaveReport, ...]) -> None:
         return
     # After `perdure rollback`, a local checkpoint suffices only in a job that commits none.
     local_suffices = not job.training.first_epoch or job.settings.save is None
-    if any(each.event is SaveEvent.COMMITTED and each.save.epoch == job.epoch for each in reports):
+    if any(report.event is SaveEvent.COMMITTED and report.save.epoch == job.epoch for report in reports):
         record = replace(rollback.take_effect(record), has_committed=True)
     elif job.saves.last_local is not None and job.saves.last_local.ours and local_suffices:
         record = rollback.take_effect(record)
@@ -123,7 +127,7 @@ def identify(job: JobState) -> None:
     )
 
     # The new epoch must exceed all known ones, even if this host's clock is behind that of an earlier job.
-    recorded = (each.age[0] for each in (*state.on_nodes, scan.stored or record))
+    recorded = (known.age[0] for known in (*state.on_nodes, scan.stored or record))
     job.epoch = new_epoch(record.id, job.epoch, max((*recorded, *(save.epoch for save in local | durable))))
     in_use = {save.epoch for save in local} | {max((save.epoch for save in durable), default=0)}
     epochs = sorted({*sorted(record.epochs)[-EPOCHS_KEPT:], *in_use.intersection(record.epochs), job.epoch})
@@ -142,8 +146,8 @@ def identify(job: JobState) -> None:
 
 
 def _record_on_nodes(job: JobState) -> TrainingRecord:
-    records = (each for each in job.training.on_nodes if each.id == LOCAL_ONLY)
-    return max(records, key=lambda each: each.age, default=TrainingRecord(LOCAL_ONLY))
+    records = (record for record in job.training.on_nodes if record.id == LOCAL_ONLY)
+    return max(records, key=lambda record: record.age, default=TrainingRecord(LOCAL_ONLY))
 
 
 def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> TrainingRecord:
@@ -158,13 +162,13 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
         return replace(new, rollbacks=stored.rollbacks, pending=stored.pending)
-    later = [each for each in job.training.on_nodes if each.id == stored.id or each.owns(stored.age[0])]
-    if any(each.home_age is not None and each.home_age > stored.age for each in later):
+    later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
+    if any(record.home_age is not None and record.home_age > stored.age for record in later):
         job.log(TrainingEvent(f"{scan.home} is an earlier copy of a training, and is now a training of its own"))
         return replace(stored, id=scan.new_id, epochs=(), has_committed=False)
     # Only a node that writes to the home knows that a whole attempt is missing there.
-    missed = (each for each in later if each.home_age is not None or each.age[0] == stored.age[0])
-    stored = replace(max((stored, *missed), key=lambda each: each.age), home_age=None)
+    missed = (record for record in later if record.home_age is not None or record.age[0] == stored.age[0])
+    stored = replace(max((stored, *missed), key=lambda record: record.age), home_age=None)
     if stored.directory == scan.directory:
         return stored
     job.log(TrainingEvent(f"{scan.home} was moved from {stored.directory}; continuing that training"))
@@ -173,11 +177,11 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
 
 def _never_stored(job: JobState, scan: TrainingScan) -> TrainingRecord | None:
     """Return the record of the home's latest training, if every attempt to store it in the home has failed."""
-    records = [each for each in job.training.on_nodes if each.directory == scan.directory]
-    newest = max(records, key=lambda each: each.age, default=None)
+    records = [record for record in job.training.on_nodes if record.directory == scan.directory]
+    newest = max(records, key=lambda record: record.age, default=None)
     if newest is None or newest.has_committed:
         return None
-    ages = {each.home_age for each in records if each.id == newest.id} - {None}
+    ages = {record.home_age for record in records if record.id == newest.id} - {None}
     return replace(newest, home_age=None) if ages == {NEVER_STORED} else None
 
 
@@ -204,7 +208,13 @@ def _adopted(
 ) -> set[int]:
     """Return the epochs without a home that become part of this training."""
     taken = {epoch for other in job.training.on_nodes if other.id != LOCAL_ONLY for epoch in other.epochs}
-    evidence = local if scan.home is None else set[SaveId]() if scan.stored or scan.lacks_tracker else durable
+    if scan.home is None:
+        evidence = local
+    elif scan.stored or scan.lacks_tracker:
+        # The record already says which epochs belong here, or no job has committed these checkpoints in the home.
+        evidence = set[SaveId]()
+    else:
+        evidence = durable
     epochs = {save.epoch for save in evidence if training_id_of(save.epoch) == NO_ID}
     newest = max((save.epoch for save in durable), default=0)
     if not (durable and scan.lacks_tracker):
@@ -225,7 +235,7 @@ def _log_ignored(job: JobState, scan: TrainingScan, ignored: set[SaveId]) -> Non
     if not ignored:
         return
     newest = max(ignored, key=lambda save: (save.epoch, save.step))
-    homes = sorted(each.directory for each in job.training.on_nodes if each.directory and each.owns(newest.epoch))
+    homes = sorted(other.directory for other in job.training.on_nodes if other.directory and other.owns(newest.epoch))
     where = job.settings.non_persistent_local_ckpt_dir
     text = f"ignoring the local checkpoints of other trainings in {where}; the newest is step {newest.step}"
     if scan.stored is None and scan.directory in homes:

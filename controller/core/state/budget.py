@@ -248,7 +248,7 @@ class Budget:
 
         if not self._excuse_first_loss(round, finding):
             # After a fallback, a job that saves and fails ever later is not looping, although no step is new.
-            is_catching_up = round.checkpoints.saved_step >= 0 and step > self.streak.step >= 0
+            is_catching_up = round.checkpoints.saved_step >= 0 and 0 <= self.streak.step < step
             if has_new_step or is_long or is_catching_up or not self.streak.is_continued_by(cause):
                 self.streak = Streak(round.index)
             self.streak.add(cause, step, restored, round.times.ran_s)
@@ -271,7 +271,7 @@ class Budget:
         """Whether a round has neither failed in its setup, nor at a step at which an earlier round failed."""
         # In a trainer that is known to report steps, a failure before the first is in the setup. That does not hold for
         # the loss of a node.
-        is_setup = cause.step < 0 <= self.furthest_step and cause.kind not in _LOST
+        is_setup = cause.step < 0 and self.furthest_step >= 0 and cause.kind not in _LOST
         return not is_setup and step not in self._failed_steps
 
     def _excuse_first_loss(self, round: RoundState, finding: Finding) -> bool:

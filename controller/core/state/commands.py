@@ -120,4 +120,4 @@ Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimit
 
 def need_sync(commands: Iterable[Command]) -> bool:
     """Whether the journal must be synced before these commands run, so that a failover cannot contradict them."""
-    return any(type(each) is not Log for each in commands)
+    return any(type(command) is not Log for command in commands)

@@ -112,7 +112,8 @@ class _Ring:
 
     def partners(self, node: str, count: int) -> tuple[str, ...]:
         if (node, count) not in self._partners:
-            self._partners[node, count] = tuple(self._choose(self._places[node], count)) if node in self._places else ()
+            chosen = self._choose(self._places[node], count) if node in self._places else ()
+            self._partners[node, count] = tuple(chosen)
         return self._partners[node, count]
 
     def _choose(self, start: int, count: int) -> Iterator[str]:
@@ -125,7 +126,10 @@ class _Ring:
             node = ring[place].node
             is_near = ring[place].group == ring[start].group
             # With enough of those in reserve, skip the whole run of the group.
-            distance += self._run[place] if is_near and len(near) >= count else 1
+            if is_near and len(near) >= count:
+                distance += self._run[place]
+            else:
+                distance += 1
             if node in self._drained:
                 continue
             if is_near:

@@ -321,10 +321,9 @@ def event_of(agent: AgentName, message: messages.FromAgent) -> Event | None:
         case messages.InjectionFailed():
             return InjectionMissed(message.number, message.why)
         case StepFaultReport():
-            missed = message.missed
-            return (
-                InjectionMissed(message.number, missed) if missed else StepFaultInjected(message.number, message.device)
-            )
+            if message.missed:
+                return InjectionMissed(message.number, message.missed)
+            return StepFaultInjected(message.number, message.device)
         case messages.SectionTimes():
             return TimesReported(agent, message)
         case messages.Heartbeat() if message.ranks:

@@ -43,12 +43,12 @@ class PendingOperation:
 
     def __str__(self) -> str:
         """`all_reduce 1261 of group dp`, `recv`, `new_group dp`."""
-        each = self.operation
-        if not each.number:
-            return each.name
-        if not each.group:
-            return f"{each.name} {each.label}".rstrip()
-        return f"{each.name} {each.number} of group {each.label or each.group}"
+        operation = self.operation
+        if not operation.number:
+            return operation.name
+        if not operation.group:
+            return f"{operation.name} {operation.label}".rstrip()
+        return f"{operation.name} {operation.number} of group {operation.label or operation.group}"
 
     @property
     def lacks(self) -> str:
@@ -56,7 +56,9 @@ class PendingOperation:
         if self.operation.number:
             return f"never entered {self}"
         waiter = wording.ranks(self.inside)
-        return f"never {'received from' if 'send' in self.operation.name else 'sent to'} {waiter}"
+        if "send" in self.operation.name:
+            return f"never received from {waiter}"
+        return f"never sent to {waiter}"
 
 
 def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Explanation | None:
@@ -66,21 +68,25 @@ def explain(positions: Mapping[int, Position], hanging: Collection[int]) -> Expl
     hanging: the ranks that have been declared hung.
     """
     operations = _pending_operations(positions)
-    open_ones = [each for each in operations if any(rank in hanging for rank in (*each.inside, *each.missing))]
+    open_ones = [
+        pending for pending in operations if any(rank in hanging for rank in (*pending.inside, *pending.missing))
+    ]
     waits: dict[int, list[PendingOperation]] = {}
-    for each in open_ones:
-        for rank in each.inside if each.missing else ():
-            waits.setdefault(rank, []).append(each)
+    for pending in open_ones:
+        if pending.missing:
+            for rank in pending.inside:
+                waits.setdefault(rank, []).append(pending)
     if not waits:
         return _diagnose_complete_group(open_ones)
     awaited: dict[int, int] = {}
-    for each in open_ones:
-        for rank in each.missing:
-            awaited[rank] = awaited.get(rank, 0) + len(each.inside)
+    for pending in open_ones:
+        for rank in pending.missing:
+            awaited[rank] = awaited.get(rank, 0) + len(pending.inside)
     # Prefer ranks that are not waiting. In a cycle, the rank that most others wait for has the deviating order.
     causes = {rank: count for rank, count in awaited.items() if rank not in waits} or awaited
     first = min(causes, key=lambda rank: (-causes[rank], rank))
-    pending = max((each for each in open_ones if first in each.missing), key=lambda each: (len(each.inside), str(each)))
+    blocked = (pending for pending in open_ones if first in pending.missing)
+    pending = max(blocked, key=lambda pending: (len(pending.inside), str(pending)))
     if first in waits:
         here = min(waits[first], key=str)
         text = f"{pending.lacks}, and waits in {here} for {wording.ranks(here.missing)}"
@@ -96,10 +102,13 @@ def _others(ranks: Iterable[int], but: tuple[int, ...]) -> tuple[int, ...]:
 def _pending_operations(positions: Mapping[int, Position]) -> list[PendingOperation]:
     found: dict[tuple[object, ...], PendingOperation] = {}
     for rank in sorted(positions):
-        for each in positions[rank].begun:
-            # Earlier versions of torch give one name to the groups that `split_group` makes at once.
-            key = (each.group, each.ranks, each.number) if each.number else (each.group, each.name, rank, each.ranks)
-            found.setdefault(key, PendingOperation(each)).inside[rank] = each.name
+        for operation in positions[rank].begun:
+            if operation.number:
+                # Earlier versions of torch give one name to the groups that `split_group` makes at once.
+                key = (operation.group, operation.ranks, operation.number)
+            else:  # a `send` or `recv` has no sequence number, so each rank's call is an operation of its own
+                key = (operation.group, operation.name, rank, operation.ranks)
+            found.setdefault(key, PendingOperation(operation)).inside[rank] = operation.name
     entered = {rank: dict(position.entered) for rank, position in positions.items()}
     for pending in found.values():
         operation = pending.operation
@@ -118,14 +127,14 @@ def _partners(positions: Mapping[int, Position], pending: PendingOperation) -> s
     found: set[int] = set()
     for rank in ranks_of(pending.operation.ranks):
         theirs = positions[rank].begun if rank in positions else ()
-        if any(not each.number and ranks_of(each.ranks) & pending.inside.keys() for each in theirs):
+        if any(not begun.number and ranks_of(begun.ranks) & pending.inside.keys() for begun in theirs):
             found.add(rank)
     return found
 
 
 def _diagnose_complete_group(operations: Iterable[PendingOperation]) -> Explanation | None:
     """Diagnose a hang in a distributed operation that all its ranks have entered. Of several, use the largest."""
-    pending = max(operations, key=lambda each: (len(each.inside), str(each)), default=None)
+    pending = max(operations, key=lambda candidate: (len(candidate.inside), str(candidate)), default=None)
     if pending is None:
         return None
     by_name: dict[str, list[int]] = {}

@@ -321,7 +321,8 @@ class JobState:
             return False
         if retry:
             again, suffix = self.retries.ask(self.settings.num_job_retries_on_failure, self._reached)
-            code = ExitCode.REQUEUE if again else code
+            if again:
+                code = ExitCode.REQUEUE
             reason = reason + suffix
         self._set_end(code, reason, level or ("error" if code else "info"))
         self.timers = {timer: at for timer, at in self.timers.items() if timer is Timer.ATTACH}
@@ -383,7 +384,8 @@ class JobState:
 
     def recommended(self, words: str) -> str:
         """Return the command `perdure WORDS` for this job in backticks. It works in any working directory."""
-        return f"`perdure {words}{f' --run-dir {self.quoted_run_dir}' if self.quoted_run_dir else ''}`"
+        option = f" --run-dir {self.quoted_run_dir}" if self.quoted_run_dir else ""
+        return f"`perdure {words}{option}`"
 
     def log(self, event: LogEvent) -> None:
         """Write a log line for the current round."""

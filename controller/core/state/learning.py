@@ -37,8 +37,8 @@ class Learning:
     def take(self, times: SectionTimes) -> None:
         """Merge an agent's measured durations of sections and heartbeat intervals."""
         seen = self._seen.setdefault(times.world_size, {})
-        for each in times.seen:
-            seen[each.name] = each.with_other(seen.get(each.name, each))
+        for measured in times.seen:
+            seen[measured.name] = measured.with_other(seen.get(measured.name, measured))
         if times.group_timeout_s > 0:
             self._group_timeout_s = min(self._group_timeout_s, times.group_timeout_s)
 
@@ -48,7 +48,7 @@ class Learning:
             return None
         as_set = limits_in(settings, program, world_size)
         least = _least(settings)
-        found = next((each for each in reversed(self.known) if each.is_for(as_set)), None)
+        found = next((earlier for earlier in reversed(self.known) if earlier.is_for(as_set)), None)
         if found is None:
             return None
         # Apply the lower bound again: `soft_timeout` may have been raised, or the file edited.
@@ -56,7 +56,9 @@ class Learning:
 
     def learned(self, program: str, settings: Settings) -> Iterator[tuple[LearnedLimits, list[str]]]:
         """For each world size of this job, yield the next run's timeouts and a description of each change."""
-        for world_size, seen in sorted(self._seen.items()) if settings.calc_ft_timeouts else ():
+        if not settings.calc_ft_timeouts:
+            return
+        for world_size, seen in sorted(self._seen.items()):
             times = partial(_times_for, seen)
             old = self.present(program, world_size, settings) or limits_in(settings, program, world_size)
             new = old.changed(partial(self._next, times, settings))
@@ -103,4 +105,6 @@ def next_limit(limit_s: float, seen: SeenTime, settings: Settings, group_timeout
     else:
         return limit_s
     new = float(round(new)) if new >= 10 else round(new, 2)
-    return limit_s if abs(new - limit_s) < MIN_CHANGE * limit_s else new
+    if abs(new - limit_s) < MIN_CHANGE * limit_s:
+        return limit_s
+    return new

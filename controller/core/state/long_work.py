@@ -21,6 +21,7 @@ class Activities:
             return False
         before = self.waiting, self.work
         if previous := self._of_rank.pop(rank, None):
+            assert self._counts[previous] > 0, "`_counts` counts every rank in `_of_rank`"
             self._counts[previous] -= 1
         if activity:
             self._of_rank[rank] = activity

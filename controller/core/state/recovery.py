@@ -88,7 +88,9 @@ class RecoveryHistory:
         Returns:
             A log message if the job changes how it restarts, else an empty string.
         """
-        failed, self._failed, fault = self._failed, {}, cause.fault
+        fault = cause.fault
+        failed = self._failed
+        self._failed = {}
         if fault.kind in HANGS or "CUDA error" in fault.message:
             failed.pop(cause.rank, None)  # no abort could have saved that process
         # A few ranks that could not recover say nothing about the setup.
@@ -101,7 +103,10 @@ class RecoveryHistory:
         self._was_needed = self._was_needed and not self._new_ones_fail
         failed_at_once = is_early and fault.reused and not self._new_ones_fail
         self.early_failure = fault if failed_at_once else None
-        self._failures = self._failures + 1 if failed or failed_at_once else 0
+        if failed or failed_at_once:
+            self._failures += 1
+        else:
+            self._failures = 0
         if self._failures < FAILURES_LIMIT or self.restarts_processes(settings):
             return ""
         self._failures = 0

@@ -71,7 +71,8 @@ class Retries:
 
     def failed(self, step: int, worked_s: float) -> None:
         """Record that a fault at `step` ended a round after `worked_s` seconds of training."""
-        if worked_s >= LONG_ROUND_S and not step == self._failed_at >= 0:
+        is_same_step = step >= 0 and step == self._failed_at
+        if worked_s >= LONG_ROUND_S and not is_same_step:
             self._worked_long = True
         self._failed_at = step
 
@@ -82,8 +83,10 @@ class Retries:
         """
         row = self._row(reached)
         if limit is not None and row >= limit:
+            if not row:  # retries are off, so there is nothing to explain
+                return False, ""
             why = f"retried {counted(row, 'time')} without progress (num_job_retries_on_failure={limit})"
-            return False, f"; not requeuing: {why}" if row else ""
+            return False, f"; not requeuing: {why}"
         self._is_asked_for = True
         of = f" of {limit}" if limit is not None else ""
         return True, f"; requesting a requeue: retry {row + 1}{of} (num_job_retries_on_failure)"
@@ -102,4 +105,6 @@ class Retries:
     def _row(self, reached: tuple[int, int]) -> int:
         """Return the number of consecutive retries without progress, including this attempt."""
         came_further = reached > (self._past.function, self._past.step)
-        return 0 if came_further or self._worked_long else self._past.retries
+        if came_further or self._worked_long:
+            return 0
+        return self._past.retries

@@ -75,7 +75,7 @@ class ScriptState:
         divides = self.asked.get("world_size_divisor_of")
         if not (isinstance(multiple, int) and isinstance(divides, int)):
             return settings.world_size_multiple_of, settings.world_size_divisor_of
+        common_multiple = math.lcm(multiple, settings.world_size_multiple_of)
         # Without a divisor from the launcher, gcd(n, 0) = n leaves the script's own.
-        return math.lcm(multiple, settings.world_size_multiple_of), math.gcd(
-            divides, settings.world_size_divisor_of or 0
-        )
+        common_divisor = math.gcd(divides, settings.world_size_divisor_of or 0)
+        return common_multiple, common_divisor

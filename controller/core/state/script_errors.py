@@ -41,7 +41,9 @@ def is_likely_bug(cause: Fault) -> bool:
 
 def is_bug(cause: Fault, *, repeated: bool) -> bool:
     """Whether the type of an exception shows that the script is at fault. repeated: a retry has raised it again."""
-    return _is_one_of(cause, _CODE_ERRORS | _LOGIC_ERRORS if repeated else _CODE_ERRORS)
+    if repeated:
+        return _is_one_of(cause, _CODE_ERRORS | _LOGIC_ERRORS)
+    return _is_one_of(cause, _CODE_ERRORS)
 
 
 def may_come_from_node(cause: Fault) -> bool:

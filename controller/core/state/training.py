@@ -38,4 +38,4 @@ class TrainingState:
     def abandons(self, checkpoint: CheckpointRecord) -> bool:
         """Whether a rollback has left the branch of `checkpoint`."""
         save = checkpoint.save
-        return any(each.abandons(save.step, save.epoch, checkpoint.function) for each in self.rollbacks)
+        return any(rollback.abandons(save.step, save.epoch, checkpoint.function) for rollback in self.rollbacks)

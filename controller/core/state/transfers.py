@@ -19,7 +19,9 @@ class ShardProgress:
     @property
     def projected_s(self) -> float | None:
         """The duration of the whole write at its rate so far; None before the first byte."""
-        return self.write_s * self.total_bytes / self.nbytes if self.nbytes and self.total_bytes else None
+        if not (self.nbytes and self.total_bytes):
+            return None
+        return self.write_s * self.total_bytes / self.nbytes
 
 
 @dataclass(slots=True)

@@ -126,8 +126,13 @@ def follow(case: Case, slot: str, device: str, found: Rejection | None) -> Case:
         return msgspec.structs.replace(case, verdict=Verdict.INCONCLUSIVE)
     elsewhere = device != case.device
     if rejected is None:
-        verdict = Verdict.PERSISTENT if elsewhere else Verdict.TRANSIENT
-        return msgspec.structs.replace(case, verdict=Verdict.CORRECT if case.from_other_checkpoint else verdict)
+        if case.from_other_checkpoint:  # the checkpoint was the cause, whichever device has passed the step now
+            verdict = Verdict.CORRECT
+        elif elsewhere:
+            verdict = Verdict.PERSISTENT
+        else:
+            verdict = Verdict.TRANSIENT
+        return msgspec.structs.replace(case, verdict=verdict)
     verdict = Verdict.INCONCLUSIVE if rejected.let_pass else case.verdict
     if elsewhere:
         values = {case.value, case.again, rejected.value, rejected.again}

@@ -26,7 +26,8 @@ def what(fault: Fault, *, short: bool = False) -> str:
     message = without_boilerplate(fault.message) if short else one_line(fault.message)
     where = f" at {fault.place}" if fault.place else ""
     step = f"step {fault.step}"
-    where += f", {step}" if fault.step >= 0 and step not in message else ""
+    if fault.step >= 0 and step not in message:
+        where += f", {step}"
     return message + where
 
 
@@ -53,7 +54,8 @@ def one_line(message: str) -> str:
     with a colon, or with the place where `clip` has cut the message.
     """
     first, _, rest = message.partition("\n")
-    return " ".join(message.split()) if first.rstrip().endswith(":") or rest.startswith("... [") else first
+    is_incomplete = first.rstrip().endswith(":") or rest.startswith("... [")
+    return " ".join(message.split()) if is_incomplete else first
 
 
 _SOURCE = re.compile(r"\[[^\s\]]*\.(?:cc|cpp|c|cu|h|hpp):\d+\] ?")
@@ -71,11 +73,14 @@ def without_boilerplate(message: str) -> str:
 def hopeless(fault: Fault, rank: int | None = None) -> str:
     """Explain why a program is not retried. The first line has the reason, and the rest its traceback or stderr."""
     left = fault.kind is FaultKind.EXIT
-    text = (
-        f"{describe(fault, rank)}{_last_stderr_line(fault) if left else ''}; not retried, because it would fail again"
-    )
+    text = describe(fault, rank)
+    if left:
+        text += _last_stderr_line(fault)
+    text += "; not retried, because it would fail again"
     detail = fault.detail.strip()
-    return f"{text}:\n{fault.detail}" if "\n" in detail or (detail and not left) else text
+    if "\n" in detail or (detail and not left):  # a single line of stderr is in the text already
+        text += f":\n{fault.detail}"
+    return text
 
 
 def _last_stderr_line(fault: Fault) -> str:
@@ -184,7 +189,8 @@ def _one_move(run: list[Move]) -> str:
     came = " (respawned)" if first.respawned else ""
     if first.was is not None:
         came = f" (were ranks {first.was}-{last.was})" if many else f" (was rank {first.was})"
-    return f"{_slots(run)}{came} {'take ranks' if many else 'takes rank'} {numbers_as_ranges([m.rank for m in run])}"
+    takes = "take ranks" if many else "takes rank"
+    return f"{_slots(run)}{came} {takes} {numbers_as_ranges([move.rank for move in run])}"
 
 
 def _slots(run: list[Move]) -> str:

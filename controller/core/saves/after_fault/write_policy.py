@@ -124,6 +124,7 @@ def _refuse_unless_it_pays(job: JobState, order: RescueOrder) -> None:
 
 def _order_rescue(job: JobState, plan: rescue.RescuePlan) -> None:
     order = plan.order
+    assert order.tiers, "`attempts` holds only the orders that have something to write"
     job.round.rescue.order = order
     job.round.rescue.attempts.append(order)
     job.round.rescue.is_periodic = plan.is_periodic
