@@ -259,6 +259,7 @@ class Job:
         has_changed = True
         while has_changed:
             has_changed = _run_rules(job)
+            # One event can begin and replace a round, so this is checked after each pass.
             if job.round is not round:
                 round = job.round
                 self.new_rounds.append(round)

@@ -71,6 +71,7 @@ def _nnodes_conflict(job: JobState, hello: Hello) -> str:
     if not own or job.nnodes is None:
         return ""
     name, first = job.nnodes
+    # Before the first round, the first agent's value binds the others only while that agent is still there.
     if first == own or (not job.round.assignments and not _is_other_agent(job, name, hello)):
         return ""
     return f"agent {hello.agent} was given --nnodes={own}, but agent {name} was given --nnodes={first}"

@@ -58,6 +58,7 @@ def changed_directives(job: JobState) -> list[SendDirective]:
 
     commands: list[SendDirective] = []
     for name, agent in job.touched.items():
+        # `links.attached` sends a disconnected agent its directive when it is back. A replaced agent gets none.
         if not agent.attached or job.roster.agents[name] is not agent:
             continue
         directive = shared
@@ -308,6 +309,7 @@ def _sweeps(job: JobState, agent: AgentRecord) -> tuple[Sweep, ...]:
         first = job.daemons.first()
     if job.settings.save is not None and first is agent:
         complete = [record for record in ours if record.durable.complete and not record.durable.dropped]
+        # Exempt complete checkpoints whose commit is still outstanding.
         keep = tuple(record.save for record in complete if not record.is_committed)
         sweeps.append(Sweep(job.epoch, Tier.DURABLE, keep))
     if job.settings.non_persistent_local_ckpt_dir is not None and job.daemons.speaker(agent.node) is agent:

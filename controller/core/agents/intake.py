@@ -103,6 +103,7 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if record is None:
         return
     budget = job.budget
+    # A slot keeps reporting the step of its last round, which may no longer count, as after a rollback.
     if state.step > budget.furthest_step and state.round >= budget.counts_from:
         budget.furthest_step = state.step
         budget.sound = True
@@ -138,6 +139,7 @@ def _updated(job: JobState, agent: AgentRecord, state: SlotState) -> SlotRecord 
     before = record.state
     if not record.take(state):
         return None
+    # The rest concerns a process that was taken for an unmodified script, and has turned out not to be one.
     if not before.plain or state.plain or state.generation != before.generation:
         return record
     if state.stage in (_GATE, _RUNNING) and job.unmodified_script is not False:
@@ -186,12 +188,13 @@ def _record_stop_reply(job: JobState, record: SlotRecord) -> None:
     if state.passed is None or record.rank is None or state.round != job.round.index:
         return
     if state.called_off != job.round.checkpoints.called_off:
-        return
+        return  # the reply is to an earlier stop, which was called off
     if stop.tentative is not None and state.awaits_stop >= 0:
         stop.tentative.waiting.add(record.rank)
         stop.tentative.step = state.awaits_stop
     if state.own_handler:
         stop.own_handlers = True
+    # A rank that has parked in an earlier call has since been allowed to continue.
     if state.parked > stop.repeats:
         stop.parked.add(record.rank)
     if state.rescuable is not None:
@@ -207,6 +210,7 @@ def _record_repeated_save(job: JobState, record: SlotRecord) -> None:
     if step > checkpoints.repeated_step:
         checkpoints.repeated_step = step
         checkpoints.repeating = {record.rank}
+    # The set is empty once the verdict is given, and a repeated report must not reopen it.
     elif step == checkpoints.repeated_step and checkpoints.repeating:
         checkpoints.repeating.add(record.rank)
 
@@ -218,6 +222,7 @@ def _record_rescue(job: JobState, record: SlotRecord) -> None:
     if state.round != round.index or not (state.can_rescue or state.rescue) or record not in round.rank_of:
         return
     round.rescue.is_possible = True
+    # A rank repeats its offer in every report, also after an order has answered it.
     if state.rescue is None or state.rescue.attempt != round.rescue.next_attempt:
         return
     round.rescue.offers[round.rank_of[record]] = state.rescue
@@ -248,6 +253,7 @@ def _record_activity(job: JobState, record: SlotRecord) -> None:
     before = round.activities.work
     if round.activities.note(record.rank, state.activity):
         job.touch_all()
+        # The timer has kept running during the declared work, so give the ranks their full time again.
         if before is Activity.DECLARED and Timer.COMPLETION in job.timers:
             job.arm(Timer.COMPLETION, job.settings.completion_timeout)
 
@@ -363,7 +369,7 @@ def _record_rank_exit(job: JobState, record: SlotRecord, rank: int, fault: Fault
         text = f"rank {rank} ({record.slot}) was killed: {killed_by}"
         job.log(KilledEvent(text, rank=rank, slot=record.slot, level="warning"))
         if known is not None:
-            return
+            return  # the kill only follows from the known fault, and must not replace it as the cause
     if known is not None and known.fault.kind not in (fault.kind, FaultKind.SIGNAL):
         # The rank already has another kind of fault, so log its death separately.
         _log_exit(job, record, fault, rank)
@@ -375,6 +381,7 @@ def _was_known(job: JobState, record: SlotRecord, fault: Fault) -> bool:
     closed = job.closed
     if closed is None or (fault.slot, fault.generation) not in closed.faults.findings:
         return False
+    # The key has only the slot's name, which a new agent of the same name shares, so compare the record too.
     rank = closed.rank_of.get(record)
     if rank is None or closed.generations[rank] != fault.generation:
         return False

@@ -31,6 +31,7 @@ NEWCOMERS_S = 1.0
 
 
 def attached(job: JobState, event: Attached) -> None:
+    """Accept or refuse an agent that joins or reconnects, and record the state in its Hello."""
     hello = event.hello
     if refusal := _refusal(job, hello):
         job.commands.append(Refuse(hello.agent, refusal))
@@ -99,6 +100,7 @@ def _refusal(job: JobState, hello: Hello) -> str:
     if hello.version != PROTOCOL_VERSION:
         why = f"agent {hello.agent} uses protocol {hello.version}, but this controller uses {PROTOCOL_VERSION}"
         return f"{why}: install the same perdure version on all nodes"
+    # The name of a disconnected agent is free, so that a restarted agent can join before its predecessor times out.
     if known is not None and known.attached and known.process != hello.process:
         twice = "if it is another job, give it a --job of its own; if not, " if known.host == hello.host else ""
         return (
@@ -109,6 +111,7 @@ def _refusal(job: JobState, hello: Hello) -> str:
 
 
 def lost(job: JobState, event: LinkLost) -> None:
+    """Give an agent whose connection has closed time to reconnect, unless it is known to be gone."""
     agent = job.roster.agents.get(event.agent)
     if agent is None or agent.lost or not agent.attached:
         return
@@ -118,6 +121,7 @@ def lost(job: JobState, event: LinkLost) -> None:
     if event.dead:
         _lose(job, agent, f"its process {agent.process.pid} is dead")
         return
+    # It has exited on purpose, and will not reconnect.
     if agent.evicted and agent.drained and not agent.busy:
         _lose(job, agent, "it was evicted")
         return
@@ -173,6 +177,7 @@ def shorten_grace(job: JobState) -> bool:
     """
     was_short = job.grace_is_short
     job.grace_is_short = Timer.ATTACH not in job.timers and bool(job.round.faults.peer_errors)
+    # One scan is enough, because `lost` shortens the time of agents that disconnect later.
     if job.grace_is_short and not was_short:
         soon = job.now + LINK_GRACE_WITH_PEER_ERRORS_S
         job.links = {name: min(at, soon) for name, at in job.links.items()}
@@ -208,7 +213,7 @@ def _give_up(job: JobState, agent: AgentRecord, why: str) -> None:
     job.roster.detach(agent)
     job.links.pop(agent.name, None)
     if Timer.ATTACH in job.timers:
-        return
+        return  # the job is waiting for its agents already, and that wait must not be extended
     for other in job.round.faults.lost_agents:
         if job.roster.agents[other.name] is other:
             job.roster.set_lost(other, lost=False)  # probably lost moments ago for the same reason

@@ -33,6 +33,7 @@ def record_checks(job: JobState, record: SlotRecord, checked: CheckedStep) -> No
             round.validation.unaccepted[key] = checked.device
         if known is None or case.verdict is not known.verdict:
             _log(job, record, key, case, checked.device, found)
+            # A faulty device may have corrupted checkpoints. A case of another job proves no fault.
             if case.verdict is Verdict.PERSISTENT and not case.from_other_job:
                 job.saves.doubted = True
             if not case.is_open:

@@ -42,6 +42,7 @@ def agent_joined(job: JobState, hello: Hello) -> None:
     job.full_size = min(job.full_size, largest(job) or job.full_size)
     if not hello.min_agents:
         return
+    # `--nnodes=N` needs the ranks of all nodes. With `MIN:MAX`, any MIN nodes must do, even the smallest.
     if hello.min_agents >= hello.expected:
         least = ranks * hello.min_agents // present
     else:
@@ -65,6 +66,7 @@ def expect_growth(job: JobState) -> None:
     if wait_s == OFF or not (job.max_size or "grow_wait" in job.sources):
         return
     if job.phase is JobPhase.RUNNING and job.round.size < min(slots, most or slots):
+        # Once the job has all the slots that it can use, there is no further node to wait for.
         at = job.now if most is not None and slots >= most else job.now + wait_s
         job.timers[Timer.GROW] = min(at, job.timers.get(Timer.GROW, at))
 

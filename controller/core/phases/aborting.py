@@ -29,11 +29,13 @@ def on_barrier_timeout(job: JobState) -> bool:
     """Kill the ranks that have not left the training function within `barrier_timeout`."""
     round = job.round
     limit = f"within {job.settings.barrier_timeout:g} s (barrier_timeout)"
+    # A rank that has offered a rescue is not late: it waits for the controller's order.
     late = round.to_settle.difference(round.rescue.offers)
     intake.give_up(job, late, f"did not leave the training code {limit}")
     if round.to_settle:  # these have offered a rescue and waited for the others, and get their order now
         job.arm(Timer.BARRIER, job.settings.barrier_timeout)
         write_policy.answer_offers(job, may_wait=False)
+    # A rank that fails its health check has left the training function, but the round may wait for its exit status.
     unfit = [rank for rank, record in round.assignments.items() if record.standing is SlotStatus.UNFIT]
     intake.give_up(job, unfit, f"failed its health check and did not exit {limit}")
     return True
@@ -44,6 +46,7 @@ def close_when_all_left(job: JobState) -> bool:
     round = job.round
     if round.to_settle or write_policy.holds_failed_round(job):
         return False
+    # The timer is gone once it has fired, so `barrier_timeout` limits this wait too.
     if Timer.BARRIER in job.timers and _needs_exit_status(job, round):
         return False
     round.times.quiesced = job.now
@@ -59,6 +62,7 @@ def close_when_all_left(job: JobState) -> bool:
         quarantine.lift(job, "the job got no further without it")
         return True
     _choose_processes(job, round)
+    # The backoff counts towards the time for which `policies/escalation.py` waits out a possible outage.
     job.budget.streak.lasted_s += job.budget.backoff_s(job.settings, round.times.ran_s)
     planning.await_ranks(job)
     job.move(JobPhase.PLANNING)
@@ -88,6 +92,7 @@ def _needs_exit_status(job: JobState, round: RoundState) -> bool:
     is_repeated = job.budget.restarts > 0 and not job.budget.has_progressed
     if is_repeated and round.resumes_from is not None and is_bare_death(round.faults.attribute().cause.fault):
         return True
+    # With `respawn`, the next round waits for the dead process's successor. Without it, the world may shrink at once.
     needed = round.size
     if not job.settings.respawn:
         needed = max(job.settings.min_world_size, job.settings.world_size_multiple_of)
@@ -117,6 +122,7 @@ def _charge_failure(job: JobState, round: RoundState) -> bool:
     cause = blame.cause.fault
     is_excused = carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
     if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
+        # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.
         round.faults.charged = round.size
         return False
     restored_step = None
@@ -137,6 +143,7 @@ def _end_or_choose_remedy(job: JobState, blame: RootCause, too_many_faults: str)
     if cannot_restore(cause):
         why = f"{_describe_cause(blame)}; not retried, and no checkpoint was changed:\n{cause.detail}"
         return job.end(ExitCode.STATE_MISMATCH, why)
+    # Once the job has worked, the type of an error no longer shows that a retry is useless.
     if not job.budget.sound and is_deterministic_error(cause):
         code = cause.code if cause.kind is FaultKind.EXIT else ExitCode.FAILED
         return job.end(code, wording.hopeless(cause, blame.cause.rank))

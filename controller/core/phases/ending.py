@@ -15,6 +15,7 @@ from ..state.roster import has_process
 
 def finish_when_stopped(job: JobState) -> bool:
     """End the job once all processes have exited and all checkpoint commits are done, or at the deadline."""
+    # Agents keep their processes while writes are carried, so there are no exits to wait for yet.
     if job.saves.carried:
         if job.is_due(Timer.STOP) and job.stop.request is not None:
             carried_writes.give_up_all(job, "the time to stop is over")
@@ -25,6 +26,7 @@ def finish_when_stopped(job: JobState) -> bool:
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
         late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
         job.log(StopLateEvent(f"agents did not {late}", level="error"))
+    # The last commit may have failed since the exit code was chosen.
     if job.code == ExitCode.COMPLETED:
         code, reason = outcomes.checked_end(job, job.reason)
         if code:

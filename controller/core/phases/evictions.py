@@ -38,12 +38,14 @@ def on_stop_request(job: JobState, event: StopAsked) -> None:
 def decide(job: JobState) -> bool:
     """Drain the evicted nodes or stop the job, once the evictions are collected. Runs in every phase of the job."""
     roster = job.roster
+    # Once every agent is evicted, there is no further request to collect.
     may_be_more = len(job.evictions) + len(job.leaving) < roster.agents_not_lost()
     if may_be_more and Timer.EVICTION in job.timers and not job.is_due(Timer.EVICTION):
         return False
     job.timers.pop(Timer.EVICTION, None)
     requests = job.evictions
     job.evictions = {}
+    # Meanwhile an agent may have been lost, or replaced by a new process of the same name that is not evicted.
     leaving = [agent for name in requests if (agent := roster.agents[name]).evicted and not agent.lost]
     if not leaving:
         return False
@@ -66,6 +68,7 @@ def release_nodes(job: JobState) -> bool:
     names = job.leaving
     job.leaving = []
     for agent in (job.roster.agents[name] for name in names):
+        # A new agent may have taken the name since the eviction.
         if agent.evicted:
             _end_processes(job, agent.slots.values(), f"SIGTERM to agent {agent.name}")
     return False

@@ -37,6 +37,7 @@ def on_opened(job: JobState, event: Opened) -> None:
     job.node = event.node
     job.quoted_run_dir = event.quoted_run_dir
     job.expected = event.expected or job.expected
+    # All deadlines are on the previous controller's clock. `_restart_timers` sets those that are still needed.
     job.timers.clear()
     job.links.clear()
     job.verdicts.awaited_directories.clear()  # the previous controller's reads have ended with it
@@ -101,6 +102,7 @@ def on_attached(job: JobState, event: Attached) -> None:
     reached = max((state.round for state in hello.slots), default=NO_ROUND) if hello.incarnation else NO_ROUND
     if reached > job.round.index:
         text = f"agent {hello.agent} has run round {reached}, which the journal lacks"
+        # The first controller has no predecessor whose decisions could be missing, so the agent is a stranger.
         if job.incarnation == 1:
             job.commands.append(Refuse(hello.agent, f"{text}: it belongs to an earlier start of the job"))
             return
@@ -122,6 +124,7 @@ def _restart_waits_for_reports(job: JobState) -> None:
 def _restart_timers(job: JobState) -> None:
     """Restart all running timers, because the new controller may be on another node's clock."""
     settings = job.settings
+    # These records hold times of the previous controller's clock.
     job.stop.reasons.clear()
     progress.on_failover(job)
     job.round.hang.heartbeat_at.clear()

@@ -28,6 +28,7 @@ def _is_complete(job: JobState) -> bool:
 
 def on_forming_timeout(job: JobState) -> bool:
     """After `forming_timeout`, start with the ranks that are ready, or end the job if they are too few."""
+    # Not `is_due`, which removes the timer: if the job is complete, `start_when_complete` needs the same deadline.
     if Timer.ATTACH in job.timers or job.now < job.timers.get(Timer.FORMING, math.inf) or _is_complete(job):
         return False
     job.timers.pop(Timer.FORMING, None)
@@ -64,6 +65,7 @@ def start_after_elastic_wait(job: JobState) -> bool:
     if _is_complete(job) or _durable_tier_unknown(job):
         job.timers.pop(Timer.ENOUGH, None)
         return False
+    # This removes a fired timer, so the wait starts again if too few ranks turn out to be ready below.
     has_waited = job.is_due(Timer.ENOUGH)
     ready = job.roster.census.ready
     needed = max(job.settings.min_world_size, 1)
@@ -100,6 +102,7 @@ def start_when_complete(job: JobState) -> bool:
 def _end_if_function_not_called(job: JobState) -> bool:
     """End the job if processes exited without calling a resilient function. Return whether it ends."""
     dead = job.roster.census.of[SlotStatus.DEAD]
+    # A process that has failed may be respawned. One that has exited with 0 is not, so waiting for it is useless.
     if len(dead) < job.roster.not_lost() and not any(map(_exited_with_zero, dead)):
         return False
     slots = [record for agent in job.roster.agents.values() if not agent.lost for record in agent.slots.values()]
@@ -148,6 +151,7 @@ def _inventories_done(job: JobState) -> bool:
         job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
     if not job.is_due(Timer.STOCK) and not job.is_due(Timer.FORMING):
         return False
+    # An outage of the storage explains the delay and may pass, so it extends the wait until `forming_timeout`.
     if job.now < job.timers.get(Timer.FORMING, -math.inf) and directories.storage_outage(job):
         job.arm(Timer.STOCK, INVENTORY_TIMEOUT_S)
         return False
@@ -161,6 +165,7 @@ def _inventories_done(job: JobState) -> bool:
 
 
 def _begin(job: JobState) -> bool:
+    """Leave FORMING: plan the first round, unless identifying the training ends the job."""
     log_newcomers(job)
     training.identify(job)
     if job.phase is not JobPhase.FORMING:  # the training belongs to another job
@@ -168,6 +173,7 @@ def _begin(job: JobState) -> bool:
     job.timers.pop(Timer.STOCK, None)
     job.timers.pop(Timer.FORMING, None)
     job.timers.pop(Timer.ENOUGH, None)
+    # The wait for processes is over, so planning must not begin another one.
     job.arm(Timer.RESPAWN, 0.0)
     job.move(JobPhase.PLANNING)
     return True

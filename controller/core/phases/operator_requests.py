@@ -38,6 +38,7 @@ def on_request(job: JobState, event: OperatorAsked) -> None:
             job.stop.operators.append(request.name)
         job.answer(Answer(request.name, refusal, is_final=request.name not in job.stop.operators))
     if len(answers) > ANSWERS_KEPT:
+        # Drop the oldest final answer. The others belong to requests that are under way, which must not run twice.
         del answers[next(name for name, answer in answers.items() if answer.is_final)]
 
 
@@ -64,6 +65,7 @@ def advance(job: JobState) -> bool:
     if Timer.ATTACH in job.timers:  # ranks cannot answer while their agents reconnect
         for pending in queue:
             pending.until = max(pending.until, job.timers[Timer.ATTACH] + requested_steps.ANSWER_S)
+    # Iterate over a copy, because a request leaves the queue when it is concluded.
     has_moved = any(_LASTING[pending.request.action](job, pending) for pending in tuple(queue))
     job.timers.pop(Timer.OPERATOR, None)
     if queue:
@@ -91,6 +93,7 @@ def _execute(job: JobState, request: OperatorRequest) -> str:
         case Action.DRAIN:
             return _drain(job, request.target, why)
         case Action.RELOAD:
+            # Ranks check the new code when they report their last step, which they have done already.
             if job.stop.planned and job.stop.step >= 0 and not job.stop.renews and job.phase in IN_THE_FUNCTION:
                 return f"the ranks are already stopping ({job.stop.planned}) and cannot check the new code; try again"
             return planned_restart.plan_restart(job, why, renews=True)
@@ -110,6 +113,7 @@ def _drain(job: JobState, target: str, why: str) -> str:
     for record in job.roster.slots():
         by_node.setdefault(record.agent.node, []).append(record)
     try:
+        # A node's exact name takes precedence over the syntax of host lists.
         names = [target] if target in by_node else expand(target)
     except BadHostList as error:
         return str(error)

@@ -66,6 +66,7 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
     same_step = [record for record in usable if record.step == step]
     if not same_step:
         return _search(job, pending, usable)
+    # Several branches may have this step. Prefer the current branch, and then the newest checkpoint.
     base = max(same_step, key=lambda record: (not job.training.abandons(record), record.age)).save
     if _is_unloadable(job, base):
         why = "that checkpoint has other load options or another layout, or the framework has written a later one"
@@ -88,6 +89,7 @@ def _obstacle(job: JobState, pending: PendingRequest) -> str:
         return f"the commit of step {pending.request.step}"
     if (oldest := job.operator.pending[0]) is not pending:
         return oldest.title
+    # The ranks answer one question at a time. This request is the oldest, so the question is a later one's.
     if job.round.orders.question is not None:
         return "a later command"
     return job.stop.planned
@@ -110,6 +112,7 @@ def _read_limit_s(job: JobState, base: CheckpointRecord) -> float:
 
 
 def _is_unloadable(job: JobState, save: SaveId) -> bool:
+    """Whether the trainer has ruled out the step of `save`. That says nothing about checkpoints saved since."""
     limits = job.command_limits
     is_newer = save.epoch == job.epoch and save.round >= limits.round
     return not is_newer and any(first <= save.step <= last for first, last in limits.unloadable)
@@ -220,6 +223,7 @@ def _follow_round(job: JobState, pending: PendingRequest) -> bool:
     round = job.round
     first = pending.first_save
     has_begun = round.index >= first.round and round.times.entered is not None
+    # Ranks answer this question only after a step. A question ends with its round, so each new round is asked again.
     if has_begun and job.phase in IN_THE_FUNCTION and round.orders.question is None:
         requested_steps.put_question(job, StepQuestion(0, after_step=first.step))
     has_trained = round.index >= first.round and _has_trained(job)

@@ -36,10 +36,12 @@ def plan_restart(
     renews: replace all processes before the next round.
     """
     out = _with_nodes(job, out)
+    # If the training is over, that is the better reason, which `why_no_round` gives below.
     if job.round.is_unmodified_script and not why_over(job):
         return "the script runs without perdure's loop or --framework, so its ranks cannot restart without losing work"
     if refusal := why_no_round(job) or _size_refusal(job, out):
         return refusal
+    # Record only what this request changes, so that calling it off leaves earlier exclusions in place.
     if tentative := tentative_restart.make_tentative(job):
         tentative.drained += [record for record in out if dismisses and not record.dismissed]
         tentative.slow += [record for record in out if not dismisses and LeftOut.SLOW not in record.left_out]
@@ -59,6 +61,7 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     Unlike `plan_restart`, this also restarts an unmodified script, and accepts a job that must wait for a replacement.
     """
     out = _with_nodes(job, out)
+    # Hot spares can leave without a restart.
     has_ranks = any(record.rank is not None for record in out)
     may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
     if refusal := (why_no_round(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
@@ -93,6 +96,7 @@ def _begin(job: JobState, why: str) -> None:
     stop = job.stop
     if job.phase is JobPhase.FORMING:
         return
+    # A request that joins a planned restart must not make it wait for a still later checkpoint.
     if not stop.planned:
         stop.saved_before = job.round.checkpoints.saved_step
     stop.planned = f"{stop.planned}, {why}" if stop.planned else why
@@ -207,6 +211,7 @@ def restart_after_checkpoint(job: JobState) -> bool:
         or (outcomes.error_of(job, job.round.checkpoints.saved_step) and stop.tentative is not None)
     ):
         return False
+    # A drained node may be switched off as soon as the round ends, so wait for the copies of its shards.
     is_copying = job.saves.copying or shard_replication.may_follow(job)
     if is_copying and job.daemons.drained() and not shard_replication.has_protected_checkpoint(job, stop.saved_before):
         return False

@@ -43,6 +43,7 @@ def start_next_round(job: JobState) -> bool:
     if is_backing_off and (job.closed is None or job.closed.times.staffed is not None):
         return False
     target = sizing.largest(job) or job.roster.size
+    # After the deadline for new processes, the round starts with those that are ready.
     wanted = 0
     if may_wait_for_processes:
         wanted = min(target, job.roster.not_lost())
@@ -51,6 +52,7 @@ def start_next_round(job: JobState) -> bool:
     ready = job.roster.candidates(job.completed, job.settings.granularity)
     if len(ready) < wanted and _expects_processes(job):
         return False
+    # This is recorded during the backoff too, so that the log can tell the two delays apart.
     if job.closed is not None and job.closed.times.staffed is None:
         job.closed.times.staffed = job.now
     if is_backing_off:
@@ -107,6 +109,7 @@ def _prefer_spares(job: JobState, ready: list[SlotRecord], size: int) -> list[Sl
     While the job has waited for the survivors' new processes, such a slot may have got a new one too.
     """
     ranks = job.round.assignments.values()
+    # A process that is neither the rank's own nor its planned successor has replaced one that died.
     died = {record for record in ranks if record.state.generation not in (record.served, record.renewed_by)}
     others = [record for record in ready if record not in died]
     if job.settings.granularity == "node":
@@ -167,6 +170,7 @@ def _failed_start_of_script(job: JobState) -> Fault | None:
     for record in slots:
         state = record.state
         exit = state.exit
+        # A signal, a kill by perdure or a faulty device says nothing about the script.
         if not record.failed_starts or exit is None or exit.code <= 0 or exit.killed_by:
             continue
         if state.fault is not None and state.fault.error == DEVICE_FAULT:
@@ -186,6 +190,7 @@ def _reuse_excluded(job: JobState, missing: int) -> bool:
     if len(excluded) < missing:
         return False
     for record in excluded:
+        # `usable_if_needed` admits no other reason than SLOW, so this readmits no slot that fails or is in doubt.
         record.left_out = frozenset()
         job.roster.dismiss(record, "")
     slots = wording.listing(record.slot for record in excluded)
@@ -291,6 +296,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
 def _next_validation(job: JobState, index: int, size: int) -> RoundValidation:
     """Return what round `index` inherits for its checks against silent data corruption."""
     replicas = job.round.validation.replicas or job.round.validation.former_replicas
+    # Which ranks are replicas is known only for the same world size and the same resilient function.
     if len(replicas) != size or index <= job.budget.first_round:
         replicas = ()
     return RoundValidation(job.verdicts.doubted(job.completed, size), replicas)

@@ -81,6 +81,7 @@ def start_next_function(job: JobState) -> bool:
 def await_next_function(job: JobState) -> bool:
     """End the job if only some processes have called the next resilient function within `forming_timeout`."""
     is_moving = job.saves.moves.home and not job.roster.has_any(_is_elsewhere, job.completed)
+    # While the job itself holds back the next function, the processes are not late.
     if job.saves.carried or is_moving or not _is_another_called(job):
         job.timers.pop(Timer.REGATHER, None)
         return False

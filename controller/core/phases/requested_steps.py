@@ -84,6 +84,7 @@ def _leave_queue(job: JobState, pending: PendingRequest) -> bool:
             why += f"; if the disk is full, free some space, for example with {job.recommended('set most_recent_k=1')}"
         return _fail(job, pending, why)
     is_training = job.phase is JobPhase.RUNNING and job.round.times.entered is not None
+    # The ranks answer one question at a time.
     if is_training and job.round.orders.question is None:
         _ask(job, pending)
         return True
@@ -188,6 +189,7 @@ def _take_check(job: JobState, pending: PendingRequest, question: StepQuestion, 
         return True
     real_path = answers[0].real_path
     moves = job.saves.moves
+    # The ledger and the daemons cannot take back a directory that the training has left, even under another name.
     if directory in moves.left or any(f"{real_path}/".startswith(f"{left}/") for left in moves.left_paths):
         return job.conclude(
             pending, f"the training has left {directory}, or one of its parents: choose a new directory"
@@ -202,6 +204,7 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
     request = pending.request
     is_set = request.action is Action.SET
     ignores_due = any(answer.ignores_due for answer in answers)
+    # Check again, because the job may have changed while the ranks answered.
     if why := _refusal(job, pending):
         return _fail(job, pending, why)
     if ignores_due and (not is_set or request.values.keys() & INTERVALS):
@@ -210,6 +213,7 @@ def _order(job: JobState, pending: PendingRequest, question: StepQuestion, answe
 
     first = SaveId(max(answer.step for answer in answers) + 1, job.epoch, job.round.index)
     pending.wait(job.now, job.settings.save_timeout)
+    # A request that is asked again after a fault has changed its settings already, and needs only the checkpoint.
     values: dict[str, Value] = {}
     if not pending.is_applied:
         values = {name: value for name, value in request.values.items() if name in AT_ONE_STEP}
@@ -253,6 +257,7 @@ def _follow_checkpoint(job: JobState, pending: PendingRequest) -> bool:
     is_over = first.round != job.round.index
     failed = _step_from(first, known.failed)
     is_committing = any(save.round == first.round and save.step >= first.step for save in job.saves.commits)
+    # A later step may fulfil the request, and after a fault the next round is asked again.
     may_still_succeed = stored is not None or is_over or is_committing or job.round.faults.findings
     if failed is not None and not may_still_succeed:
         return _fail(job, pending, f"the checkpoint of step {failed} has failed: {known.why}")
@@ -306,7 +311,7 @@ def _is_being_saved(job: JobState, first: SaveId) -> bool:
 
 
 def _conclude_stored(job: JobState, pending: PendingRequest, save: SaveId) -> bool:
-    """Report the checkpoint `save`, unless the request needs more than that it is stored. Return whether it did."""
+    """Conclude a request whose checkpoint `save` is stored. Return False if `--keep` or a move is still pending."""
     record = job.saves.records.get(save)
     request = pending.request
     if SAVE in request.values and job.saves.moves.home:

@@ -41,6 +41,7 @@ def abort_for_rescue(job: JobState) -> bool:
         return False
     text = "the ranks have not stopped by themselves: interrupting them, to save the last finished step in time"
     job.log(StopLateEvent(text, level="warning"))
+    # The rescue may use all the time that the stop has left.
     job.arm(Timer.GRACE, max(job.stop.until - job.now, 0.0))
     return _abort(job)
 
@@ -51,11 +52,13 @@ def _abort(job: JobState) -> bool:
     round.times.ran_s = 0.0
     if round.times.runs_since is not None:
         round.times.ran_s = job.now - round.times.runs_since
+    # There is no need to wait for a process that has been replaced, has died, or is back at the restart barrier.
     round.to_settle = {
         rank for rank, record in round.assignments.items() if record.rank == rank and record.left_round < round.index
     }
     for timer in (Timer.LOCATE, Timer.ENTRY, Timer.COMPLETION, Timer.RESCUE):
         job.timers.pop(timer, None)
+    # A fault ends the deadline of a planned restart. That of a stop request also limits the abort.
     if job.stop.request is None:
         job.timers.pop(Timer.GRACE, None)
     job.arm(Timer.BARRIER, job.settings.barrier_timeout)
@@ -121,10 +124,12 @@ def complete_when_all_returned(job: JobState) -> bool:
     if job.stop.request is None:
         if job.stop.planned and round.is_unmodified_script:
             return planned_restart.end_round(job)  # after SIGTERM, no exit code shows that the training is complete
+        # `sys.exit(0)` completes the training only if no other rank has trained on without that rank.
         if further := _continued_after_exit(round):
             intake.blame_exits(job, f"{wording.ranks(further)} continued and returned")
             return True
         if job.stop.planned:
+            # Only a rank that has returned because of the stop shows that there is training left to do.
             if any(record.state.left for record in round.assignments.values()):
                 return planned_restart.end_round(job)
             planned_restart.cancel(job)

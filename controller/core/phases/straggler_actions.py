@@ -30,6 +30,7 @@ def act_on_stragglers(job: JobState) -> bool:
         return False
     job.round.stragglers.undecided = False
     swaps = job.settings.on_straggler == "swap"
+    # Without checkpoints, a restart would lose all work. `exclude_stragglers` then swaps at the next fault.
     if job.settings.on_straggler == "log" or job.stop.holds or (swaps and not job.keeps_saves):
         return False
     for straggler in _actionable(job, least_s=job.round.stragglers.start_s if swaps else 0.0):

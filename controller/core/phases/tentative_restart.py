@@ -30,6 +30,7 @@ GROW_AGAIN_S = 300.0
 
 def make_tentative(job: JobState) -> TentativeRestart | None:
     """Let the restart that is about to be planned be called off, if possible. Return the record of its changes."""
+    # A request that joins a planned restart shares its state: a final restart does not become tentative again.
     if not job.stop.planned and job.phase is JobPhase.RUNNING and not job.round.is_unmodified_script:
         good = (r for r in job.saves.records.values() if r.durable_is_good and r.function == job.completed)
         newest = max(good, key=lambda record: record.age, default=None)
@@ -76,16 +77,19 @@ def _can_resume_from(job: JobState, step: int) -> bool:
 
 
 def _objection(job: JobState) -> str:
+    """Return the first reason against the restart that a rank has reported, or an empty string."""
     starts_processes = job.stop.renews or job.budget.recovery.restarts_processes(job.settings)
     for rank, record in job.round.assignments.items():
         if record.state.unwritable:
             return f"rank {rank} on {record.node} cannot save a checkpoint: {record.state.unwritable}"
+        # Processes that are reused keep the code that they have loaded.
         if record.state.uncompilable and starts_processes:
             return f"the new code does not compile on {record.node}: {record.state.uncompilable}"
     return ""
 
 
 def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
+    """Confirm or call off the restart by the outcome of its checkpoint. Return whether it is called off."""
     step = tentative.step
     all_wait = len(tentative.waiting) == job.round.size
     if _can_resume_from(job, step) if step else not _error_of(job, step):
@@ -125,13 +129,16 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
     job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
     answer_operators(job, text)
     for record in tentative.drained:
+        # An eviction cannot be taken back.
         if not record.agent.evicted:
             job.roster.dismiss(record, "")
     for record in tentative.slow:
         record.left_out -= {LeftOut.SLOW}
+        # Otherwise the next search for stragglers would plan the same restart again.
         if record.rank is not None and job.swapped.pop(record.rank, None):
             job.round.stragglers.staying.add(record.rank)
     job.max_size, job.stop = tentative.max_size, StopState()
+    # Ranks echo this count, so their replies to this stop are not taken for replies to a later one.
     job.round.checkpoints.called_off += 1
     for timer in (Timer.GRACE, Timer.PARKED):
         job.timers.pop(timer, None)

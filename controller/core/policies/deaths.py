@@ -36,6 +36,7 @@ def decide(job: JobState) -> bool:
 
 
 def _end(job: JobState, claim: Claim) -> bool:
+    # Deaths may be reported after the job has begun to end, so a later one may still replace the exit code.
     known = job.claim
     if job.phase not in ENDING:
         job.claim = claim
@@ -50,6 +51,7 @@ def _end(job: JobState, claim: Claim) -> bool:
 def _claim_of(job: JobState, death: Death) -> Claim | None:
     record = death.record
     fault = death.fault
+    # A faulty GPU says nothing about the program, which may run on other devices.
     if not death.by_itself or _device_fault(death):
         return None
     if fault.kind is FaultKind.EXIT and fault.code in POLICY_CODES:
@@ -72,18 +74,21 @@ def _replace(job: JobState, death: Death) -> None:
     """Respawn the slot's process if that can help."""
     record = death.record
     fault = death.fault
+    # A process that the controller has ordered to be killed is no evidence of a failed start.
     if not death.given_up:
         # Not `death.rank`: a hot spare may have taken the rank before the exit was reported.
         has_started = record.served == fault.generation or death.ready_s >= STARTED_AFTER_S
         record.failed_starts = 0 if has_started else record.failed_starts + 1
     if job.phase is JobPhase.RELEASED or job.phase in ENDING or record.dismissed:
         return
+    # A process that only could not recover in process is ended by its agent, which `respawn` does not concern.
     if not job.settings.respawn and not record.has_failed_recovery:
         return
     if job.stop.request is not None:
         return  # there will be no next round
     if fault.round == NO_ROUND and fault.kind is FaultKind.EXIT and fault.code == 0:
         return  # a script that never calls a resilient function; see `forming.py`
+    # A new process would get the same GPU.
     why = _device_fault(death)
     if why or record.failed_starts > START_FAILURES_LIMIT:
         why = why or f"{record.failed_starts} processes in a row died before they joined a round"

@@ -47,6 +47,7 @@ def confirm(job: JobState) -> bool:
         return False
     if not any(each.durable_is_good and not job.former_directory(each.save) for each in job.saves.records.values()):
         return False
+    # An operator may have changed `save` back, and then the training has left no home.
     if moves.home != job.settings.save:
         moves.left += (moves.home,)
         moves.left_paths += (training.record.directory,) if training.record else ()

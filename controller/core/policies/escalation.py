@@ -61,6 +61,7 @@ def escalate(job: JobState, blame: RootCause) -> bool:
         _skip_unreadable(job, blame)
     elif streak.count > 1 and left > 0 and (remedies := _remedies(job, blame)):
         is_repeated = budget.loops() or (streak.count >= SAME_FAILURE_LIMIT and quarantine.is_suspect(job, cause))
+        # Each remedy needs a restart of its own, so further retries would leave one untried.
         is_urgent = left <= len(remedies)
         if is_urgent or (is_repeated and _has_outlasted(job, cause, remedies[0].after_s)):
             remedies[0].apply(job, blame)
@@ -111,6 +112,7 @@ def _may_need_new_processes(job: JobState) -> bool:
     streak = job.budget.streak
     if not may_replace_processes(job):
         return False
+    # The first round's processes were new, so they have had this failure already.
     repeats_first_round = streak.first_round == 0 and streak.same_step and round.resumes_from is None
     return not repeats_first_round and job.budget.recovery.renewed_after < streak.first_round
 
@@ -136,6 +138,7 @@ def _exclude_slot(job: JobState, blame: RootCause) -> None:
     record = job.round.assignments[blame.cause.rank]
     why = f"{counted(streak.count, 'identical failure')} in {record.slot} without progress"
     job.leave_out(job.excluded_with(record), why)
+    # The hot spare has not failed yet, so it gets its own retries.
     streak.count = 0
     job.budget.skip_backoff()
 

@@ -67,6 +67,7 @@ def log_diagnosis(job: JobState) -> None:
             _record_culprit(job, rank, text, timed_out.fault.stale_s)
     if found is None and timed_out.fault.of_job:
         found = output_timeout.explain_silence(job, timed_out)
+    # Attribute again, because the steps above may have moved the blame.
     cause = round.faults.attribute().cause
     if found is None:
         alike = sorted(each.rank for each in round.faults.findings.values() if _is_like(each, cause))

@@ -84,6 +84,7 @@ def _checkpoint_refusal(job: JobState, asked: Mapping[str, Value]) -> str:
 
 def _timeout_refusal(job: JobState, settings: Settings) -> str:
     limit_s = job.operator.nccl_timeout_s
+    # A value that this request leaves unchanged is no reason to refuse it.
     if limit_s <= settings.hard_timeout < OFF and settings.hard_timeout != job.settings.hard_timeout:
         why = f"torch kills a rank that hangs for {show(limit_s)}, by the timeout of an NCCL group or of its monitor"
         return f"hard_timeout would be {show(settings.hard_timeout)}, but {why}: keep hard_timeout below that"
@@ -156,13 +157,15 @@ def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, s
 
 
 def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
+    """Return the changes of earlier attempts that still apply, and log which are kept and which are dropped."""
+
     def is_current(name: str) -> bool:
         return show(getattr(event.settings, name)) == show(event.changed[name].replaces)
 
     kept = {name: each for name, each in event.changed.items() if is_current(name)}
     settings = _with(event.settings, {name: each.value for name, each in kept.items()})
     settings = _with(settings, derived_timeouts(settings, {*event.sources, *kept}))
-    # A conflict with a default is none, because the script's settings are still to come.
+    # A conflict with a default does not count, because the script's settings are still to come.
     broken = (each.knobs for each in order_violations(settings))
     conflicting = {name for knobs in broken if event.sources.keys() & knobs for name in knobs}
     if conflicting & kept.keys():  # leaving out only those could cause other conflicts

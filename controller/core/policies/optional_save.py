@@ -17,7 +17,10 @@ WITH_SAVE = frozenset({SAVE, "save_interval", "most_recent_k", "on_busy"})
 
 
 def resolve(job: JobState, asked: Mapping[str, Value], launchers: Mapping[str, str]) -> Mapping[str, Value]:
-    """Return the script's values without those that are declined. launchers: the sources of the launcher's settings"""
+    """Return the script's values without those that are declined.
+
+    launchers: the source of each setting that the launcher has set.
+    """
     script = job.script
     save = job.settings.save
     has_begun = bool(job.round.assignments)

@@ -49,6 +49,7 @@ def on_heartbeat(job: JobState, event: ProgressReported) -> None:
     round = job.round
     if wants_beats(job) and event.agent in round.assignments_of:
         round.hang.heartbeat_at[event.agent] = job.now
+        # This keeps the oldest heartbeat first, so that `check_output` needs no scan.
         round.hang.heartbeat_at.move_to_end(event.agent)
         round.hang.printed_at = max(round.hang.printed_at, job.now - event.quiet_s)
     missed_saves.beaten(job, event)
@@ -62,6 +63,7 @@ def check_output(job: JobState) -> bool:
         limit == OFF
         or round.faults.findings
         or not round.is_unmodified_script
+        # An agent that has not reported yet may have the one rank that prints.
         or len(round.hang.heartbeat_at) < len(round.assignments_of)
     ):
         return False
@@ -70,6 +72,7 @@ def check_output(job: JobState) -> bool:
     if silent_s < limit:
         return False
     text = f"no rank has printed anything for {silent_s:.0f} s (output_timeout={limit:g})"
+    # Every fault needs a slot, so it is filed under rank 0. `of_job` keeps the blame from that rank.
     state = round.assignments[0].state
     fault = Fault(state.slot, state.generation, round.index, FaultKind.SOFT_HANG, text, stale_s=silent_s, of_job=True)
     return round.faults.add(fault, 0, job.now)

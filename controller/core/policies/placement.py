@@ -124,6 +124,7 @@ class _Pool(Generic[SlotT]):
         self._spares = set(spares)
         self._spares_left = spare_limit
         self._taken: set[SlotT] = set()
+        # `take` pops from the end, so survivors come before hot spares, each in the given order.
         for candidate in reversed([*movers, *spares]):
             for key in _nearness(candidate):
                 self._by_key[key].append(candidate)
@@ -135,6 +136,7 @@ class _Pool(Generic[SlotT]):
         stack = self._by_key[key]
         while stack:
             slot = stack.pop()
+            # A slot is listed under several keys, and is removed from the other lists only here.
             if slot in self._taken:
                 continue
             if slot in self._spares:

@@ -22,6 +22,7 @@ def replace_failing_process(job: JobState) -> bool:
     """Replace the process that has ended the round, if it alone keeps failing. Return whether it is replaced."""
     blame = job.round.faults.attribute()
     cause = blame.cause.fault
+    # Such failures point to no single process.
     if blame.companions or cause.peer_error or cause.of_job or not _keeps_failing(job.budget, cause):
         return False
     recovery = job.budget.recovery
@@ -31,7 +32,7 @@ def replace_failing_process(job: JobState) -> bool:
     if record is None or record.standing not in ALIVE or record.dismissed:
         return False
     if record.state.generation != cause.generation:
-        return False
+        return False  # the slot has a new process already
     text = f"rank {blame.cause.rank} keeps failing in a reused process: replacing that process"
     job.log(RestartModeEvent(text, level="warning"))
     recovery.note_single_replacement(job.round.index)
@@ -111,6 +112,7 @@ def await_new_processes(job: JobState) -> None:
 
 
 def _replace(job: JobState, record: SlotRecord) -> None:
+    # Without a rank, the death of the process is no fault of the round.
     record.rank = None
     record.condemn("replaced by a new process", makes_room=True)
     record.await_generation(record.state.generation + 1)

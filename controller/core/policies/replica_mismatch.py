@@ -63,6 +63,7 @@ def _warn_of_restored_mismatch(job: JobState, step: int, dispute: ReplicaMismatc
 def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: ReplicaMismatch) -> None:
     first = dispute.ranks[0]
     record = round.assignments[first]
+    # One case per step, so that a repetition is recognised on another rank or in another world size.
     key = CaseKey(job.completed, step, CHECK, rank=0, world_size=0)
     device = dispute.device or record.slot
     has_reserve = any(not reserve.suspect for reserve in job.reserves)

@@ -49,6 +49,7 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     may_go_on = job.settings.num_in_job_restarts != 0
     is_broken = all(case.is_known_of(round.validation.unaccepted[key]) for key, case in zip(keys, cases, strict=True))
     settled = next((key for key, case in zip(keys, cases, strict=True) if not case.is_open), None)
+    # The diagnosis is final and blames no device of this round, so only another checkpoint can help.
     if settled is not None and not is_broken:
         if may_go_on and _try_another_checkpoint(job, round, [settled], cause):
             return False

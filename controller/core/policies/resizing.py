@@ -89,7 +89,7 @@ def forget_earlier_function(job: JobState) -> None:
 
 
 def explained(job: JobState, error: CannotPlace, available: int) -> CannotPlace:
-    """Return `error`, with the data as its reason if that has fixed the world size."""
+    """Return `error`, reworded if the job needs one exact world size to continue its data."""
     if size := job.script.required_size:
         error.args = (f"the job has {available} of {size} ranks, and cannot continue its data on fewer ({SETTING})",)
     return error

@@ -112,6 +112,7 @@ def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
 def _apply(job: JobState, event: ScriptConfigured) -> None:
     before = job.settings
     sources = {name: source for name, source in job.sources.items() if source != SCRIPT}
+    # Start again from the launcher's settings, so that a value which the script no longer sets returns to its default.
     launchers = _with(before, {name: KNOBS[name].default for name in job.sources.keys() - sources.keys()})
     asked = optional_save.resolve(job, event.values, sources)
     taken = _yield_to_launcher(job, asked, launchers, sources)
@@ -171,6 +172,7 @@ def _yield_to_launcher(
     """Return the script's values that do not contradict the launcher, and log one line for each of the others."""
     taken = {name: value for name, value in asked.items() if name in KNOBS and name not in sources}
     overruled = {name: name for name in asked if name in sources and asked[name] != getattr(launchers, name)}
+    # A dropped value falls back to its default, which may conflict with the launcher's in turn.
     while clashes := [each.knobs for each in _conflicts(_with(launchers, taken)) if sources.keys() & set(each.knobs)]:
         lost = {name: other for knobs in clashes for name in knobs for other in knobs if other in sources}
         lost = {name: other for name, other in lost.items() if name in taken}

@@ -55,6 +55,7 @@ def _reports_of_all(job: JobState) -> list[StallReport]:
     """Return the reports of all agents with running ranks, or nothing if one of them has not reported."""
     round = job.round
     reports = job.round.stall.reports
+    # This avoids a scan of all ranks for each agent's first report.
     if len(round.to_return) == round.size and len(reports) < len(round.assignments_of):
         return []
     agents = dict.fromkeys(round.assignments[rank].agent.name for rank in sorted(round.to_return))
@@ -72,8 +73,10 @@ def _end_stall(job: JobState) -> None:
 
 
 def _blame_stopped(job: JobState, report: StallReport) -> bool:
+    """Record a hang for the agent's ranks that a signal has stopped for too long. Return False if the job is paused."""
     round = job.round
     stopped = {slot for each in round.stall.reports.values() for slot in each.stopped}
+    # If all ranks are stopped, somebody has paused the job.
     if all(round.assignments[rank].slot in stopped for rank in round.to_return):
         return False
     limit = job.settings.soft_timeout

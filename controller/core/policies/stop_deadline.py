@@ -40,6 +40,7 @@ def on_allocation_end(job: JobState, event: AllocationEnds) -> None:
 
 
 def _uses_allocation(job: JobState) -> bool:
+    """Whether the stop may use the time up to the known end of the allocation."""
     request = job.stop.request
     is_requeue = request is not None and request.code == ExitCode.REQUEUE
     return is_requeue and job.ends_at is not None and job.settings.preempt_time > 0
@@ -54,6 +55,7 @@ def _latest(job: JobState) -> float:
         return stop.began + settings.save_timeout if settings.save_is_total else inf
     total = stop.began + settings.lead_s
     is_set = "preempt_time" in job.sources or settings.preempt_time != KNOBS["preempt_time"].default
+    # Signals and time limits set one of these fields. Operators' commands and the job's own policies set neither.
     is_signal = bool(request.agent) or request.at is not None
     if not _uses_allocation(job) and (is_set or (is_signal and request.code == ExitCode.REQUEUE)):
         return total
@@ -61,7 +63,7 @@ def _latest(job: JobState) -> float:
 
 
 def first_limit_s(job: JobState, lead_s: float) -> float:
-    """Return the time that a stop which begins now has before any progress. `lead_s` is that of the settings."""
+    """Return the initial time limit of a stop that begins now. `lead_s` is the limit that the settings give it."""
     if not _uses_allocation(job):
         return lead_s
     return max(lead_s, min(lead_time.needed_s(job), _latest(job) - job.now))
@@ -71,6 +73,7 @@ def interrupt_after_s(job: JobState, limit_s: float) -> float:
     """Return how long ranks may continue their step before they are interrupted to save the previous one."""
     left_s = _latest(job) - job.now
     save_s = lead_time.save_s(job)
+    # There is time to save the previous step, but not to finish this one first.
     if save_s <= left_s < save_s + job.speeds.step_s.get(job.completed, 0.0):
         return min(limit_s / 2, max(left_s - lead_time.MARGIN * save_s, 0.0))
     return limit_s / 2
@@ -106,6 +109,7 @@ def _extend(job: JobState, advanced_at: float) -> None:
 
 
 def _make_room(job: JobState) -> None:
+    """Cancel older periodic checkpoints if they would make the stop's checkpoint miss its deadline."""
     round = job.round
     stop = job.stop
     tier = outcomes.storing_tier(job)
@@ -116,12 +120,14 @@ def _make_room(job: JobState) -> None:
     if last.step < stop.step or not older or job.now < stop.review_at:
         return
     record = job.saves.records.get(last)
+    # Until every rank has begun or written its shard, the last checkpoint is too uncertain to give up another for it.
     if len(writes[last].shards) + (len(record.on[tier].digests) if record else 0) < round.size:
         return
     stop.review_at = job.now + progress.interval_s(job)
     left_s = _latest(job) - job.now
     alone_s = speeds.rest_s(job, (last, tier), alone=True)
     queued_s = speeds.rest_s(job, (last, tier))
+    # Cancelling loses a checkpoint, so it must be known to be both sufficient and necessary.
     if alone_s is None or queued_s is None or alone_s > left_s or queued_s <= TIGHT_SHARE * left_s:
         return
     if queued_s <= left_s and queued_s - alone_s < (1 - TIGHT_SHARE) * left_s:

@@ -45,6 +45,7 @@ def on_timer(job: JobState) -> bool:
 def is_time_to_interrupt(job: JobState) -> bool:
     """Whether all ranks can save the same finished step. Takes constant time until they can."""
     rescue = job.round.rescue
+    # Step -1 stands for the ranks that cannot save any step.
     if len(rescue.ranks_by_step) != 1 or -1 in rescue.ranks_by_step:
         return False
     has_all_answers = len(rescue.step_of) == job.round.size

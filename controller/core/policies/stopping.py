@@ -40,6 +40,7 @@ ASKED = "warning"
 
 
 def on_request(job: JobState, event: StopAsked) -> None:
+    """Begin to stop the job. A later request may change the exit code or, if it is a repeat, end the job at once."""
     stop = job.stop
     echo_s = 0.0 if event.code == ExitCode.INTERRUPTED else REPEAT_WINDOW_S  # a second Ctrl-C is never a duplicate
     at = job.now if event.at is None else event.at
@@ -157,6 +158,7 @@ def agree(job: JobState) -> bool:
         return False
     if job.is_due(Timer.GRACE):
         stop.last_saves = _unfinished_steps(job)
+        # The timer fires early if no rank checks whether to stop. Checkpoints in progress still get the full time.
         if job.now < stop.until and _is_saving(job):
             job.arm(Timer.GRACE, stop.until - job.now)
             _await_last_save(job)
@@ -239,5 +241,6 @@ def _log_late_ranks(job: JobState) -> None:
 def _owes_an_answer(record: SlotRecord, round: RoundState) -> bool:
     """Whether the slot has a rank that has not answered an orderly stop with the last step that it passed."""
     state = record.state
+    # A reply to a stop that was called off is out of date, because the rank has trained on since.
     is_current = state.round == round.index and state.called_off == round.checkpoints.called_off
     return record.rank is not None and (not is_current or state.passed is None)

@@ -74,6 +74,7 @@ class ReplicaComparison:
             if len(self._hashes) > MAX_PENDING_STEPS:
                 del self._hashes[min(self._hashes)]
             return None
+        # Earlier steps are dropped, so that results never go back in steps.
         self._hashes = {step: later for step, later in self._hashes.items() if step > message.step}
         return self._compare(job, message.step, hashes)
 
@@ -97,6 +98,7 @@ class ReplicaComparison:
         plan = job.round.resumes_from
         if not first:
             self._first = hashes
+            # Only a difference right after the restore is known to come from the checkpoint.
             is_restored = plan is not None and step <= plan.resume.step + 1
             diverged = (
                 _find_mismatch(_groups(dict(enumerate(job.round.validation.former_replicas))), hashes)
@@ -104,6 +106,7 @@ class ReplicaComparison:
                 else None
             )
             return ReplicasCompared(self._round, step, dispute=diverged) if diverged is not None else None
+        # Unchanged parameters prove nothing. The device kind is part of the key, as other kinds may round differently.
         changed = {
             rank: (self._kinds[rank], first[rank], value) for rank, value in hashes.items() if first[rank] != value
         }

@@ -164,6 +164,7 @@ class StragglerDetector:
             if rank is not None and each.round == round.index:
                 self._start_s = self._start_s or now - round.times.planned
                 self._record(rank, each)
+        # A sample waits for all ranks, but a rank that does not report must not suspend the detection.
         if len(self._updated) < round.size and now - self._paused_until < 2 * job.settings.heartbeat_interval:
             return None
         rest_s = round.size * REST_PER_RANK_S - job.settings.heartbeat_interval  # collecting reports takes one interval
@@ -305,6 +306,7 @@ def _measure(track: Track) -> None:
 def _compare_with_peers(tracks: list[Track], noise: float, regular_noise: float) -> None:
     """Compare the whole work and the regular work. For each rank, the one that gives more evidence counts."""
     before = {track: track.peer_evidence for track in tracks}
+    # If nothing irregular has happened, the second comparison would repeat the first.
     is_regular = noise == regular_noise and all(track.regular == track.work for track in tracks)
     for measure, variation in (("work", noise), ("regular", regular_noise))[: 1 if is_regular else 2]:
         tracks.sort(key=attrgetter(measure))
@@ -325,12 +327,14 @@ def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> N
         track.by_past = min(track.change, slower) if len(known) > 1 else track.change
         track.past_evidence = update_evidence(track.past_evidence, track.by_past, track.allowed(noise))
     for track in tracks:
+        # The baseline must not follow a slowdown, which would then become the rank's normal speed.
         if not track.past_evidence:
             track.baseline += track.change / min(track.samples, BASELINE_WINDOW)
 
 
 def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Settings, now: float) -> Straggler:
     """Build the report of one straggler. `stages` has the ranks that advanced in this sample, by pipeline stage."""
+    # A straggler that has finished no step in this sample keeps its previous cause.
     if track.steps:
         healthy = (each for each in stages[track.newest.stage] if not each.suspect)
         others = [time_breakdown(each.last, each.newest) for each in islice(healthy, MAX_PEERS)]
