@@ -89,9 +89,8 @@ def _end_wait_if_all_reconnected(job: JobState) -> None:
     if Timer.ATTACH in job.timers and not job.roster.away:
         job.resume_timers()
         # If no fault occurred while the controller was away, later recoveries can be timed.
-        job.round.times.untimed = job.round.times.untimed and (
-            bool(job.round.faults.findings) or job.round.times.entered is None
-        )
+        if not job.round.faults.findings and job.round.times.entered is not None:
+            job.round.times.untimed = False
 
 
 def _refusal(job: JobState, hello: Hello) -> str:

@@ -91,7 +91,9 @@ def _log(job: JobState, record: SlotRecord, key: CaseKey, case: Case, device: st
 
 def _describe(case: Case, device: str, found: Rejection | None) -> str:
     why = found.why if found is not None else ""
-    goes_on = "; training continues" if found is not None and found.again and not found.ends_round else ""
+    goes_on = ""
+    if found is not None and found.again and not found.ends_round:
+        goes_on = "; training continues"
     match case.verdict:
         case Verdict.NEEDS_OTHER_DEVICE:
             return f"is {why}, also when the step ran again on {device}"

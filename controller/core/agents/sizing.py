@@ -47,7 +47,8 @@ def agent_joined(job: JobState, hello: Hello) -> None:
         least = ranks * hello.min_agents // present
     else:
         least = hello.min_agents * len(hello.slots)
-        least = min(least, settings.min_world_size) if "min_world_size" in job.sources else least
+        if "min_world_size" in job.sources:
+            least = min(least, settings.min_world_size)
         _derive(job, "elastic_wait", LAST_CALL_S)
     _derive(job, "min_world_size", max(_allowed(settings, least), 1))
 
@@ -55,7 +56,11 @@ def agent_joined(job: JobState, hello: Hello) -> None:
 def largest(job: JobState) -> int | None:
     """Return the world size beyond which processes are hot spares, or None if all train."""
     settings = job.settings
-    return settings.active_world_size or (max(job.max_size, settings.min_world_size) if job.max_size else None)
+    if settings.active_world_size:
+        return settings.active_world_size
+    if job.max_size:
+        return max(job.max_size, settings.min_world_size)
+    return None
 
 
 def expect_growth(job: JobState) -> None:
@@ -67,7 +72,8 @@ def expect_growth(job: JobState) -> None:
         return
     if job.phase is JobPhase.RUNNING and job.round.size < min(slots, most or slots):
         # Once the job has all the slots that it can use, there is no further node to wait for.
-        at = job.now if most is not None and slots >= most else job.now + wait_s
+        has_all_slots = most is not None and slots >= most
+        at = job.now if has_all_slots else job.now + wait_s
         job.timers[Timer.GROW] = min(at, job.timers.get(Timer.GROW, at))
 
 

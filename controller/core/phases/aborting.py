@@ -44,6 +44,7 @@ def on_barrier_timeout(job: JobState) -> bool:
 def close_when_all_left(job: JobState) -> bool:
     """Close the round once all ranks have left it, then plan the next one or end the job."""
     round = job.round
+    assert job.closed is not round, "a round is closed and charged only once"
     if round.to_settle or write_policy.holds_failed_round(job):
         return False
     # The timer is gone once it has fired, so `barrier_timeout` limits this wait too.

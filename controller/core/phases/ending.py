@@ -24,7 +24,9 @@ def finish_when_stopped(job: JobState) -> bool:
         if not job.is_due(Timer.STOP):
             return False
         busy = [agent.name for agent in job.roster.agents.values() if agent.busy]
-        late = f"stop their ranks in time: {wording.listing(busy)}" if busy else "commit all checkpoints in time"
+        late = "commit all checkpoints in time"
+        if busy:
+            late = f"stop their ranks in time: {wording.listing(busy)}"
         job.log(StopLateEvent(f"agents did not {late}", level="error"))
     # The last commit may have failed since the exit code was chosen.
     if job.code == ExitCode.COMPLETED:
@@ -58,7 +60,9 @@ def finish(job: JobState) -> None:
             missing = "" if step is None else f" (not the newest, step {step}{fix})"
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
-    level = "warning" if job.level == "info" and (job.smallest or has_missed) else job.level
+    level = job.level
+    if level == "info" and (job.smallest or has_missed):
+        level = "warning"
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
         _log_resume_step(job, safe_step)
@@ -74,13 +78,12 @@ def _log_resume_step(job: JobState, safe_step: int) -> None:
     if not job.keeps_saves and safe_step < 0:
         return
     step = job.stop.step
-    text = (
-        f"step {safe_step} is committed: a later attempt resumes from it"
-        if safe_step >= 0
-        else "no checkpoint is committed"
-    )
-    if safe_step < 0 and not job.round.assignments and not job.roster.durable_scanned:
+    if safe_step >= 0:
+        text = f"step {safe_step} is committed: a later attempt resumes from it"
+    elif not job.round.assignments and not job.roster.durable_scanned:
         text = "stopped before any rank had run: the checkpoints are unchanged"
+    else:
+        text = "no checkpoint is committed"
     kept = safe_step
     local = job.saves.last_local
     if job.settings.save is None and local is not None and local.local.sound and local.step > safe_step:

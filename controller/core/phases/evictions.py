@@ -51,7 +51,8 @@ def decide(job: JobState) -> bool:
         return False
     out = [record for agent in leaving for record in agent.slots.values()]
     why = f"SIGTERM to {'agent' if len(leaving) == 1 else 'agents'} {wording.listing(agent.name for agent in leaving)}"
-    if job.stop.request is None and not all(a.lost or a.evicted or a.drained for a in roster.agents.values()):
+    are_gone = (agent.lost or agent.evicted or agent.drained for agent in roster.agents.values())
+    if job.stop.request is None and not all(are_gone):
         refusal = planned_restart.plan_eviction(job, why, out)
         if not refusal:
             job.leaving += [agent.name for agent in leaving]

@@ -99,7 +99,9 @@ def on_attached(job: JobState, event: Attached) -> None:
     same round number again, and mix two rounds' shards in one checkpoint.
     """
     hello = event.hello
-    reached = max((state.round for state in hello.slots), default=NO_ROUND) if hello.incarnation else NO_ROUND
+    reached = NO_ROUND
+    if hello.incarnation:
+        reached = max((state.round for state in hello.slots), default=NO_ROUND)
     if reached > job.round.index:
         text = f"agent {hello.agent} has run round {reached}, which the journal lacks"
         # The first controller has no predecessor whose decisions could be missing, so the agent is a stranger.

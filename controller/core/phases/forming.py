@@ -71,10 +71,11 @@ def start_after_elastic_wait(job: JobState) -> bool:
     needed = max(job.settings.min_world_size, 1)
     if Timer.ENOUGH in job.timers or ready < needed or orders.committers(job):
         return False
-    for agent in job.roster.without_inventory if job.keeps_saves else ():
-        ready -= sum(record.standing is SlotStatus.READY for record in agent.slots.values())
-        if ready < needed:
-            return False
+    if job.keeps_saves:
+        for agent in job.roster.without_inventory:
+            ready -= sum(record.standing is SlotStatus.READY for record in agent.slots.values())
+            if ready < needed:
+                return False
     if not has_waited:
         job.arm(Timer.ENOUGH, limit)
         return False
@@ -96,7 +97,9 @@ def start_when_complete(job: JobState) -> bool:
     if job.verdicts.awaited_directories and not job.is_due(Timer.FORMING):  # the read has a deadline of its own
         job.timers.pop(Timer.STOCK, None)
         return False
-    return _inventories_done(job) and (directories.refuse_unwritable_tiers(job) or _begin(job))
+    if not _inventories_done(job):
+        return False
+    return directories.refuse_unwritable_tiers(job) or _begin(job)
 
 
 def _end_if_function_not_called(job: JobState) -> bool:

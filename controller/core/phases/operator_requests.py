@@ -119,7 +119,10 @@ def _drain(job: JobState, target: str, why: str) -> str:
         return str(error)
     slots = {name: by_node.get(name) or _slots_of_rank(job, name) for name in names}
     out = [record for records in slots.values() for record in records if not record.agent.lost]
-    if unknown := [name for name in names if not slots[name]] or ([] if out else names):
+    unknown = [name for name in names if not slots[name]]
+    if not unknown and not out:  # all of them are lost
+        unknown = names
+    if unknown:
         nodes = dict.fromkeys(agent.node for agent in job.roster.agents.values() if not agent.lost)
         ranks = f", and ranks 0-{job.round.size - 1}" if job.round.size else ""
         return f"there is no node or rank {wording.listing(unknown)}; the job has {wording.listing(nodes)}{ranks}"

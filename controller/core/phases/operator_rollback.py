@@ -192,7 +192,7 @@ def _roll_back(job: JobState, pending: PendingRequest, base: SaveId) -> None:
 def _begin_epoch(job: JobState, base: SaveId) -> None:
     """Continue the attempt with a new epoch, and add the pending rollback to `base` to the training's record."""
     training = job.training
-    assert training.record is not None
+    assert training.record is not None, "`_refusal` rejects a rollback of a job without a training record"
     training.before_rollback = (training.record.pending, training.rollbacks)
     training.first_epoch = training.first_epoch or job.epoch
     training.first_round = job.round.index + 1
@@ -254,7 +254,7 @@ def _has_trained(job: JobState) -> bool:
 def _take_effect(job: JobState, pending: PendingRequest) -> None:
     round = job.round
     record = job.training.record
-    assert record is not None
+    assert record is not None, "`_begin_epoch` has added the rollback to the training record"
     done = f"the steps after {pending.request.step} are abandoned"
     plan = round.resumes_from
     if plan is None or plan.resume.step < pending.request.step:

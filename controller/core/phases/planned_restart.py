@@ -64,7 +64,9 @@ def plan_eviction(job: JobState, why: str, out: Collection[SlotRecord]) -> str:
     # Hot spares can leave without a restart.
     has_ranks = any(record.rank is not None for record in out)
     may_wait = job.phase is JobPhase.FORMING or node_replacement.timeout_s(job) > 0
-    if refusal := (why_no_round(job) if has_ranks else "") or ("" if may_wait else _size_refusal(job, out)):
+    if has_ranks and (refusal := why_no_round(job)):
+        return refusal
+    if not may_wait and (refusal := _size_refusal(job, out)):
         return refusal
     _dismiss(job, out, why)
     if has_ranks:
@@ -83,7 +85,7 @@ def plan_growth(job: JobState, why: str) -> str:
 
 def _with_nodes(job: JobState, out: Collection[SlotRecord]) -> Collection[SlotRecord]:
     # Not a set, whose order differs between processes: replaying the journal must give the same decisions.
-    return dict.fromkeys(each for record in out for each in job.excluded_with(record))
+    return dict.fromkeys(excluded for record in out for excluded in job.excluded_with(record))
 
 
 def _dismiss(job: JobState, out: Collection[SlotRecord], why: str) -> None:
@@ -115,9 +117,12 @@ def why_over(job: JobState) -> str:
 
 def why_no_round(job: JobState) -> str:
     """Return why the job cannot have another round, or an empty string."""
+    if why := why_over(job):
+        return why
     limit = job.settings.max_iterations
-    is_last = limit is not None and job.round.index + 1 >= limit
-    return why_over(job) or (f"round {job.round.index} is the last one (max_iterations={limit})" if is_last else "")
+    if limit is not None and job.round.index + 1 >= limit:
+        return f"round {job.round.index} is the last one (max_iterations={limit})"
+    return ""
 
 
 def _size_refusal(job: JobState, out: Collection[SlotRecord]) -> str:
@@ -157,7 +162,9 @@ def end_round(job: JobState) -> bool:
                 shard_replication.describe_late(job, f"{stopping.lead_s(job):g} s (save_timeout)"), level="error"
             )
         )
-    text = f"round {round.index} is over" + (f": its ranks stopped after step {stop.step}" if stop.step > 0 else "")
+    text = f"round {round.index} is over"
+    if stop.step > 0:
+        text += f": its ranks stopped after step {stop.step}"
     job.log(LeftEvent(text, step=stop.step))
     if loss := _describe_loss(job):
         job.log(PlannedEvent(f"{stop.planned}: {loss}", level="error"))
@@ -203,14 +210,13 @@ def restart_after_checkpoint(job: JobState) -> bool:
     stop = job.stop
     if stop.step == 0:
         tentative_restart.answer_operators(job)  # the next checkpoint may be hours away
-    if (
-        not stop.planned
-        or stop.request is not None
-        or stop.step != 0
-        or job.round.checkpoints.saved_step <= stop.saved_before
-        or (outcomes.error_of(job, job.round.checkpoints.saved_step) and stop.tentative is not None)
-    ):
+    if not stop.planned or stop.request is not None or stop.step != 0:
         return False
+    saved_step = job.round.checkpoints.saved_step
+    if saved_step <= stop.saved_before:
+        return False
+    if outcomes.error_of(job, saved_step) and stop.tentative is not None:
+        return False  # a restart that is not final can wait for a checkpoint that succeeds
     # A drained node may be switched off as soon as the round ends, so wait for the copies of its shards.
     is_copying = job.saves.copying or shard_replication.may_follow(job)
     if is_copying and job.daemons.drained() and not shard_replication.has_protected_checkpoint(job, stop.saved_before):

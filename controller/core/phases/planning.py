@@ -251,6 +251,8 @@ def await_ranks(job: JobState) -> None:
 def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], plan: ResumePlan | None) -> None:
     """Replace the job's round by a new one, and move to RUNNING."""
     previous = job.round
+    assert index == previous.index + 1, "checkpoints and reports name their round, so no number is used twice"
+    assert assignments, "every allowed world size has a rank 0"
     if index == 0:  # even if the clock was set back, this job must be newer than all existing checkpoints
         job.epoch = max(job.epoch, *(record.save.epoch + 1 for record in job.saves.records.values()), 0)
     if index == 0 and job.settings.warm_spares:

@@ -23,9 +23,8 @@ def end_when_all_exited(job: JobState) -> bool:
         return stopping.end(job)
     if job.late_code:
         return job.end(job.late_code, f"completed, but a process exited with code {job.late_code} afterwards")
-    records = dict.fromkeys(
-        (*job.roster.slots(), *job.round.assignments.values())
-    )  # the roster forgets a replaced agent
+    # The roster forgets the slots of a replaced agent, but the round still has them.
+    records = dict.fromkeys((*job.roster.slots(), *job.round.assignments.values()))
     cut_off = [record.slot for record in records if _was_cut_off(job, record)]
     if cut_off:
         text = f"completed, but these slots were lost before their scripts finished: {wording.listing(cut_off)}"

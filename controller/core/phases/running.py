@@ -156,6 +156,7 @@ def _describe_skipped_training(job: JobState) -> str:
 
 
 def _complete_function(job: JobState) -> None:
+    assert not job.round.to_return, "a function is complete only when all ranks have returned"
     job.timers.pop(Timer.COMPLETION, None)
     _log_outcome(job)
     starting = [record.slot for record in job.roster.slots() if record.standing is SlotStatus.STARTING]

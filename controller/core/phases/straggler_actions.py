@@ -49,20 +49,20 @@ def exclude_stragglers(job: JobState) -> None:
         for straggler in _actionable(job):
             record = job.round.assignments[straggler.rank]
             job.swapped[straggler.rank] = record.slot
-            for each in job.excluded_with(record):
-                each.left_out |= {LeftOut.SLOW}
+            for excluded in job.excluded_with(record):
+                excluded.left_out |= {LeftOut.SLOW}
 
 
 def _actionable(job: JobState, least_s: float = 0.0) -> Iterator[Straggler]:
     """Yield the stragglers that cost more than `least_s` seconds and can be acted on, most expensive first."""
-    for each in sorted(job.round.stragglers.found.values(), key=lambda each: -each.lost_s):
+    for straggler in sorted(job.round.stragglers.found.values(), key=lambda straggler: -straggler.lost_s):
         if (
-            each.lost_s > least_s
-            and is_severe(job, each)
-            and each.rank not in job.round.stragglers.staying
-            and _can_help(job, each)
+            straggler.lost_s > least_s
+            and is_severe(job, straggler)
+            and straggler.rank not in job.round.stragglers.staying
+            and _can_help(job, straggler)
         ):
-            yield each
+            yield straggler
 
 
 def _can_help(job: JobState, straggler: Straggler) -> bool:

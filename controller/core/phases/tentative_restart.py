@@ -92,11 +92,15 @@ def _follow_checkpoint(job: JobState, tentative: TentativeRestart) -> bool:
     """Confirm or call off the restart by the outcome of its checkpoint. Return whether it is called off."""
     step = tentative.step
     all_wait = len(tentative.waiting) == job.round.size
-    if _can_resume_from(job, step) if step else not _error_of(job, step):
+    # Step 0 stands for a loop that saves only after `should_stop`, so there is no checkpoint to wait for.
+    may_leave = _can_resume_from(job, step) if step else not _error_of(job, step)
+    if may_leave:
         make_final(job)
         stopping.start_deadline(job)
     elif all_wait and (why := _error_of(job, step)):
-        return _call_off(job, tentative, f"the checkpoint of step {step} has failed: {why}" if step else why)
+        if step:
+            why = f"the checkpoint of step {step} has failed: {why}"
+        return _call_off(job, tentative, why)
     elif not tentative.deadlines:  # the step itself may have used much of the time
         tentative.deadlines = 1
         stopping.start_deadline(job)
@@ -119,12 +123,16 @@ def _error_of(job: JobState, step: int) -> str:
         known = outcomes.current(job)
         # A refusal is known to be over, because every rank has just written a small file.
         return known.drop_in_error if known.is_refused else known.failure
+    if error := outcomes.error_of(job, step):
+        return error
     record = job.saves.records.get(SaveId(step, job.epoch, job.round.index))
-    is_local = record is not None and record.alone is Tier.LOCAL and record.local.failed
-    return outcomes.error_of(job, step) or (next(iter(record.local.failures), "") if record and is_local else "")
+    if record is not None and record.alone is Tier.LOCAL and record.local.failed:
+        return next(iter(record.local.failures), "")
+    return ""
 
 
 def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
+    assert job.stop.request is None, "a stop request makes the restart final, so resetting `job.stop` loses none"
     text = f"called off, and training continues: {why}"
     job.log(CalledOffEvent(f"{job.stop.planned}: {text}", level="error"))
     answer_operators(job, text)
@@ -137,7 +145,8 @@ def _call_off(job: JobState, tentative: TentativeRestart, why: str) -> bool:
         # Otherwise the next search for stragglers would plan the same restart again.
         if record.rank is not None and job.swapped.pop(record.rank, None):
             job.round.stragglers.staying.add(record.rank)
-    job.max_size, job.stop = tentative.max_size, StopState()
+    job.max_size = tentative.max_size
+    job.stop = StopState()
     # Ranks echo this count, so their replies to this stop are not taken for replies to a later one.
     job.round.checkpoints.called_off += 1
     for timer in (Timer.GRACE, Timer.PARKED):

@@ -57,9 +57,12 @@ def on_plan(job: JobState, event: Planned) -> None:
         if why:
             job.commands.append(Answer(plan.name, why))
             return
-        chaos.plan, chaos.waiting, chaos.ran_s = plan.name, list(plan.faults), 0.0
+        chaos.plan = plan.name
+        chaos.waiting = list(plan.faults)
+        chaos.ran_s = 0.0
         text = f"{counted(len(plan.faults), 'fault')} will be injected into this job"
-        job.log(ChaosPlanEvent(text, level="warning", faults=[(each.number, each.kind.value) for each in plan.faults]))
+        faults = [(fault.number, fault.kind.value) for fault in plan.faults]
+        job.log(ChaosPlanEvent(text, level="warning", faults=faults))
     job.commands.append(Answer(plan.name))
 
 
@@ -189,7 +192,10 @@ def _watch(job: JobState, *, runs: bool) -> None:
         job.touch_all()
     if not runs:
         return
-    times = [f.after_s for f in chaos.waiting if f.step < 0] if chaos.last is None else [chaos.last.until_s]
+    if chaos.last is None:
+        times = [fault.after_s for fault in chaos.waiting if fault.step < 0]
+    else:  # no fault is due until the job has recovered from the last one
+        times = [chaos.last.until_s]
     # Wake up 1 ms late, because `ran_s` may have a rounding error.
     wait_s = min(times, default=math.inf) - chaos.ran_s
     if wait_s < math.inf:
@@ -197,6 +203,7 @@ def _watch(job: JobState, *, runs: bool) -> None:
 
 
 def _inject(job: JobState, fault: PlannedFault) -> None:
+    assert job.chaos.last is None, "a fault is injected only after the job has recovered from the last one"
     round = job.round
     lasts_s = fault.lasts_s if fault.kind in HARMLESS else FOUND_WITHIN_S
     job.chaos.has_simulated = job.chaos.has_simulated or fault.number == SIMULATED

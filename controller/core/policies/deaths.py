@@ -41,7 +41,10 @@ def _end(job: JobState, claim: Claim) -> bool:
     if job.phase not in ENDING:
         job.claim = claim
         return job.end(claim.code, claim.reason)
-    is_better = claim.place < _AFTER_POLICY if known is None else claim < known
+    if known is None:  # the job is ending for another reason, which only a deliberate exit overrides
+        is_better = claim.place < _AFTER_POLICY
+    else:
+        is_better = claim < known
     if job.phase is JobPhase.STOPPING and is_better:
         job.claim = claim
         job.override_end(claim.code, claim.reason)
@@ -66,8 +69,9 @@ def _claim_of(job: JobState, death: Death) -> Claim | None:
 def _device_fault(death: Death) -> str:
     """Return what the process found wrong with its GPU, or an empty string."""
     reported = death.record.state.fault
-    is_device = reported is not None and reported.kind is FaultKind.HEALTH_CHECK and reported.error == DEVICE_FAULT
-    return reported.message if reported is not None and is_device else ""
+    if reported is not None and reported.kind is FaultKind.HEALTH_CHECK and reported.error == DEVICE_FAULT:
+        return reported.message
+    return ""
 
 
 def _replace(job: JobState, death: Death) -> None:

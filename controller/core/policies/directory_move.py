@@ -25,14 +25,14 @@ from . import operator_settings
 def is_own(job: JobState, directory: str) -> bool:
     """Whether the job has saved to `directory` in this attempt, and has not left it for good."""
     moves = job.saves.moves
-    return directory in (job.settings.save, *(each.former for each in moves.made)) and directory not in moves.left
+    return directory in (job.settings.save, *(move.former for move in moves.made)) and directory not in moves.left
 
 
 def begin(job: JobState, first: SaveId, real_path: str) -> None:
     """Record that `save` is about to change, for the checkpoints from `first` on."""
     moves = job.saves.moves
     former = job.settings.save
-    assert former is not None
+    assert former is not None, "a running job cannot turn `save` on or off"
     moves.made.append(DirectoryMove(first, former))
     moves.home = moves.home or former
     moves.real_path = real_path
@@ -45,13 +45,16 @@ def confirm(job: JobState) -> bool:
     first = moves.made[-1].first
     if outcomes.of(job, first).stored < (first.round, first.step):
         return False
-    if not any(each.durable_is_good and not job.former_directory(each.save) for each in job.saves.records.values()):
+    records = job.saves.records.values()
+    if not any(record.durable_is_good and not job.former_directory(record.save) for record in records):
         return False
     # An operator may have changed `save` back, and then the training has left no home.
     if moves.home != job.settings.save:
         moves.left += (moves.home,)
-        moves.left_paths += (training.record.directory,) if training.record else ()
-    moves.home, training.home = "", job.settings.save
+        if training.record:
+            moves.left_paths += (training.record.directory,)
+    moves.home = ""
+    training.home = job.settings.save
     if (record := training.record) is not None:
         training.record = replace(record, directory=moves.real_path, revision=record.revision + 1)
     operator_settings.store(job, [SAVE])
@@ -80,6 +83,7 @@ def undo(job: JobState) -> None:
     moves = job.saves.moves
     if home := moves.home:
         begin(job, SaveId(0, job.epoch, job.round.index + 1), "")
-        moves.home, text = "", operator_settings.apply(job, {SAVE: home})
+        text = operator_settings.apply(job, {SAVE: home})
+        moves.home = ""
         why = "because the first resilient function has committed no checkpoint in the new directory"
         job.log(SettingsEvent(f"{text} again, {why}", level="warning"))

@@ -75,7 +75,9 @@ def escalate(job: JobState, blame: RootCause) -> bool:
 def end_if_out_of_restarts(job: JobState, blame: RootCause) -> bool:
     """End the job if `num_in_job_restarts` is exceeded. Return whether it ends."""
     text = job.budget.out_of_restarts(job.settings)
-    return bool(text) and job.end(ExitCode.NO_PROGRESS, text, retry=not _is_script_error(job, blame))
+    if not text:
+        return False
+    return job.end(ExitCode.NO_PROGRESS, text, retry=not _is_script_error(job, blame))
 
 
 def _has_outlasted(job: JobState, cause: Fault, outage_s: float) -> bool:
@@ -123,8 +125,8 @@ def _may_need_spare(job: JobState, blame: RootCause) -> bool:
     record = None if cause.of_job else job.round.assignments.get(blame.cause.rank)
     if record is None or record.suspect or not job.budget.streak.same_slot:
         return False
-    alike = {each.fault.slot for each in blame.companions if each.fault.signature == cause.signature}
-    return alike <= {each.slot for each in job.excluded_with(record)} and job.has_spare_for(record)
+    alike = {finding.fault.slot for finding in blame.companions if finding.fault.signature == cause.signature}
+    return alike <= {excluded.slot for excluded in job.excluded_with(record)} and job.has_spare_for(record)
 
 
 def _renew_processes(job: JobState, _: RootCause) -> None:
@@ -165,8 +167,9 @@ def _may_progress_unseen(job: JobState) -> bool:
 
 def _end_loop(job: JobState, blame: RootCause) -> bool:
     step = job.budget.furthest_step
-    no_steps = "" if job.round.is_unmodified_script else " without any reported step"
-    progress = f" without progress beyond step {step}" if step >= 0 else no_steps
+    progress = "" if job.round.is_unmodified_script else " without any reported step"
+    if step >= 0:
+        progress = f" without progress beyond step {step}"
     text = f"the same failure {counted(job.budget.streak.count, 'time')} in a row{progress}: {_describe(blame)}"
     return job.end(ExitCode.NO_PROGRESS, text, retry=_may_be_one_node(job, blame))
 

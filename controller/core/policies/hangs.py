@@ -50,9 +50,10 @@ def log_diagnosis(job: JobState) -> None:
     """Log which rank blocks the round and where, and record that for root-cause attribution."""
     round = job.round
     timed_out = round.faults.attribute().cause
-    hanging = (
-        round.assignments if timed_out.fault.of_job else {finding.rank for finding in round.faults.findings.values()}
-    )
+    if timed_out.fault.of_job:  # a timeout of the whole job singles out no rank
+        hanging = round.assignments
+    else:
+        hanging = {finding.rank for finding in round.faults.findings.values()}
     positions = _positions(job)
     found = diagnose(positions, hanging, round.assignments)
     timeout = _expired_timeout(timed_out) if found is not None else ""
@@ -70,10 +71,12 @@ def log_diagnosis(job: JobState) -> None:
     # Attribute again, because the steps above may have moved the blame.
     cause = round.faults.attribute().cause
     if found is None:
-        alike = sorted(each.rank for each in round.faults.findings.values() if _is_like(each, cause))
+        alike = sorted(finding.rank for finding in round.faults.findings.values() if _is_like(finding, cause))
         verb = "hangs" if len(alike) == 1 else "hang"
         found = Explanation(tuple(alike), (), f"{verb}: {wording.without_boilerplate(cause.fault.message)}")
-    first = cause.rank if cause.rank in found.culprits or not found.culprits else found.culprits[0]
+    first = cause.rank
+    if found.culprits and first not in found.culprits:
+        first = found.culprits[0]
     position = positions.get(first, Position())
     round.hang.diagnosis = format_diagnosis(job, found, first, position) + timeout
     round.hang.shown = tuple(round.assignments[rank].slot for rank in dict.fromkeys((first, *found.waiting[:1])))
@@ -154,9 +157,13 @@ def format_diagnosis(job: JobState, found: Explanation, first: int, position: Po
     """
     if not found.culprits:
         return found.text
-    alone = len(found.culprits) == 1
-    who = f"rank {first} ({job.round.assignments[first].slot})" if alone else wording.ranks(found.culprits)
-    parts = [f"{who} {found.text}", f"{'it' if alone else f'rank {first}'} {wording.stands(position or Position())}"]
+    if len(found.culprits) == 1:
+        who = f"rank {first} ({job.round.assignments[first].slot})"
+        subject = "it"
+    else:
+        who = wording.ranks(found.culprits)
+        subject = f"rank {first}"
+    parts = [f"{who} {found.text}", f"{subject} {wording.stands(position or Position())}"]
     if found.waiting:
         parts.append(f"{wording.ranks(found.waiting)} {'wait' if len(found.waiting) > 1 else 'waits'}")
     return "; ".join(parts)

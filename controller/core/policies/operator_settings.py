@@ -58,8 +58,9 @@ def refusal(job: JobState, asked: Mapping[str, Value]) -> str:
         return f"invalid settings: {error}"
     sources = {**job.sources, **dict.fromkeys(asked, OPERATOR)}
     stand_in = {SAVE: settings.save or settings.trainer_save_dir} if limits.saves_itself else {}
-    broken = (each for each in violations(_with(settings, stand_in), sources) if values.keys() & each.knobs)
-    wrong = "; ".join("{}: {}; {}".format(*each.parts) for each in broken)
+    found = violations(_with(settings, stand_in), sources)
+    broken = (violation for violation in found if values.keys() & violation.knobs)
+    wrong = "; ".join("{}: {}; {}".format(*violation.parts) for violation in broken)
     return _checkpoint_refusal(job, asked) or wrong or _timeout_refusal(job, settings)
 
 
@@ -128,8 +129,9 @@ def _extend_waits(job: JobState, before: Settings) -> None:
     for name, timers in WAITS.items():
         was = getattr(before, name)
         is_now = getattr(job.settings, name)
-        for timer in job.timers.keys() & timers if "auto" not in (was, is_now) and is_now > was else ():
-            job.timers[timer] += is_now - was
+        if "auto" not in (was, is_now) and is_now > was:
+            for timer in job.timers.keys() & timers:
+                job.timers[timer] += is_now - was
 
 
 def store(job: JobState, names: list[str]) -> None:
@@ -145,8 +147,9 @@ def with_changes(job: JobState, event: Opened) -> tuple[Settings, Mapping[str, s
     """Return a new controller's settings and their sources, with the changes of this attempt or of earlier ones."""
     state = job.operator
     if not job.incarnation:
-        state.launched, state.stored = event.settings, _inherited(job, event)
-        state.values = {name: each.value for name, each in state.stored.items()}
+        state.stored = _inherited(job, event)
+        state.launched = event.settings
+        state.values = {name: change.value for name, change in state.stored.items()}
         if state.values:
             state.values |= derived_timeouts(_with(event.settings, state.values), {*event.sources, *state.values})
     if state.stored or event.changed:
@@ -162,20 +165,20 @@ def _inherited(job: JobState, event: Opened) -> dict[str, ChangedSetting]:
     def is_current(name: str) -> bool:
         return show(getattr(event.settings, name)) == show(event.changed[name].replaces)
 
-    kept = {name: each for name, each in event.changed.items() if is_current(name)}
-    settings = _with(event.settings, {name: each.value for name, each in kept.items()})
+    kept = {name: change for name, change in event.changed.items() if is_current(name)}
+    settings = _with(event.settings, {name: change.value for name, change in kept.items()})
     settings = _with(settings, derived_timeouts(settings, {*event.sources, *kept}))
     # A conflict with a default does not count, because the script's settings are still to come.
-    broken = (each.knobs for each in order_violations(settings))
+    broken = (violation.knobs for violation in order_violations(settings))
     conflicting = {name for knobs in broken if event.sources.keys() & knobs for name in knobs}
     if conflicting & kept.keys():  # leaving out only those could cause other conflicts
-        kept = {name: each for name, each in kept.items() if name not in _ORDERED}
+        kept = {name: change for name, change in kept.items() if name not in _ORDERED}
     if dropped := [name for name in event.changed if name not in kept]:
         listed = ", ".join(f"{name} = {show(event.changed[name].value)}" for name in dropped)
         text = f"dropping {listed} of `perdure set`, because the launcher's settings have changed since"
         job.log(SettingsEvent(text, level="warning"))
     if kept:
-        listed = ", ".join(f"{name} = {show(each.value)}" for name, each in kept.items())
+        listed = ", ".join(f"{name} = {show(change.value)}" for name, change in kept.items())
         fix = f"to use the launcher's, delete {NAME} in the run directory before the job starts"
         job.log(SettingsEvent(f"settings that `perdure set` changed in an earlier attempt: {listed}; {fix}"))
     return kept

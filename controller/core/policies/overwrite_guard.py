@@ -38,16 +38,16 @@ def log_terms(job: JobState) -> None:
 
 def on_span(job: JobState, span: TrainingSpan) -> None:
     """Merge the span of one process into that of its round. Spans without steps count only while there is no other."""
-    spans = {each.round: each for each in job.script.spans}
+    spans = {stored.round: stored for stored in job.script.spans}
     known = spans.get(span.round, span)
     ended_at = max(known.ended_at, span.ended_at)
-    best = max(known, span, key=lambda each: (each.has_steps, each.last_step))
+    best = max(known, span, key=lambda part: (part.has_steps, part.last_step))
     # The training begins once no rank is in its setup any more.
-    starts = [each.began_at for each in (known, span) if each.has_steps == best.has_steps]
+    starts = [part.began_at for part in (known, span) if part.has_steps == best.has_steps]
     began_at = max(starts) if best.has_steps else min(starts)
     spans[span.round] = msgspec.structs.replace(best, began_at=began_at, ended_at=ended_at)
     ordered = [spans[round] for round in sorted(spans)]
-    ordered = [each for each in ordered if each.has_steps] or ordered
+    ordered = [merged for merged in ordered if merged.has_steps] or ordered
     job.script.spans = (ordered[0], *ordered[1:][1 - SPANS_KEPT :])
 
 

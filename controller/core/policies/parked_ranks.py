@@ -40,7 +40,8 @@ def decide(job: JobState, lead_s: float) -> None:
         _close(job)
         job.log(StopStepEvent(f"all ranks stop after step {stop.step}, which they have finished", step=stop.step))
     elif Timer.PARKED not in job.timers:
-        job.arm(Timer.PARKED, min(SHARE * lead_s, ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S))
+        stage_s = ANY_CALL_S if stop.park_stage == ANY_CALL else SAME_CALL_S
+        job.arm(Timer.PARKED, min(SHARE * lead_s, stage_s))
     elif not job.is_due(Timer.PARKED):
         return
     elif stop.park_stage == ANY_CALL:
@@ -65,6 +66,7 @@ def _give_up(job: JobState, why: str) -> None:
 
 
 def _close(job: JobState) -> None:
+    assert job.stop.park_stage != DECIDED, "the stop step is lowered or confirmed only once"
     job.stop.park_stage = DECIDED
     job.stop.parked.clear()
     job.timers.pop(Timer.PARKED, None)

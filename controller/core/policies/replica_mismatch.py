@@ -82,7 +82,9 @@ def _handle_mismatch(job: JobState, round: RoundState, step: int, dispute: Repli
     text = "has parameters that differ from its replicas"
     if not dispute.peers:
         text += ", and no value has a majority"
-    for rank in dispute.ranks if dispute.peers else (first,):
+    # Without a majority no rank is known to be wrong, and one fault is enough to end the round.
+    blamed = dispute.ranks if dispute.peers else (first,)
+    for rank in blamed:
         slot = round.assignments[rank].slot
         fault = Fault(slot, round.generations[rank], round.index, FaultKind.WRONG_PARAMETERS, text, step=step)
         round.faults.add(fault, rank, job.now)

@@ -69,8 +69,12 @@ def choose_remedy(job: JobState, round: RoundState, cause: Fault) -> bool:
     tries_again = rounds < TRIES and not inherited and not is_broken
     others_accept = len(keys) == 1 < round.size
     remedies = (try_spares, try_checkpoint) if others_accept or is_broken else (try_checkpoint, try_spares)
-    if may_go_on and (any(remedy() for remedy in remedies) or tries_again or try_spares(coming=True)):
-        return False
+    if may_go_on:
+        if any(remedy() for remedy in remedies):
+            return False
+        # A rerun in place needs no wait, so it comes before a hot spare that is still starting.
+        if tries_again or try_spares(coming=True):
+            return False
     why = f"{_describe(keys[0], cases[0])} each time, and no hot spare is available to recompute it on another device"
     if inherited:
         return job.end(ExitCode.FAILED_VALIDATION, f"{why}, in a second attempt")

@@ -53,7 +53,8 @@ def return_to_saved_size(job: JobState, cause: Fault) -> bool:
         return False
     job.script.required_size = saved
     job.script.required_function = job.completed
-    job.smallest = None if job.smallest == (size, job.full_size) else job.smallest
+    if job.smallest == (size, job.full_size):
+        job.smallest = None  # the ranks have not trained at the size that they refuse
     text = f"the job continues only on {counted(saved, 'rank')}, because the trainer has refused {size}"
     job.log(PlannedEvent(f"{text}: {cause.message}", level="warning"))
     return True

@@ -52,7 +52,8 @@ def _log_recovered(job: JobState, old: RoundState, new: RoundState, reserves: in
     took = timing(phases)
     resumes = _resumes(job, new)
     if new.is_unmodified_script:
-        took = f"{took} until the command started again" if phases.get("total_ms") is not None else took
+        if phases.get("total_ms") is not None:
+            took = f"{took} until the command started again"
         resumes = "the script must still set up, resume by itself and repeat its unsaved steps"
     details = (took, world(old, new, reserves), resumes, wording.moves(old, new))
     parts = [*filter(None, (*details, _budget_use(job, new.index))), *blamed(old, verdict)]

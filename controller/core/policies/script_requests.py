@@ -100,12 +100,13 @@ def _shown(values: Mapping[str, Value], name: str) -> str:
 
 def on_unwritable(job: JobState, event: DirectoriesUnwritable) -> None:
     """Drop an optional `save` that is unwritable before the first round. Handle all other directories as usual."""
-    durable = [each for each in event.directories if each.tier is Tier.DURABLE and each.is_unwritable]
+    durable = [failed for failed in event.directories if failed.tier is Tier.DURABLE and failed.is_unwritable]
     if durable and job.script.has_optional_save and not job.round.assignments:
         optional_save.decline(job, f"agent {event.agent} reports: {durable[0].why}")
         _apply(job, ScriptConfigured(job.script.asked))
     if job.script.is_save_declined and job.settings.save is None:
-        event = DirectoriesUnwritable(event.agent, tuple(each for each in event.directories if each not in durable))
+        others = tuple(failed for failed in event.directories if failed not in durable)
+        event = DirectoriesUnwritable(event.agent, others)
     unwritable(job, event)
 
 
@@ -121,8 +122,8 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     sources = sources | dict.fromkeys(taken, SCRIPT)
     changed = [name for name in KNOBS if getattr(settings, name) != getattr(before, name)]
     if wrong := [*_conflicts(settings), *_too_late(job, settings, changed)]:
-        cited = (cite(each, settings, sources) for each in wrong)
-        job.end(ExitCode.USAGE, "; ".join(f"{each.given}: {each.rule}; {each.fix}" for each in cited))
+        cited = (cite(violation, settings, sources) for violation in wrong)
+        job.end(ExitCode.USAGE, "; ".join(f"{error.given}: {error.rule}; {error.fix}" for error in cited))
         return
     job.settings = settings
     job.sources = sources
@@ -134,7 +135,7 @@ def _apply(job: JobState, event: ScriptConfigured) -> None:
     if event.ignored:
         job.log(SettingsEvent(f"fields of the script that have no effect in perdure: {', '.join(event.ignored)}"))
     if "simulate_fault" in changed:
-        planned = [each for each in job.chaos.waiting if each.number != chaos.SIMULATED]
+        planned = [fault for fault in job.chaos.waiting if fault.number != chaos.SIMULATED]
         job.chaos.waiting = []
         chaos.simulate(job, was_injected=job.chaos.has_simulated)
         job.chaos.waiting += planned
@@ -173,7 +174,7 @@ def _yield_to_launcher(
     taken = {name: value for name, value in asked.items() if name in KNOBS and name not in sources}
     overruled = {name: name for name in asked if name in sources and asked[name] != getattr(launchers, name)}
     # A dropped value falls back to its default, which may conflict with the launcher's in turn.
-    while clashes := [each.knobs for each in _conflicts(_with(launchers, taken)) if sources.keys() & set(each.knobs)]:
+    while clashes := [rule.knobs for rule in _conflicts(_with(launchers, taken)) if sources.keys() & set(rule.knobs)]:
         lost = {name: other for knobs in clashes for name in knobs for other in knobs if other in sources}
         lost = {name: other for name, other in lost.items() if name in taken}
         if not lost:
@@ -194,7 +195,9 @@ def _yield_to_launcher(
 
 def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator[Violation]:
     """Yield a violation for each changed setting that can no longer take effect."""
-    directories = (SAVE, LOCAL, "trainer_save_dir") if getattr(settings, LOCAL) and not settings.save else (SAVE, LOCAL)
+    directories = [SAVE, LOCAL]
+    if getattr(settings, LOCAL) and not settings.save:
+        directories.append("trainer_save_dir")
     can_restart = job.round.index == 0 and job.phase is JobPhase.RUNNING and settings.max_iterations != 1
     for name in changed:
         if name in READ_AT_LAUNCH:
@@ -212,8 +215,11 @@ def _too_late(job: JobState, settings: Settings, changed: list[str]) -> Iterator
         else:
             continue
         value = getattr(settings, name)
-        flag = KNOBS[name].flag.replace("--", "--no-", 1) if value is False else KNOBS[name].flag
-        option = flag if isinstance(value, bool) else f"{flag} {show(value).removesuffix(' s')}"
+        option = KNOBS[name].flag
+        if value is False:
+            option = option.replace("--", "--no-", 1)
+        elif value is not True:
+            option += f" {show(value).removesuffix(' s')}"
         yield Violation((name,), f"this cannot take effect, because {why}", f"pass {option} to the launcher")
 
 
@@ -227,14 +233,16 @@ def on_restriction(job: JobState, event: RestartRestricted) -> None:
         job.script.forbids_restart = job.script.forbids_restart or why
         job.log(PlannedEvent(f"the job will end instead of restarting, as {why}", level="warning"))
         return
-    for each in job.roster.on_node(agent.node):
-        for record in each.slots.values():
+    for sibling in job.roster.on_node(agent.node):
+        for record in sibling.slots.values():
             job.roster.dismiss(record, why)
-        job.touch(each)
+        job.touch(sibling)
     job.log(PlannedEvent(f"the next round will leave out node {agent.node}, as {why}", level="warning"))
 
 
 def end_if_restart_is_forbidden(job: JobState) -> bool:
     """End the job instead of planning a restart, if a rank has asked for that."""
     why = job.script.forbids_restart
-    return bool(why and job.round.assignments) and job.end(ExitCode.FAILED, f"not restarting, as {why}")
+    if not why or not job.round.assignments:  # the first round is no restart
+        return False
+    return job.end(ExitCode.FAILED, f"not restarting, as {why}")

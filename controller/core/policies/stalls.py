@@ -37,15 +37,16 @@ def on_report(job: JobState, report: StallReport) -> None:
         return
     if not report.level or not (reports := _reports_of_all(job)):
         return
-    stall.idle_s, stall.step = min(each.idle_s for each in reports), max(each.step for each in reports)
+    stall.idle_s = min(latest.idle_s for latest in reports)
+    stall.step = max(latest.step for latest in reports)
     # After the first rank has exited, the others are finishing their work.
-    if may_restart and job.phase is JobPhase.RUNNING and all(each.is_timed_out for each in reports):
+    if may_restart and job.phase is JobPhase.RUNNING and all(latest.is_timed_out for latest in reports):
         _time_out(job)
-    elif (level := min(each.level for each in reports)) > stall.level:
+    elif (level := min(latest.level for latest in reports)) > stall.level:
         stall.level = level
         stall.inquiry = stall.inquiry + 1
         stall.shown = ()
-        stall.awaited = {each.agent for each in reports}
+        stall.awaited = {latest.agent for latest in reports}
         stall.positions = {}
         job.arm(Timer.STALL, ANSWER_S)
         job.touch_all()
@@ -75,7 +76,7 @@ def _end_stall(job: JobState) -> None:
 def _blame_stopped(job: JobState, report: StallReport) -> bool:
     """Record a hang for the agent's ranks that a signal has stopped for too long. Return False if the job is paused."""
     round = job.round
-    stopped = {slot for each in round.stall.reports.values() for slot in each.stopped}
+    stopped = {slot for latest in round.stall.reports.values() for slot in latest.stopped}
     # If all ranks are stopped, somebody has paused the job.
     if all(round.assignments[rank].slot in stopped for rank in round.to_return):
         return False

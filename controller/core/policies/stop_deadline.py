@@ -59,7 +59,10 @@ def _latest(job: JobState) -> float:
     is_signal = bool(request.agent) or request.at is not None
     if not _uses_allocation(job) and (is_set or (is_signal and request.code == ExitCode.REQUEUE)):
         return total
-    return inf if job.ends_at is None else max(total, job.ends_at - (1 - LEAVE_SHARE) * settings.preempt_time)
+    if job.ends_at is None:
+        return inf
+    exit_s = (1 - LEAVE_SHARE) * settings.preempt_time
+    return max(total, job.ends_at - exit_s)
 
 
 def first_limit_s(job: JobState, lead_s: float) -> float:
@@ -94,9 +97,13 @@ def adapt(job: JobState) -> bool:
 def _extend(job: JobState, advanced_at: float) -> None:
     settings = job.settings
     stop = job.stop
-    usual_s = settings.save_timeout if stop.request is None else max(settings.lead_s, 2 * progress.interval_s(job))
+    usual_s = settings.save_timeout
+    if stop.request is not None:  # a limit below the interval of progress reports would expire between two of them
+        usual_s = max(settings.lead_s, 2 * progress.interval_s(job))
     is_saving = job.round.transfers.writes or job.saves.carried or job.saves.copying or orders.is_committing(job)
-    stall_s = max(usual_s, settings.save_timeout) if is_saving and _uses_allocation(job) else usual_s
+    stall_s = usual_s
+    if is_saving and _uses_allocation(job):
+        stall_s = max(usual_s, settings.save_timeout)
     until = min(advanced_at + stall_s, job.now + usual_s, _latest(job))
     if until <= job.now:
         return
@@ -121,7 +128,8 @@ def _make_room(job: JobState) -> None:
         return
     record = job.saves.records.get(last)
     # Until every rank has begun or written its shard, the last checkpoint is too uncertain to give up another for it.
-    if len(writes[last].shards) + (len(record.on[tier].digests) if record else 0) < round.size:
+    written = len(record.on[tier].digests) if record else 0
+    if len(writes[last].shards) + written < round.size:
         return
     stop.review_at = job.now + progress.interval_s(job)
     left_s = _latest(job) - job.now

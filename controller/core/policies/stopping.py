@@ -101,7 +101,7 @@ def _limit(job: JobState) -> str:
 def end(job: JobState) -> bool:
     """End the job with the stop request's exit code, unless a trainer has exited with one of `POLICY_CODES`."""
     request = job.stop.request
-    assert request is not None
+    assert request is not None, "a planned restart does not end the job"
     code = request.code
     reason = request.reason
     if job.late_code in POLICY_CODES:
@@ -121,7 +121,9 @@ def end(job: JobState) -> bool:
 
 def after_a_fault(job: JobState) -> bool:
     """End a stopping job after a fault, unless ranks' own signal handlers may still save, until `Timer.GRACE`."""
-    return not (job.stop.own_handlers and job.roster.has_any(_is_working, job.round)) and end(job)
+    if job.stop.own_handlers and job.roster.has_any(_is_working, job.round):
+        return False
+    return end(job)
 
 
 def may_rescue(job: JobState) -> bool:
@@ -165,7 +167,9 @@ def agree(job: JobState) -> bool:
             return False
         _log_late_ranks(job)
         return end(job)
-    return stop.saves_last and not _is_saving(job) and end(job)
+    if stop.saves_last and not _is_saving(job):
+        return end(job)
+    return False
 
 
 def _await_last_save(job: JobState) -> None:
@@ -180,7 +184,8 @@ def start_deadline(job: JobState) -> None:
     stop.advanced_at = None
     stop.advancing = set()
     limit = stop_deadline.first_limit_s(job, lead_s(job))
-    stop.until, stop.is_extended = job.now + limit, limit > lead_s(job)
+    stop.until = job.now + limit
+    stop.is_extended = limit > lead_s(job)
     job.arm(stop_deadline.timer_of(job), limit)
     if job.stop.request is not None and job.phase is JobPhase.RUNNING and may_rescue(job):
         job.arm(Timer.RESCUE, stop_deadline.interrupt_after_s(job, limit))
@@ -189,6 +194,7 @@ def start_deadline(job: JobState) -> None:
 def _set_stop_step(job: JobState) -> None:
     """Set the step after which all ranks stop, now that each has reported the last step that it passed."""
     stop = job.stop
+    assert stop.step < 0, "ranks act on the stop step as soon as they get it, so it is agreed only once"
     passed = [record.state.passed for record in job.round.assignments.values()]
     stop.step = max((step for step in passed if step is not None), default=-1) + 1
     text = f"all ranks stop after step {stop.step}"

@@ -19,9 +19,9 @@ def on_search(job: JobState, event: StragglersSearched) -> None:
     if event.round != job.round.index or job.phase is not JobPhase.RUNNING:
         return
     known = job.round.stragglers.found
-    found = {each.rank: each for each in event.found}
-    _log(job, [each for each in event.found if each.rank not in known], _describe_start)
-    _log(job, [each for rank, each in known.items() if rank not in found], _describe_recovery)
+    found = {straggler.rank: straggler for straggler in event.found}
+    _log(job, [straggler for straggler in event.found if straggler.rank not in known], _describe_start)
+    _log(job, [straggler for rank, straggler in known.items() if rank not in found], _describe_recovery)
     job.round.stragglers.found = found
     job.round.stragglers.start_s = event.start_s
     job.round.stragglers.undecided = bool(found)
@@ -38,15 +38,15 @@ def conclude(job: JobState) -> None:
 def _log(job: JobState, stragglers: Iterable[Straggler], describe: Callable[[Straggler], str]) -> None:
     """Log one line per node, because several slow ranks on a node usually share a cause."""
     nodes: dict[str, list[Straggler]] = {}
-    for each in stragglers:
-        nodes.setdefault(job.round.assignments[each.rank].agent.node, []).append(each)
+    for straggler in stragglers:
+        nodes.setdefault(job.round.assignments[straggler.rank].agent.node, []).append(straggler)
     for members in nodes.values():
-        worst = max(members, key=lambda each: each.lost_s)
+        worst = max(members, key=lambda member: member.lost_s)
         record = job.round.assignments[worst.rank]
         text = describe(worst)
         if len(members) > 1:
-            text = f"{wording.ranks(each.rank for each in members)}: each {text}"
-        severe = describe is _describe_start and any(is_severe(job, each) for each in members)
+            text = f"{wording.ranks(member.rank for member in members)}: each {text}"
+        severe = describe is _describe_start and any(is_severe(job, member) for member in members)
         if severe and job.settings.on_straggler == "log" and not job.warned_of_straggler:
             text = f"{text}; not replaced (on_straggler=log)"
             job.warned_of_straggler = True
@@ -57,7 +57,7 @@ def _log(job: JobState, stragglers: Iterable[Straggler], describe: Callable[[Str
                 rank=worst.rank if len(members) == 1 else None,
                 slot=record.slot if len(members) == 1 else None,
                 host=record.agent.host,
-                ranks=[each.rank for each in members],
+                ranks=[member.rank for member in members],
                 slower=round(worst.slower, 3),
                 lost_s=round(worst.lost_s, 3),
                 cause=worst.cause,
@@ -93,8 +93,9 @@ def _cost(straggler: Straggler) -> str:
 def _log_scores(job: JobState, scores: Scores) -> None:
     """Log the ranks' speeds in one line, with the full scores as JSON fields."""
     lost = f"stragglers cost {lasting(scores.lost_s)} in {lasting(scores.seconds)}"
-    slowest, fastest = (", ".join(map(_format_score, each)) for each in (scores.slowest, scores.fastest))
-    normal = all((each.relative or 1.0) > NORMAL and (each.individual or 1.0) > NORMAL for each in scores.slowest)
+    slowest = ", ".join(map(_format_score, scores.slowest))
+    fastest = ", ".join(map(_format_score, scores.fastest))
+    normal = all((score.relative or 1.0) > NORMAL and (score.individual or 1.0) > NORMAL for score in scores.slowest)
     job.log(
         ScoresEvent(
             f"{lost}; speed of ranks: {slowest}{' ... ' if fastest else ''}{fastest}",

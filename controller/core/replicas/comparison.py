@@ -100,12 +100,12 @@ class ReplicaComparison:
             self._first = hashes
             # Only a difference right after the restore is known to come from the checkpoint.
             is_restored = plan is not None and step <= plan.resume.step + 1
-            diverged = (
-                _find_mismatch(_groups(dict(enumerate(job.round.validation.former_replicas))), hashes)
-                if is_restored
-                else None
-            )
-            return ReplicasCompared(self._round, step, dispute=diverged) if diverged is not None else None
+            if not is_restored:
+                return None
+            diverged = _find_mismatch(_groups(dict(enumerate(job.round.validation.former_replicas))), hashes)
+            if diverged is None:
+                return None
+            return ReplicasCompared(self._round, step, dispute=diverged)
         # Unchanged parameters prove nothing. The device kind is part of the key, as other kinds may round differently.
         changed = {
             rank: (self._kinds[rank], first[rank], value) for rank, value in hashes.items() if first[rank] != value
@@ -132,8 +132,8 @@ class ReplicaComparison:
         device = wrong.device if wrong is not None else ""
         parameter = ""
         if wrong is not None and right is not None:
-            each = zip(wrong.names, wrong.values, right.values, strict=False)
-            parameter = next((name for name, here, there in each if here != there), "")
+            compared = zip(wrong.names, wrong.values, right.values, strict=False)
+            parameter = next((name for name, here, there in compared if here != there), "")
         dispute = ReplicaMismatch(request.dispute.ranks, request.dispute.peers, device, parameter)
         return ReplicasCompared(self._round, request.step, dispute=dispute)
 

@@ -21,7 +21,7 @@ def time_breakdown(since: StepTimes, until: StepTimes) -> list[float]:
     return [
         (until.loading - since.loading) / steps,
         (until.collecting - since.collecting) / steps,
-        *(each / steps for each in sections),
+        *(spent / steps for spent in sections),
     ]
 
 
@@ -34,10 +34,12 @@ def find_cause(own: Sequence[float], others: Sequence[Sequence[float]], excess: 
     """
     found: list[tuple[float, str]] = []
     for number, (part, name) in enumerate(zip(own, (*BUILTIN_CAUSES, *names), strict=False)):
-        baseline = (
-            sorted_median(sorted(each[number] if number < len(each) else 0.0 for each in others)) if others else 0.0
-        )
+        of_peers = sorted(peer[number] if number < len(peer) else 0.0 for peer in others)
+        baseline = sorted_median(of_peers) if of_peers else 0.0
         if part - baseline >= MIN_SHARE * excess:
-            times = f" ({part / baseline:.2g}x)" if baseline > 0 and number >= len(BUILTIN_CAUSES) else ""
-            found.append((part, f"in section {name}{times}" if number >= len(BUILTIN_CAUSES) else name))
+            cause = name
+            if number >= len(BUILTIN_CAUSES):
+                times = f" ({part / baseline:.2g}x)" if baseline > 0 else ""
+                cause = f"in section {name}{times}"
+            found.append((part, cause))
     return min(found)[1] if found else ""

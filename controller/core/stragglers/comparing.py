@@ -43,7 +43,7 @@ def slowdowns(ordered: Sequence[float]) -> list[float]:
         ordered[place] - (ordered[low + (low >= place)] + ordered[high + (high >= place)]) / 2
         for place in range(high + 1)
     ]
-    return [*first, *(each - baseline for each in ordered[high + 1 :])]
+    return [*first, *(value - baseline for value in ordered[high + 1 :])]
 
 
 def sorted_median(ordered: Sequence[float]) -> float:
@@ -57,7 +57,7 @@ def spread(ordered: Sequence[float]) -> float:
         return 0.0
     half = ordered[: len(ordered) // 2]
     center = sorted_median(half)
-    return HALF_MAD_TO_SIGMA * sorted_median(sorted(abs(each - center) for each in half))
+    return HALF_MAD_TO_SIGMA * sorted_median(sorted(abs(value - center) for value in half))
 
 
 def sample_noise(deltas: Sequence[float]) -> float:
@@ -67,7 +67,7 @@ def sample_noise(deltas: Sequence[float]) -> float:
     """
     common = sorted_median(sorted(deltas)) if len(deltas) > 1 else 0.0
     free = len(deltas) * (len(deltas) - 1)  # corrects the bias of measuring a few values against their own median
-    return DELTA_TO_SIGMA * sum(abs(each - common) for each in deltas) / sqrt(free or 1)
+    return DELTA_TO_SIGMA * sum(abs(delta - common) for delta in deltas) / sqrt(free or 1)
 
 
 def update_evidence(evidence: float, slower: float, allowed: float) -> float:

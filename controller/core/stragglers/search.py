@@ -159,11 +159,11 @@ class StragglerDetector:
         if round.index != self._round:
             self._reset(round.index, now)
         ranks = {record.index: record.rank for record in agent.slots.values()}
-        for each in times:
-            rank = ranks.get(each.index)
-            if rank is not None and each.round == round.index:
+        for report in times:
+            rank = ranks.get(report.index)
+            if rank is not None and report.round == round.index:
                 self._start_s = self._start_s or now - round.times.planned
-                self._record(rank, each)
+                self._record(rank, report)
         # A sample waits for all ranks, but a rank that does not report must not suspend the detection.
         if len(self._updated) < round.size and now - self._paused_until < 2 * job.settings.heartbeat_interval:
             return None
@@ -211,7 +211,9 @@ class StragglerDetector:
         self._previous_stragglers = {track.rank for track in slow}
         for track in tracks:
             track.last = track.newest
-        return StragglersSearched(self._round, found, scores, self._start_s) if found or before or scores else None
+        if found or before or scores:  # `before` counts, because the job must also learn of a recovery
+            return StragglersSearched(self._round, found, scores, self._start_s)
+        return None
 
     def _count_losses(self, tracks: list[Track], now: float) -> None:
         """Add up the time lost to slow ranks. Only work time beyond that of the slowest healthy rank counts."""
@@ -308,7 +310,10 @@ def _compare_with_peers(tracks: list[Track], noise: float, regular_noise: float)
     before = {track: track.peer_evidence for track in tracks}
     # If nothing irregular has happened, the second comparison would repeat the first.
     is_regular = noise == regular_noise and all(track.regular == track.work for track in tracks)
-    for measure, variation in (("work", noise), ("regular", regular_noise))[: 1 if is_regular else 2]:
+    measures = [("work", noise)]
+    if not is_regular:
+        measures.append(("regular", regular_noise))
+    for measure, variation in measures:
         tracks.sort(key=attrgetter(measure))
         ordered: list[float] = list(map(attrgetter(measure), tracks))
         allowed = max(SIGMAS * spread(ordered), variation)
@@ -322,10 +327,11 @@ def _compare_with_peers(tracks: list[Track], noise: float, regular_noise: float)
 def _compare_with_past(tracks: list[Track], noise: float, *, enabled: bool) -> None:
     known = [track for track in tracks if track.samples > WARMUP_SAMPLES]
     known.sort(key=attrgetter("change"))
-    for track, slower in zip(known, slowdowns([track.change for track in known]), strict=True) if enabled else ():
-        # A rank whose speed is unchanged has not slowed down, even if all other ranks became faster.
-        track.by_past = min(track.change, slower) if len(known) > 1 else track.change
-        track.past_evidence = update_evidence(track.past_evidence, track.by_past, track.allowed(noise))
+    if enabled:
+        for track, slower in zip(known, slowdowns([track.change for track in known]), strict=True):
+            # A rank whose speed is unchanged has not slowed down, even if all other ranks became faster.
+            track.by_past = min(track.change, slower) if len(known) > 1 else track.change
+            track.past_evidence = update_evidence(track.past_evidence, track.by_past, track.allowed(noise))
     for track in tracks:
         # The baseline must not follow a slowdown, which would then become the rank's normal speed.
         if not track.past_evidence:
@@ -336,8 +342,8 @@ def _describe(track: Track, stages: Mapping[int, list[Track]], settings: Setting
     """Build the report of one straggler. `stages` has the ranks that advanced in this sample, by pipeline stage."""
     # A straggler that has finished no step in this sample keeps its previous cause.
     if track.steps:
-        healthy = (each for each in stages[track.newest.stage] if not each.suspect)
-        others = [time_breakdown(each.last, each.newest) for each in islice(healthy, MAX_PEERS)]
+        healthy = (peer for peer in stages[track.newest.stage] if not peer.suspect)
+        others = [time_breakdown(peer.last, peer.newest) for peer in islice(healthy, MAX_PEERS)]
         excess = exp(track.work) - exp(track.work - track.slower)
         names = tuple(limits_of(settings.rank_section_timeouts))
         track.cause = find_cause(time_breakdown(track.last, track.newest), others, excess, names)
