@@ -133,7 +133,9 @@ class SlotWatchdog:
         if not with_ping and (progress.has_own_limits or progress.is_starting or progress.has_trained):
             start = local.interrupted_at
         progress = replace(progress, pause_until=max(progress.pause_until, self._resumed_at, start, local.waited_until))
-        since = local.hangs_since if is_hung and is_interrupted else None
+        since = None
+        if is_hung and is_interrupted:
+            since = max(local.hangs_since, self._resumed_at)
         result = check_hang(progress, now, limits, with_ping=with_ping, hangs_since=since, share=share)
         # Check again by then at the latest, because the rank may start another activity or leave a pause early.
         soonest = now + limits.shortest_s
@@ -174,7 +176,7 @@ class SlotWatchdog:
         """
         job = self._job
         if local.interrupted >= local.state.round:
-            return local.interrupted_at + job.limits.hard_s - job.limits.soft_s
+            return max(local.interrupted_at, self._resumed_at) + job.limits.hard_s - job.limits.soft_s
         if job.directive.phase is Phase.RUN:  # the controller has not reacted yet
-            return local.hangs_since + job.settings.barrier_timeout
+            return max(local.hangs_since, self._resumed_at) + job.settings.barrier_timeout
         return 0.0

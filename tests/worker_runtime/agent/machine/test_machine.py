@@ -1,5 +1,6 @@
 """The agent machine: fencing, late and duplicate messages, hangs, a lost controller, and shutdown."""
 
+import dataclasses
 from collections.abc import Iterable
 
 import msgspec
@@ -697,6 +698,22 @@ def test_exit_timeout_with_observe_only_and_after_a_suspension() -> None:
     frozen.rank_message(S0, 1, Exiting(0), 7, 10.0)
     assert not [each for each in frozen.tick({}, 500.0) if isinstance(each, KillProcess)]
     assert [at for at, each in lines(frozen, 900.0) if isinstance(each, KillProcess)] == [550.0]
+
+
+def test_an_interrupted_rank_with_sections_is_not_killed_for_a_suspension():
+    agent = running()
+    pages = {
+        slot: dataclasses.replace(page, watched=2.0, heartbeat=None, uses_sections=True)
+        for slot, page in stuck(10.0).items()
+    }
+    while agent.slots[S0].state.fault is None:
+        now = agent.deadline()
+        agent.tick(pages, now)
+    agent.directed(1, Directive(0, Phase.ABORT), now + 1)
+    resumed = now = now + 5000
+    while not any(isinstance(action, KillProcess) for action in agent.tick(pages, now)):
+        now = agent.deadline()
+    assert resumed < now <= resumed + SETTINGS.hard_timeout
 
 
 def test_a_shorter_timeout_is_checked_at_once_and_is_no_suspension():
