@@ -352,10 +352,10 @@ def is_unnamed_item(node: ast.AST) -> bool:
 @pytest.mark.parametrize(
     ("is_dense", "limit"),
     [
-        (is_conditional_expression, 2236),
-        (is_parallel_assignment, 110),
-        (is_conditional_loop, 62),
-        (is_unnamed_item, 1017),
+        (is_conditional_expression, 2038),
+        (is_parallel_assignment, 91),
+        (is_conditional_loop, 50),
+        (is_unnamed_item, 796),
     ],
 )
 def test_dense_forms_become_no_more_frequent(is_dense, limit: int) -> None:
