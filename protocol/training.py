@@ -31,6 +31,8 @@ NEVER_STORED = (0, 0)
 """The `TrainingRecord.home_age` on a node that has not yet succeeded in writing to the home."""
 IN_TURN = "%1"
 """The end of `JobIdentity.element` in an array that runs one element at a time, as in `sbatch --array=1-9%1`."""
+UNANSWERED = "%?"
+"""The end of `JobIdentity.element` if Slurm has not answered whether the array does."""
 
 _HAS_ID = 1 << 62
 
@@ -121,7 +123,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def sibling_of(self, element: str) -> str:
         """Return the ID of the other element of the array of `element` that wrote this record, or an empty string."""
-        ours = element.removesuffix(IN_TURN)
+        ours = element.removesuffix(IN_TURN).removesuffix(UNANSWERED)
         theirs = self.element.removesuffix(IN_TURN)
         if ours == theirs or ours.partition("_")[0] != theirs.partition("_")[0]:
             return ""

@@ -15,7 +15,7 @@ from ...protocol.config.rules import ConfigurationError, Violation
 from ...protocol.host.slurm import runs_in_turn
 from ...protocol.host.urls import URL_RULE, url_fix
 from ...protocol.names import AgentName, random_job_id
-from ...protocol.training import IN_TURN
+from ...protocol.training import IN_TURN, UNANSWERED
 
 SPECIAL_STEPS = 0xFFFFFFF0
 """Step IDs from here on stand for the batch script, the shell of salloc, or an ssh session."""
@@ -125,7 +125,10 @@ def array_element(environ: Mapping[str, str], name: str | None) -> str:
         return ""
     if name := name or environ.get("PERDURE_JOB"):
         return f"{array}_{name}"
-    if runs_in_turn(environ):
+    is_in_turn = runs_in_turn(environ)
+    if is_in_turn is None:
+        return f"{array}_{index}{UNANSWERED}"
+    if is_in_turn:
         return f"{array}_{index}{IN_TURN}"
     return f"{array}_{index}"
 

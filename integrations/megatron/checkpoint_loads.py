@@ -117,7 +117,7 @@ class CheckpointLoad:
         last_step = self._config.train.train_iters
         decide = partial(judge, found, self._origin, is_restart=self._is_restart, last_step=last_step)
         if decide() is Verdict.REFUSE_SIBLING:  # Slurm is asked only if its answer matters
-            return decide(is_chain=runs_in_turn(os.environ))
+            return decide(is_chain=bool(runs_in_turn(os.environ)))
         return decide()
 
     def _prepare_first_load(self, search: ResumeSearch) -> None:

@@ -20,8 +20,10 @@ def query_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in environ.items() if not name.startswith(("SQUEUE_", "SLURM_TIME_FORMAT"))}
 
 
-def runs_in_turn(environ: Mapping[str, str]) -> bool:
+def runs_in_turn(environ: Mapping[str, str]) -> bool | None:
     """Whether this job's array is known to run one element at a time, as with `--array=1-9%1`. Blocks.
+
+    Returns None if every question has timed out.
 
     Slurm sets no variable for the throttle. A generated batch script does, for a step without Slurm's commands.
     """
@@ -37,4 +39,4 @@ def runs_in_turn(environ: Mapping[str, str]) -> bool:
             return False
         if b"timed out" not in done.stderr:
             return b"ArrayTaskThrottle=1" in done.stdout.split()
-    return False
+    return None

@@ -29,6 +29,7 @@ from ....protocol.training import (
     LOCAL_ONLY,
     NEVER_STORED,
     NO_ID,
+    UNANSWERED,
     TrainingRecord,
     TrainingScan,
     home_of,
@@ -122,9 +123,8 @@ def identify(job: JobState) -> None:
     record = _record_on_nodes(job) if scan.home is None else _record_in_home(job, scan, durable)
     if not _may_continue(job, scan, record):
         return
-    record = replace(
-        record, element=scan.element, epochs=(*record.epochs, *_adopted(job, scan, record, local, durable))
-    )
+    epochs = (*record.epochs, *_adopted(job, scan, record, local, durable))
+    record = replace(record, element=scan.element.removesuffix(UNANSWERED), epochs=epochs)
 
     # The new epoch must exceed all known ones, even if this host's clock is behind that of an earlier job.
     recorded = (known.age[0] for known in (*state.on_nodes, scan.stored or record))
@@ -195,6 +195,11 @@ def _may_continue(job: JobState, scan: TrainingScan, record: TrainingRecord) -> 
     where = scan.home or job.settings.non_persistent_local_ckpt_dir
     if MEGATRON_BLOCKS in job.script.asked:  # it may end a job early by itself, and knows whether steps are left
         record = replace(record, ended_early=True)
+    if scan.element.endswith(UNANSWERED):
+        why = "scontrol has not answered whether the array runs one element at a time (%1)"
+        reason = f"{where} holds the training of array element {sibling}, and {why}"
+        job.end(ExitCode.DIRECTORY_IN_USE, reason, retry=True)
+        return False
     if why := record.sibling_refusal(scan.element):
         fix = "put $SLURM_ARRAY_TASK_ID into the path, or export PERDURE_JOB=NAME if the elements continue one training"
         job.end(ExitCode.DIRECTORY_IN_USE, f"{where} holds the training of array element {sibling}, and {why}: {fix}")

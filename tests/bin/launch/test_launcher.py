@@ -103,6 +103,8 @@ def test_slurm_is_asked_again_after_a_timeout(tmp_path, monkeypatch):
     (tmp_path / "scontrol").write_text(f"#!/bin/sh\n{busy}\necho ArrayTaskThrottle=1")
     (tmp_path / "scontrol").chmod(0o755)
     assert array_element({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": "2"}, None) == "80_2%1"
+    (tmp_path / "scontrol").write_text('#!/bin/sh\necho "Socket timed out" >&2; exit 1')
+    assert array_element({"SLURM_ARRAY_JOB_ID": "80", "SLURM_ARRAY_TASK_ID": "2"}, None) == "80_2%?"
 
 
 def test_array_elements_differ_unless_they_have_the_same_name(monkeypatch) -> None:

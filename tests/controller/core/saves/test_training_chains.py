@@ -45,6 +45,15 @@ def test_a_finished_training_and_a_sweep_are_refused(element, stored, why):
     assert core.orders("n0").training is None, "the next element finds the same record"
 
 
+def test_an_element_is_requeued_only_if_it_needs_the_answer_that_slurm_has_not_given():
+    sibling = Element("80_2%?", STOPPED, num_job_retries_on_failure=2)
+    sibling.arrive()
+    assert sibling.ending[0] == ExitCode.REQUEUE
+    assert sibling.orders("n0").training is None
+    for stored in (None, STOPPED):
+        assert Element("80_1%?", stored).open().orders("n0").training.element == "80_1"
+
+
 @pytest.mark.parametrize(
     ("code", "is_stop", "is_finished"), [(0, False, True), (0, True, False), (143, True, False), (1, False, False)]
 )
