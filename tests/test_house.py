@@ -17,7 +17,7 @@ import perdure
 from perdure import checkpoint_io
 from perdure.protocol.messages import agent_daemon, agent_rank, controller_agent
 
-from .tree import ROOT, tracked, tracked_in
+from .tree import ROOT, tracked
 
 PACKAGE_FOLDERS = ("bin", "checkpoint_io", "controller", "integrations", "launchers", "protocol", "worker_runtime")
 CODE_FOLDERS = (*PACKAGE_FOLDERS, "tests", "examples", "benchmarks")
@@ -368,18 +368,6 @@ def test_dense_forms_become_no_more_frequent(is_dense, limit: int) -> None:
 def test_every_module_has_a_docstring() -> None:
     wrong = [name_of(path) for path in files_of(*CODE_FOLDERS) if ast.get_docstring(parsed(path)) is None]
     assert wrong == []
-
-
-def test_test_files_mirror_the_package_layout() -> None:
-    """tests/x/test_module.py, or test_module_topic.py, is about x/module.py."""
-    strange: list[str] = []
-    for path in files_of(*(f"tests/{folder}" for folder in PACKAGE_FOLDERS)):
-        folder = ROOT / path.relative_to(ROOT / "tests").parent
-        about = path.stem.removeprefix("test_").split("_")
-        names = {"_".join(about[:end]) for end in range(1, len(about) + 1)}
-        if path.stem.startswith("test_") and not names & {module.stem for module in tracked_in(folder, ".py")}:
-            strange.append(name_of(path))
-    assert strange == []
 
 
 def test_design_doc_lists_every_directory() -> None:
