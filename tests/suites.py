@@ -22,8 +22,10 @@ def belongs_to(suite: str, markers: Collection[str]) -> bool:
         smallest = "release"
     elif NOT_QUICK.isdisjoint(markers):
         smallest = "quick"
+    elif "smoke" in markers and "cuda" not in markers:  # the CUDA build of torch is a download of 7 GB
+        smallest = "smoke"
     else:
-        smallest = "smoke" if "smoke" in markers else "all"
+        smallest = "all"
     return SUITES.index(smallest) <= SUITES.index(suite)
 
 

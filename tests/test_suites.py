@@ -24,6 +24,7 @@ from .suites import EXPECTED_SKIPS, SUITES, belongs_to
         ((), SUITES),
         (("fault", "smoke"), ("smoke", "all", "release")),
         (("slow",), ("all", "release")),
+        (("slow", "smoke", "cuda"), ("all", "release")),
         (("smoke", "release"), ("release",)),
     ],
 )
@@ -192,19 +193,25 @@ def checkout(tmp_path):
 @pytest.mark.parametrize(("architecture", "reason"), [("x86_64", "need g++ and make"), ("aarch64", "need x86-64")])
 def test_the_cuda_build_is_not_downloaded_if_the_stub_cannot_be_built(checkout, architecture, reason):
     checkout.mock("tools/uname", f"echo {architecture}")
-    done = checkout.run()
+    done = checkout.run("-m", "cuda")
     assert done.returncode == 0, done.stderr
     assert reason in done.stderr
     assert checkout.cuda_installations() == checkout.calls("tools/apt-get") == []
-    assert checkout.calls(".venv/bin/python -m pytest --suite=smoke")
+    assert checkout.calls(".venv/bin/python -m pytest -m cuda")
 
 
-@pytest.mark.parametrize(("words", "installed"), [((), CUDA_INSTALLERS), (("--fast",), []), (("tests/protocol",), [])])
-def test_the_cuda_build_is_installed_only_for_tests_that_need_it(checkout, words, installed):
+@pytest.mark.parametrize("words", [(), ("--fast",), ("tests/protocol",)])
+def test_the_everyday_commands_install_nothing_beyond_the_setup(checkout, words):
     checkout.add_compiler()
     assert checkout.run(*words).returncode == 0
-    assert checkout.cuda_installations() == installed
-    assert checkout.calls(NEWEST_INSTALLER) == []
+    assert checkout.calls("tests/") == []
+    assert checkout.calls(".venv/bin/python -m pytest")
+
+
+def test_the_cuda_build_is_installed_for_selected_tests_that_need_it(checkout):
+    checkout.add_compiler()
+    assert checkout.run("tests/gpu").returncode == 0
+    assert checkout.cuda_installations() == CUDA_INSTALLERS
 
 
 def test_the_whole_suite_installs_a_missing_compiler(checkout):

@@ -80,7 +80,6 @@ def test_survivors_keep_their_processes_wherever_they_wait(run_plans, nproc, fau
         assert named[1:] == ["all_reduce"] * 3
 
 
-@pytest.mark.smoke
 def test_errors_of_cuda_and_nccl_are_the_ranks_own(run_plans, gpus, nproc):
     """Only a sticky error costs a process. The trainer never sets its device, and saves in a `finally` block."""
     last = nproc - 1

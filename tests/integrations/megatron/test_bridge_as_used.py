@@ -27,7 +27,6 @@ def script(tmp_path):
     return write
 
 
-@pytest.mark.smoke
 def test_a_recipe_survives_an_exception_and_fields_without_effect_are_named(pretrain, undisturbed):
     guide = {"non_persistent_local_ckpt_dir": "local", "non_persistent_local_ckpt_algo": "fully_parallel"}
     variables = {"NCCL_NVLS_ENABLE": 1, "TORCH_NCCL_ASYNC_ERROR_HANDLING": 1}
