@@ -139,7 +139,7 @@ class Cluster:
         device = "cpu"
         if self.setup.has_gpus:
             device = "cuda"
-        return ["--", self.popen.python, HERE / "trainer.py", self.setup.model, device, steps, step_s, trace]
+        return ["--", self.popen.python, HERE / self.setup.script, self.setup.model, device, steps, step_s, trace]
 
     def start_command(self, *words) -> subprocess.Popen:
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}

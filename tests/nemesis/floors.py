@@ -23,8 +23,6 @@ INTERRUPTIONS = {Kind.RAISE, Kind.HANG, Kind.GPU_NETWORK_ERROR, Kind.TERMINATE}
 RESCUE_SURVIVES = {Kind.RAISE, Kind.HANG, Kind.KILL_RANK, Kind.KILL_SPARE}
 """A rescue survives any combination of these. Other faults may cut it off from a rank or from a written shard."""
 FREEZES = {Kind.FREEZE_RANK, Kind.FREEZE_AGENT, Kind.FREEZE_WRITER, Kind.FREEZE_DAEMON}
-HANGS = {Kind.HANG, Kind.FREEZE_RANK, Kind.PARTITION, Kind.LOSE_NODE}
-"""These may leave the other ranks waiting in a collective."""
 SHORT_FREEZE_S = TIMEOUT_S / 2
 """A shorter freeze expires no timeout, so it must cost nothing."""
 
@@ -116,8 +114,6 @@ class Restart:
             return False
         if any(action.hits_controller for action in self.actions) and kinds & {Kind.PARTITION, *RUN_DIR_FAULTS}:
             return False  # the next controller may be cut off from all ranks, or may have no journal
-        if kinds & HANGS and any(_is_long(action) for action in _of_kind(self.actions, {Kind.FREEZE_CONTROLLER})):
-            return False  # the agents may reach hard_timeout before they notice that no controller answers
         outages = {action.kind for action in self.actions if action.end > boundaries[0].at}
         has_local_tier = self.history.setup.local_interval is not None and not outages & LOCAL_OUTAGES
         return has_local_tier or not outages & DURABLE_OUTAGES

@@ -6,9 +6,8 @@ python reader.py SHARDS STEP=LOCATION ...
 import json
 import sys
 
-from trainer import bits_of
-
 from perdure.checkpoint_io import read_back
+from tests.nemesis.workload import bits_of
 
 
 def read_bits(location, shards):

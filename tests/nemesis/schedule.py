@@ -13,6 +13,8 @@ import msgspec
 
 STEP_S = 0.4
 """The time that the trainer sleeps in each step."""
+EPOCH_STEPS = 5
+"""The length of an epoch of epoch_trainer.py."""
 TIMEOUT_S = 10
 """After this time, the job treats a rank as hung or a node as lost. A busy machine stalls a process for less."""
 
@@ -100,6 +102,8 @@ COMMANDS = {Kind.CHECKPOINT, Kind.SET, Kind.MOVE, Kind.ROLLBACK, Kind.RELOAD, Ki
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its cluster."""
 
+    script: str = "trainer.py"
+    """That, which restarts in process, or "epoch_trainer.py", which restarts in new processes."""
     model: str = "ddp"
     """Either "ddp", whose ranks are replicas of each other, or "fsdp", whose ranks are not."""
     training_nodes: int = 2
@@ -152,6 +156,9 @@ def draw_setup(seed: int) -> Setup:
     if local_interval is not None:
         replication = random.choice([0, 0, 1])
     (extra,) = random.choices(["none", "bucket", "gpus"], [6, 1, 1])  # the CUDA environment lacks obstore
+    script = "trainer.py"
+    if seed % 3 == 0:
+        script = "epoch_trainer.py"
     return Setup(
         model=random.choice(["ddp", "ddp", "ddp", "fsdp"]),
         training_nodes=training_nodes,
@@ -163,6 +170,7 @@ def draw_setup(seed: int) -> Setup:
         replication=replication,
         has_bucket=extra == "bucket",
         has_gpus=extra == "gpus",
+        script=script,
     )
 
 

@@ -10,6 +10,7 @@ FIXED_SEEDS = {
     "nodes": (57632, 2, {Kind.LOSE_NODE, Kind.ROLLBACK_TO_DAMAGED}),
     "bucket": (8255, 4, {Kind.BUCKET_HANGS, Kind.BUCKET_DOWN, Kind.PARTITION}),
     "gpus": (4028, 5, {Kind.REMOVE_RUN_FILE, Kind.KILL_CONTROLLER, Kind.GPU_ERROR}),
+    "epochs": (28221, 3, {Kind.LOSE_NODE, Kind.KILL_RANK, Kind.RAISE}),
 }
 """The fixed seeds, each with its number of actions and the kinds that it was chosen for."""
 
@@ -27,6 +28,7 @@ def test_a_fixed_seed_has_the_actions_that_it_was_chosen_for(name):
 
 def test_the_fixed_seeds_have_each_kind_of_cluster():
     setups = [draw_setup(seed) for seed, _, _ in FIXED_SEEDS.values()]
+    assert {setup.script for setup in setups} == {"trainer.py", "epoch_trainer.py"}
     assert {setup.model for setup in setups} == {"ddp", "fsdp"}
     assert {setup.ranks_per_node for setup in setups} == {1, 2}
     assert any(setup.spare_nodes for setup in setups)

@@ -1,117 +1,28 @@
-"""The training script: an ordinary `round.steps` loop that writes a trace, and fails on request.
+"""A training script with a resilient function and `round.steps`, which restarts in process.
 
-    python trainer.py MODEL DEVICE STEPS STEP_S TRACE
-
-Each line of TRACE is a `Note` of history.py. A file `orders/PID.KIND` makes that process fail in its next step.
+python trainer.py MODEL DEVICE STEPS STEP_S TRACE
 """
 
-import json
-import os
 import sys
-import time
-import zlib
-from pathlib import Path
 
 import torch
-import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, DistributedSampler
 
 import perdure
 from tests.nemesis.warm_starts import fork_helpers_of_rank
-
-WIDTH = 132
-"""Makes one matrix larger than 64 KiB, because perdure saves and rescues such tensors in another way."""
-
-
-def bits_of(tensors):
-    checksum = 0
-    for tensor in tensors:
-        if isinstance(tensor, DTensor):
-            tensor = tensor.to_local()
-        checksum = zlib.crc32(tensor.detach().cpu().contiguous().numpy(), checksum)
-    return f"{checksum:08x}"
-
-
-class Trace:
-    """The file to which all ranks append their notes. Each note is one write, so a kill cannot tear it."""
-
-    def __init__(self, path):
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-
-    def note(self, round, point, step, bits=""):
-        node = os.environ["PERDURE_NODE"]
-        line = [time.time(), f"{round.attempt_id}/{round.index}", round.rank, node, os.getpid(), point, step, bits]
-        os.write(self._descriptor, f"{json.dumps(line)}\n".encode())
-
-    def note_boundaries(self):
-        """Note each step boundary, which lies outside the loop's body. `round.steps` pings right after it."""
-        ping = perdure.Round.ping
-
-        def noting_ping(round, step):
-            self.note(round, "finish", step)
-            ping(round, step)
-
-        perdure.Round.ping = noting_ping
-
-
-def take_order(kind):
-    try:
-        Path("orders", f"{os.getpid()}.{kind}").unlink()
-    except FileNotFoundError:
-        return False
-    return True
-
-
-def fail_on_request(device):
-    if take_order("raise_error"):
-        raise ValueError("an injected error")
-    if take_order("hang"):
-        while True:
-            time.sleep(1)
-    if take_order("gpu_error"):
-        torch._assert_async(torch.zeros(1, device=device))
-
-
-def build_model(kind, device):
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH), nn.Tanh()).to(device)
-    if kind == "fsdp":
-        return fully_shard(model)
-    return nn.parallel.DistributedDataParallel(model)
-
-
-def join_ranks(round, device_type):
-    """Create the process group, and return this rank's device."""
-    if device_type == "cpu":
-        dist.init_process_group("gloo")
-        return torch.device("cpu")
-    device = torch.device("cuda", round.local_rank)
-    torch.cuda.set_device(device)
-    dist.init_process_group("nccl", device_id=device)
-    return device
+from tests.nemesis.workload import WIDTH, Trace, bits_of, build_model, join_ranks, run_step
 
 
 def run_steps(round, trace, kind, device, steps, step_s):
-    model = build_model(kind, device)
+    model = build_model(kind, device, nn.Tanh())
     data = torch.randn(100 * round.world_size, WIDTH)
     torch.manual_seed(round.rank)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.99)
     loader = DataLoader(data, 2, sampler=DistributedSampler(data))
     for step, batch in round.steps(steps, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader):
-        trace.note(round, "begin", step, bits_of(model.parameters()))
-        time.sleep(0.8 * step_s)
-        fail_on_request(device)
-        batch = batch.to(device)
-        optimizer.zero_grad()
-        (model(batch) - batch.flip(1)).square().mean().backward()
-        time.sleep(0.1 * step_s)
-        trace.note(round, "update", step)
-        optimizer.step()
-        time.sleep(0.1 * step_s)
+        run_step(round, trace, step, step_s, model, optimizer, batch.to(device))
         scheduler.step()
     trace.note(round, "end", steps + 1, bits_of(model.parameters()))
 
@@ -124,17 +35,8 @@ def main():
 
     @perdure.resilient
     def train(round):
-        resumed_step = 0
-        if round.resume is not None:
-            resumed_step = round.resume.step
-        trace.note(round, "enter", resumed_step)
-        if round.resume is not None and round.resume.writing is not None:
-            trace.note(round, "unwritten", resumed_step)
-        try:
+        with trace.noting_round(round):
             run_steps(round, trace, kind, join_ranks(round, device_type), int(steps), float(step_s))
-        except BaseException:
-            trace.note(round, "leave", 0)
-            raise
 
     train()
 

@@ -24,7 +24,7 @@ from . import oracle
 from .actions import Injection
 from .cluster import Cluster
 from .history import History, Point
-from .schedule import Episode, Kind, Planned, draw_episodes, draw_setup
+from .schedule import EPOCH_STEPS, Episode, Kind, Planned, draw_episodes, draw_setup
 from .waiting import Stuck, wait_until
 
 RECOVERED_STEPS = 2
@@ -137,6 +137,8 @@ class Trial:
         Injection(self.cluster, stop).run()
         self._await_end()
         self.history.last_step = self._furthest_step() + FINAL_STEPS
+        if self.history.setup.script == "epoch_trainer.py":
+            self.history.last_step += -self.history.last_step % EPOCH_STEPS
         self.cluster.steps = self.history.last_step
         self._end_episode()
         self._start_agents()
