@@ -24,6 +24,7 @@ from ...checkpoint_io.format.directory_key import SIGNING_KEY
 from ...protocol.host.files import write_atomic
 from ...protocol.messages.agent_rank import Enter
 from ..collectives.devices import devices_with_context, has_memory_statistics, uses_cuda
+from ..shared.environment_rules import NVLS
 from ..shared.late_imports import is_late
 from ..shared.torchrun_variables import SPARE
 
@@ -64,6 +65,8 @@ def surroundings() -> object:
 
 
 def _is_compared(variable: str) -> bool:
+    if variable == NVLS:
+        return False  # perdure sets it when the first round begins, and only a new communicator reads it
     return variable in NEVER_IGNORED or not (is_late(variable) or variable in SET_BY_TORCH)
 
 
