@@ -75,10 +75,17 @@ def nodes_with_a_spare(gpus, ranks=2):
     return {"nodes": [*node_env], "node_env": node_env, "nproc": 1, "active_world_size": ranks, "min_world_size": ranks}
 
 
+def _kind_of(recovered):
+    """A sticky error is an exception, unless torch meets it first in a destructor, which aborts the process."""
+    if "killed by SIGABRT: CUDA error" in recovered["text"]:
+        return KINDS["sticky"]
+    return recovered["kind"]
+
+
 def _check_recoveries(job, faults, *, reuses):
     """reuses: the script has a decorator. With `--framework`, each round has new processes."""
     log = "\n".join(line["text"] for line in job.log())
-    causes = [(line["kind"], line["rank"]) for line in job.log("recovered")]
+    causes = [(_kind_of(line), line["rank"]) for line in job.log("recovered")]
     assert causes == [(KINDS[kind], int(rank)) for kind, rank in faults], log
     job.assert_rounds(len(faults) + 1)
     rounds = job.rounds()

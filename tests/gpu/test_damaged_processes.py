@@ -252,10 +252,17 @@ def test_memory_comes_back_or_the_process_is_replaced(launch_on_gpus):
 
 @pytest.mark.stub  # a real GPU would need a model of tens of GB
 def test_memory_that_the_next_round_may_reuse_never_ends_a_job(launch_on_gpus):
-    """Rank 0 moves a model from outside, and rank 1 caches a tensor. Each fills most of the GPU."""
+    """Rank 0 moves a model from outside, and rank 1 caches a tensor. Each fills most of the GPU.
+
+    No new process could take over, because it would lack the result of `prepare`.
+    """
     source = """
         teacher = torch.nn.Embedding(150 << 10, 1 << 10, _weight=torch.empty(150 << 10, 1 << 10))
         cache = {}
+
+        @perdure.resilient
+        def prepare(round):
+            emit("entered", round)
 
         @perdure.resilient
         def evaluate(round):
@@ -265,16 +272,17 @@ def test_memory_that_the_next_round_may_reuse_never_ends_a_job(launch_on_gpus):
             elif not cache:
                 cache["data"] = torch.empty(600 << 20, dtype=torch.uint8, device="cuda")
             meet(round)
-            if round.index == 0 and round.rank == 1:
+            if round.index == 1 and round.rank == 1:
                 raise ValueError("planned")
-            if round.index == 0:
+            if round.index == 1:
                 wait_flag("never")
 
+        prepare()
         with torch.inference_mode():
             evaluate()
     """
-    job = finish(launch_on_gpus(source, head=HEAD, respawn=False))
-    assert replaced(job) == [[]]
+    job = finish(launch_on_gpus(source, head=HEAD))
+    assert replaced(job) == [[], []]
     assert [line["rank"] for line in job.log() if "the process is kept" in line["text"]] == [1]
 
 
