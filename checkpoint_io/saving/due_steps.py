@@ -123,7 +123,7 @@ class DueSteps:
 
     def settled(self, save: SaveId, *, written: bool) -> None:
         """Record that this rank's shard is durable or has failed."""
-        # Rank 0 must time the slowest shard, so its cadence is told in `_await_all`.
+        # Rank 0 must time the slowest shard, so `_await_all` updates its cadence.
         if self._context.rank > 0 or self._context.world_size == 1:
             self._cadence.settled(save, monotonic(), written=written)
         self._submit(partial(self._count, save, written))

@@ -96,7 +96,7 @@ class Schedule:
         running = [*self._due_steps.values(), *self._former]
         self._due_steps = {}
         self._former = []
-        # A list, because `all` must not stop before every thread is told to end.
+        # A list, because `all` must not stop before every thread has the order to end.
         have_ended = [due_steps.end() for due_steps in running]
         return all(have_ended)
 

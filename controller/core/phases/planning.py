@@ -52,7 +52,7 @@ def start_next_round(job: JobState) -> bool:
     ready = job.roster.candidates(job.completed, job.settings.granularity)
     if len(ready) < wanted and _expects_processes(job):
         return False
-    # This is recorded during the backoff too, so that the log can tell the two delays apart.
+    # This is recorded during the backoff too, so that the log can distinguish the two delays.
     if job.closed is not None and job.closed.times.staffed is None:
         job.closed.times.staffed = job.now
     if is_backing_off:

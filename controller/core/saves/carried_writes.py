@@ -71,7 +71,7 @@ def take(job: JobState, report: SaveReport) -> bool:
     carried = job.saves.carried.get((report.save, report.tier))
     if carried is None or report.rank not in carried.write.shards:
         return False
-    # The write has advanced, so `review_carried_writes` starts the deadline for a stall anew.
+    # The write has advanced, so `review_carried_writes` restarts the deadline for a stall.
     job.timers.pop(Timer.CARRIED, None)
     progress.restart_end_deadlines(job, report.save.step)
     if report.event is SaveEvent.WRITTEN:

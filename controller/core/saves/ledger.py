@@ -411,7 +411,7 @@ def _is_own_shard(job: JobState, report: SaveReport) -> bool:
 
 
 def _log_failure(job: JobState, report: SaveReport, *, logged_count: int, is_replica: bool) -> None:
-    # Nobody has asked for a precaution, so leaving it out is not worth a warning.
+    # The user has not asked for a precaution, so skipping it needs no warning.
     if report.is_precaution and report.failure.is_skip:
         return
     if report.failure is ShardFailure.REPLACED:

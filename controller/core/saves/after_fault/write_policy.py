@@ -153,7 +153,7 @@ def _forget_failures(job: JobState, order: RescueOrder) -> None:
         retention.reopen(job, save, tier)
     elif save in job.saves.records:
         job.saves.records[save].on[tier].failed.clear()
-    # A replica writes that shard anew, so the progress of the absent rank's own write is obsolete.
+    # A replica writes that shard again, so the progress of the absent rank's own write is obsolete.
     for rank, _ in order.stand_ins:
         progress.end_shard(job, (save, tier), rank)
 

@@ -51,8 +51,8 @@ def read_imports(sock):
 
 
 def noted(folder: Path, source: str, **environ: str) -> tuple[ScriptImports, dict[str, Any]]:
-    """Run `source` in `folder` in a fresh interpreter. Return its reported imports and the value of its `told`."""
-    (folder / "program.py").write_text(f"told = {{}}\n{source}\n{END}print(json.dumps(told))")
+    """Run `source` in `folder` in a fresh interpreter. Return its reported imports and the value of its `results`."""
+    (folder / "program.py").write_text(f"results = {{}}\n{source}\n{END}print(json.dumps(results))")
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, rank_process.SOCKET_BUFFER)
@@ -139,16 +139,16 @@ def test_recording_is_invisible_and_the_users_sitecustomize_runs(tmp_path: Path,
     ours = f"{tmp_path}/site{os.pathsep}{path}" if path == "one:two" else path
     source = """
 import os, sys
-told.update(path=[p for p in sys.path if "startup" in p], environ=os.environ.get("PYTHONPATH"))
-told.update(mine=getattr(sys, "mine", None), more=[n for n in os.environ if n.startswith("PERDURE_PY")])
+results.update(path=[p for p in sys.path if "startup" in p], environ=os.environ.get("PYTHONPATH"))
+results.update(mine=getattr(sys, "mine", None), more=[n for n in os.environ if n.startswith("PERDURE_PY")])
 """
     given = {} if ours is None else {"PYTHONPATH": ours}
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "environ", environ)
-        _, told = noted(tmp_path, source, **given)
-    mine = str(tmp_path / "site" / "sitecustomize.py") if path == "one:two" else told["mine"]
-    assert told == {"path": [], "environ": ours, "mine": mine, "more": []}
+        _, results = noted(tmp_path, source, **given)
+    mine = str(tmp_path / "site" / "sitecustomize.py") if path == "one:two" else results["mine"]
+    assert results == {"path": [], "environ": ours, "mine": mine, "more": []}
 
 
 def imported(*steps, cut="", paths=()):
@@ -163,37 +163,37 @@ def modules(preload):
     return [step.module for step in preload.steps]
 
 
-TOLD = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"RANK": b"0"}), ("lib.sub", {b"A": None}))
+SENT = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"RANK": b"0"}), ("lib.sub", {b"A": None}))
 AT_TORCH = {"A": "1", "OMP_NUM_THREADS": "2"}
 
 
 def test_the_preload_setting_selects_the_modules() -> None:
-    so_far = preload_of(TOLD, AUTO, is_complete=False).steps
+    so_far = preload_of(SENT, AUTO, is_complete=False).steps
     assert so_far == (
         PreloadStep("json", {"A": "1"}, base=False),
         PreloadStep("torch", AT_TORCH),
         PreloadStep("lib.sub", AT_TORCH | {"A": None}, base=False),
     )
-    complete = preload_of(TOLD, AUTO, is_complete=True).steps
+    complete = preload_of(SENT, AUTO, is_complete=True).steps
     assert complete[:3] == so_far
     assert PreloadStep("torch._dynamo", AT_TORCH | {"A": None, "LATER": "1"}) in complete
-    assert preload_of(TOLD, None, is_complete=False).steps == (PreloadStep("torch", AT_TORCH),)
-    named = preload_of(TOLD, "lib.sub,mine", is_complete=True)
+    assert preload_of(SENT, None, is_complete=False).steps == (PreloadStep("torch", AT_TORCH),)
+    named = preload_of(SENT, "lib.sub,mine", is_complete=True)
     assert [step.module for step in named.steps if not step.base] == ["lib.sub", "mine"]
     light = preload_of(imported(("json", {})), None, is_complete=True)
     assert [name.partition(".")[0] for name in modules(light)] == ["perdure"]
 
 
 def test_an_environment_mismatch_names_variables_without_values() -> None:
-    preload = preload_of(TOLD, AUTO, is_complete=True)
-    assert disagreement(preload, TOLD) == ""
+    preload = preload_of(SENT, AUTO, is_complete=True)
+    assert disagreement(preload, SENT) == ""
     other = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"secret"}))
     assert disagreement(preload, other) == "the script had different values of OMP_NUM_THREADS when torch was imported"
     assert "torch" in disagreement(preload, imported(("json", {b"A": b"1"})))
     assert "elsewhere" in disagreement(preload, imported(("json", {b"A": b"1"}), cut="elsewhere"))
     late = imported(("json", {b"A": b"1"}), ("torch", {b"OMP_NUM_THREADS": b"2", b"CUDA_VISIBLE_DEVICES": b"7"}))
     assert disagreement(preload, late) == ""  # each rank may have its own device, and one may import more than another
-    assert best_preload([other, TOLD, TOLD], AUTO, is_complete=True) == preload
+    assert best_preload([other, SENT, SENT], AUTO, is_complete=True) == preload
 
 
 @pytest.mark.parametrize(("paths", "agrees"), [((), True), (("x",), True), (("x", "y"), True), (("y",), False)])
@@ -390,9 +390,9 @@ def test_a_respawned_rank_has_the_settings_of_the_first(run: Run, env: dict[str,
     async def main() -> None:
         process = await spawn([sys.executable, str(path)], SLOT, 1, env)
         await wait_exit(process)
-        told = read_imports(process.sock)
+        results = read_imports(process.sock)
         first = await settings(process)
-        preload = preload_of(told, None, is_complete=False)
+        preload = preload_of(results, None, is_complete=False)
         steps = tuple(step for step in preload.steps if step.module in ("torch", "numpy"))  # the rest takes long
         server = ForkServer(env, print, msgspec.structs.replace(preload, steps=steps), str(tmp_path))
         async with trio.open_nursery() as nursery:
