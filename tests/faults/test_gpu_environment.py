@@ -42,6 +42,19 @@ def test_a_resilient_job_gets_the_defaults_in_every_process(launch, guess):
     assert job.log("gpus") == []
 
 
+def test_nvls_stays_on_in_all_processes_if_the_first_function_has_had_it(launch):
+    """As in a script that calls Megatron's `pretrain` twice. NCCL would not notice a change in a survivor."""
+    first_function = "from perdure.worker_runtime.rank.entry import restartable\nrestartable(lambda round: None)()"
+    job = launch(f"import perdure; perdure.resilient\n{first_function}\n{RESILIENT}", nproc=2, prefix=WITH_GPUS)
+    first = job.wait_round(1, "has")
+    job.kill(first[1])
+    second = job.wait_round(2, "has")
+    assert job.finish() == 0
+    assert first[0].key == second[0].key
+    for event in (*first.values(), *second.values()):
+        assert NVLS not in event.more["nccl"]
+
+
 @pytest.mark.parametrize(("sets", "has"), [("", {MODE: "1"}), (f"{MODE}=3 {NVLS}=1", {MODE: "3", NVLS: "1"})])
 def test_an_unmodified_script_gets_what_torchrun_gives(launch, sets, has):
     job = launch(f"emit('has', nccl={NCCL})", head=SCRIPT, nproc=2, prefix=WITH_GPUS, env={"USER_SETS": sets})

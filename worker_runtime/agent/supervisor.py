@@ -21,7 +21,6 @@ from ...protocol.messages.log_line import LogLine
 from ...protocol.names import LISTEN_ADDRESS, RESERVE, STORE_SECRET, Slot
 from ...protocol.reports.observation import OBSERVED
 from ...protocol.reports.position import Position
-from ...protocol.reports.reuse import Reuse
 from ...protocol.run_files.keys import store_secret
 from ...protocol.settings import OFF, Settings
 from ...protocol.transport.wire import listen_address
@@ -255,7 +254,8 @@ class RankSupervisor:
 
     def _with_variables(self, process: RankProcess, enter: Enter) -> Enter:
         """Return `enter` with the environment variables that the process has to set."""
-        is_reusable = self._machine.slots[process.slot].state.reuse is Reuse.REUSABLE
+        # NCCL reads a variable once in a process, so the first function decides, also for a process that joins later.
+        is_reusable = not self._machine.slots[process.slot].began_single_use
         missing, lines = self.environment.for_round(enter.settings, is_reusable=is_reusable)
         for line in lines:
             self._context.log(line)

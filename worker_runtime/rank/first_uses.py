@@ -66,7 +66,7 @@ def surroundings() -> object:
 
 def _is_compared(variable: str) -> bool:
     if variable == NVLS:
-        return False  # perdure sets it when the first round begins, and only a new communicator reads it
+        return False  # perdure sets it when the first round begins, and NCCL reads it only for the first communicator
     return variable in NEVER_IGNORED or not (is_late(variable) or variable in SET_BY_TORCH)
 
 

@@ -29,6 +29,7 @@ from ....protocol.messages.controller_agent import Directive, ExitRecord, Phase,
 from ....protocol.messages.log_line import LogLine
 from ....protocol.names import AgentName, Slot
 from ....protocol.reports.position import Position
+from ....protocol.reports.reuse import Reuse
 from ....protocol.settings import Settings
 from . import held_gil, long_work, unmodified
 from .actions import Action, StartFailover
@@ -151,6 +152,8 @@ class AgentMachine:
             if local.killing:
                 return []  # the process reached the restart barrier too late, and must not get a rank
             local.change(reuse=message.reuse)
+            if message.reuse is Reuse.SINGLE_USE:
+                local.began_single_use = True
             if local.is_unmodified:
                 self.table.mark_resilient(local, now)
                 return self._outbox.flush()

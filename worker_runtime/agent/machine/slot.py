@@ -45,6 +45,8 @@ class LocalSlot:
     """When the process was started."""
     rounds: int = 0
     """How many rounds the process has entered."""
+    began_single_use: bool = False
+    """The script's first function has asked for new processes. A later one is reused nevertheless."""
     entering: int | None = None
     """The round that the process was ordered to enter; None once it has entered."""
     after_function: PendingExit | None = None
