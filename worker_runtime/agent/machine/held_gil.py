@@ -74,7 +74,7 @@ def replace_holder(local: LocalSlot, now: float, *, limit: str, place: str = "")
     limit: the timeout that has expired, for the log
     place: where the main thread is blocked; if it is unknown, the kill logs it
     """
-    assert local.stage is Stage.RUNNING, "only a process in the training function has an interrupt to obey"
+    assert local.stage is Stage.RUNNING, "only a process in a round has an interrupt to obey"
     actions: list[Action] = []
     if local.state.fault is None:
         fault = local.new_fault(FaultKind.BARRIER_LATE, "is replaced, because it cannot abort with the GIL held")
