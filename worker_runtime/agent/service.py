@@ -5,7 +5,7 @@
          ├─ receive_signals     the first signal asks the job to stop, and a second one forces it
          ├─ ControllerLink      the connection to the controller
          ├─ ControllerHost      if this agent starts the controller, or a failover controller
-         ├─ ForkServer.serve    once the first round runs
+         ├─ ForkServer.serve    once the ranks have begun to import
          ├─ DaemonLink.serve    once there is a controller, if the job saves checkpoints
          ├─ _clock              the deadlines of the machine and the link
          ├─ HeartbeatReader     samples the heartbeat pages and sends heartbeats

@@ -95,7 +95,10 @@ class ForkServer:
 
     def extend(self, more: Preload) -> None:
         """Import also the modules of `more`."""
-        self.preload = self.preload.extended(more)
+        extended = self.preload.extended(more)
+        if len(extended.steps) > len(self.preload.steps):
+            self._not_ready()  # at once, or a fork could come before these imports
+        self.preload = extended
         self._wake.cancel()
 
     def can_fork(self, command: Sequence[str], env: Mapping[str, str]) -> bool:

@@ -39,7 +39,9 @@ class Forks:
         self._quiet_s = math.inf
         """How long a time without reports means that the imports are complete."""
         self._is_settled = False
-        self._is_started = False
+        self._nursery: trio.Nursery | None = None
+        """Runs the server. None before `start`."""
+        self._wanted: str | None = None
         self._server: ForkServer | None = None
         self._scope = trio.CancelScope()
         """Ends the server."""
@@ -79,40 +81,43 @@ class Forks:
 
     def start(self, nursery: trio.Nursery, wanted: str | None) -> None:
         """Start to follow the ranks' imports, unless that has begun. `wanted` is the `preload` setting."""
-        if self._forkable and not self._is_started:
-            self._is_started = True
-            nursery.start_soon(self._follow, nursery, wanted)
+        if self._forkable and self._nursery is None:
+            self._nursery = nursery
+            self._wanted = wanted
+            nursery.start_soon(self._follow)
 
-    async def _follow(self, nursery: trio.Nursery, wanted: str | None) -> None:
+    async def _follow(self) -> None:
         await self._has_news.wait()
         while True:
             await trio.sleep(GATHER_S)
             self._has_news = trio.Event()
-            self._update(nursery, wanted)
+            self._update()
             with trio.move_on_after(self._quiet_s):
                 await self._has_news.wait()
             if not self._has_news.is_set():
                 self._is_settled = True
-                self._update(nursery, wanted)
+                self._update()
                 await self._has_news.wait()
 
-    def _update(self, nursery: trio.Nursery, wanted: str | None) -> None:
+    def _update(self) -> None:
         """Give the server the new imports, or replace it. An import cannot be undone."""
         reported = [imports for _, imports in self._reported.values()]
-        if not reported:
+        if self._nursery is None or not reported:
             return
         is_complete = self._is_settled or all(imports.is_complete for imports in reported)
-        best = best_preload(reported, wanted, is_complete=is_complete)
+        best = best_preload(reported, self._wanted, is_complete=is_complete)
         if self._server is not None and not _is_outdated(self._server.preload, best, reported):
             self._server.extend(best)
             return
         self._scope.cancel()
         self._scope = trio.CancelScope()
         self._server = ForkServer(self._environ, self._log, best, argv=self._argv)
-        nursery.start_soon(_serve, self._server, self._scope)
+        self._nursery.start_soon(_serve, self._server, self._scope)
 
     def server_for(self, slot: Slot) -> ForkServer | None:
         """Return the fork server to use for `slot`, or None if the slot's process must be started by exec."""
+        if self._has_news.is_set():  # the reports that are still being gathered may be the first
+            self._update()
         if self._server is None:
             return None
         # A slot that has not run an unmodified script yet uses the imports of another slot, which runs the same script.

@@ -46,6 +46,19 @@ def test_the_server_imports_each_library_while_the_script_still_does(run, until,
     run(main)
 
 
+def test_a_start_right_after_a_report_waits_for_that_import(run, env):
+    async def main():
+        async with following(env) as forks:
+            for count, name in enumerate(("json", "csv"), 1):
+                forks.importing(FIRST, 1, Importing(name))
+                server = forks.server_for(FIRST)
+                assert len(server.preload.steps) == count
+                assert not server.ready.is_set()
+                assert await server.wait_ready()
+
+    run(main)
+
+
 @pytest.mark.parametrize("end", ["reported", "an unmodified script is quiet", "a fork trains"])
 def test_the_runtime_is_preloaded_once_the_imports_are_complete(run, until, env, monkeypatch, end):
     monkeypatch.setattr(forks_module, "SETTLED_S", 0.0)
