@@ -64,7 +64,8 @@ def test_fifty_rounds_leak_nothing_in_ranks_agent_and_controller(launch: Callabl
     source = MANY.replace("FAULT", lost) + f"run(fault, gloo={gloo})\n"
     job = launch(source.replace("ROUNDS", "50"), nproc=2, respawn=False, env=MALLOC_RELEASES)
     before = job.wait_round(0)
-    early, late = measure(job, 5, 4), measure(job, 50, 4)
+    processes = 5  # two ranks, controller, guard, fork server
+    early, late = measure(job, 5, processes), measure(job, 50, processes)
     assert job.survivors(before, job.wait_round(50)) == 2
     assert job.finish() == 0
     job.assert_rounds(51)

@@ -60,7 +60,8 @@ def test_processes_that_have_used_symmetric_memory_save_and_are_replaced_without
     assert job.wait_end() == 0, job.output()
     assert [each.more for each in job.events("trained", round=1)] == [{"number": 4, "aborts": "0"}] * 2
     assert len({each.key for each in job.events("trained")}) == 4
-    assert [line["rank"] for line in job.log("fault")] == [1]
+    # Rank 0 may also report its broken connection, as a warning.
+    assert [line["rank"] for line in job.log("fault") if line["level"] == "error"] == [1]
     (line,) = job.log("restart_mode")
     assert "torch's symmetric memory, which cannot be reset" in line["text"]
 
