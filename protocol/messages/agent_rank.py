@@ -25,6 +25,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import ResumeEvidence
 from ..reports.position import Operation
 from ..reports.rescue import AskRescuable, CanRescue, Rescuable, RescueOffer, RescueOrder
+from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.stacks import DumpedStacks, DumpStacks
 from ..settings import Settings
@@ -374,6 +375,7 @@ FromRank = (
     | RescueOffer
     | Unwinding
     | ResumeEvidence
+    | ResumeCheck
 )
 ToRank = (
     Enter

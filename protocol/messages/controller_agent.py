@@ -48,6 +48,7 @@ from ..reports.model_hash import HashedParameters, ModelHash, RequestParameterHa
 from ..reports.observation import Observation, TrainingSpan
 from ..reports.position import Position
 from ..reports.rescue import RescueOffer, RescueOrder
+from ..reports.resume_check import ResumeCheck
 from ..reports.reuse import Reuse
 from ..reports.round_progress import RanksStopped, RoundProgress
 from ..reports.stacks import AgentStacks, RequestStacks
@@ -144,6 +145,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     answer: The reply to the latest `StepQuestion`, until the rank enters another round.
     rescuable: The step of the rank's latest `Rescuable` in `round`; None if it has sent none.
     reuse: As of the process's latest arrival at the restart barrier.
+    resume_check: The rank's latest comparison of a repeated step in `round`.
     """
 
     slot: Slot
@@ -179,6 +181,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     answer: StepAnswer | None = None
     rescuable: int | None = None
     reuse: Reuse = Reuse.REUSABLE
+    resume_check: ResumeCheck | None = None
 
 
 # ---- agent -> controller --------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from ....protocol.messages.log_line import LogLine
 from ....protocol.names import NO_ROUND
 from ....protocol.reports.checked_step import CheckedStep
 from ....protocol.reports.rescue import CanRescue, Rescuable, RescueOffer
+from ....protocol.reports.resume_check import ResumeCheck
 from .actions import Action
 from .recovery import is_failed_health_check
 from .slot import LocalSlot
@@ -18,7 +19,7 @@ from .slot import LocalSlot
 SLOW_S = 1.0
 """A phase of a recovery that takes at least this long is logged."""
 
-_Recorded = Parked | AwaitsSave | StepAnswer | CheckedStep | CanRescue | Rescuable | RescueOffer
+_Recorded = Parked | AwaitsSave | StepAnswer | CheckedStep | CanRescue | Rescuable | RescueOffer | ResumeCheck
 """Messages that do not change the slot's stage."""
 LiveMessage = Ready | Entered | Raised | Returned | Passed | Leaving | LogLine | _Recorded
 """Messages that are ignored once their process has died. Checkpoint reports are always forwarded."""
@@ -42,11 +43,11 @@ def apply_message(local: LocalSlot, message: LiveMessage, step: int, check_at: f
             return _returned(local, message, step)
         case Passed():
             return _passed(local, message)
-        case Parked() | AwaitsSave() | StepAnswer() | CheckedStep() | CanRescue() | Rescuable() | RescueOffer():
-            _record(local, message, step)
-            return [Report((local.state,))]
         case LogLine():
             return [msgspec.structs.replace(message, slot=local.slot)]
+        case _:
+            _record(local, message, step)
+            return [Report((local.state,))]
 
 
 def _record(local: LocalSlot, message: _Recorded, step: int) -> None:
@@ -62,6 +63,8 @@ def _record(local: LocalSlot, message: _Recorded, step: int) -> None:
             local.change(answer=message)
         case CheckedStep():
             local.change(checked=message)
+        case ResumeCheck():
+            local.change(resume_check=message)
         case CanRescue():
             local.change(can_rescue=True)
         case Rescuable():
@@ -165,6 +168,7 @@ def _entered(local: LocalSlot, message: Entered, step: int, check_at: float) -> 
         awaits_repeat=-1,
         answer=None,
         rescuable=None,
+        resume_check=None,
         can_rescue=False,
     )
     return [Report((local.state,))]
