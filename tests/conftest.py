@@ -20,6 +20,7 @@ from .gpu.report import GpuReport
 from .leftovers import orphaned_files, remove_new_orphans
 from .s3.fixtures import s3, s3_server  # noqa: F401
 from .slurm.crashes import ClusterCrashes
+from .strays import Strays
 from .suites import SUITES, StrictSkips, belongs_to
 
 # On each connection to a store, torch does a reverse lookup of 127.0.0.1 and waits 5 s if the UDP reply is lost. DNS
@@ -49,6 +50,7 @@ def _freeze_imports() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins. Child processes get a private temporary directory, because killed ones leave files."""
     config.addinivalue_line("markers", "newest: on the stub drivers, its jobs use the newest release of torch")
+    config.pluginmanager.register(Strays())
     if config.getoption("--strict-skips"):
         config.pluginmanager.register(StrictSkips())
     if costs := config.getoption("--costs"):

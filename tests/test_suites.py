@@ -120,6 +120,43 @@ def test_unexpected_skips_fail_and_costs_include_children(tmp_path):
     assert min(map(float, row.split("\t")[:2])) > 0.4
 
 
+FAILING = """
+import gc, subprocess, time
+from perdure.worker_runtime.agent.processes.reaper import children
+from perdure.worker_runtime.agent.processes.tree import is_exiting
+
+grandchildren = []
+
+def start():
+    process = subprocess.Popen("sleep 300 & echo $!; wait", shell=True, stdout=subprocess.PIPE)
+    grandchildren.append(int(process.stdout.readline()))
+    return process
+
+def test_fails_in_a_block():
+    with start():
+        assert False
+
+def test_fails_before_its_kill():
+    process = start()
+    assert False
+
+def test_neighbour():
+    gc.collect()
+    assert children() == []
+    while not all(map(is_exiting, grandchildren)):
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+def test_a_failed_test_neither_hangs_nor_leaves_its_processes_to_the_next(tmp_path):
+    (tmp_path / "test_sample.py").write_text(FAILING)
+    command = [sys.executable, "-m", "pytest", "-p", "perdure.tests.conftest", "-W", "error"]
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=200)
+    assert "2 failed, 1 passed in" in done.stdout, done.stdout + done.stderr
+
+
 @pytest.mark.parametrize(
     ("architecture", "compiler", "reason", "is_excused"),
     [

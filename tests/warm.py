@@ -80,6 +80,10 @@ _ending = ExitStack()
 # ---- for tests ------------------------------------------------------------------------------------------------
 
 
+class TemplateProcess(Popen):
+    """A template, which outlives the test that first needs it."""
+
+
 class WarmPopen(Popen):
     """Forks `perdure ...` and `python` (script, -c or -m) from a template. Other commands start normally."""
 
@@ -190,7 +194,9 @@ def _start_template(
     with theirs:
         command = [python, "-P", __file__, str(theirs.fileno()), *imports, " " * ROOM]
         env = {**_first_environ, **dict(variables), "OMP_NUM_THREADS": "1", "ROOM": " " * ROOM}
-        process = Popen(command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True)
+        process = TemplateProcess(
+            command, env=env, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
+        )
     _ending.callback(_start_template.cache_clear)
     _ending.callback(process.wait, DEADLINE_S)
     return _ending.enter_context(ours)  # the template exits when this socket closes

@@ -37,7 +37,7 @@ AGENT = textwrap.dedent(
         if os.fork(): os._exit(0)
     else: os.wait()  # or the process in between may still be counted
     socket.socket(fileno=int(os.environ["PERDURE_RANK_FD"])).send(b"up")
-    time.sleep(60)
+    time.sleep(600)
     '''
     async def main():
         reaper.become_subreaper()
@@ -50,12 +50,16 @@ AGENT = textwrap.dedent(
             server = ForkServer(env, print, Preload((PreloadStep("json"),)))
             nursery.start_soon(server.serve)
             await server.ready.wait()
+            ranks = []  # a rank that is collected closes its socket
             for index, fork in enumerate((None, server)):
                 rank = await processes.spawn([sys.executable, path], f"n0/{index}", 1, env, fork_server=fork)
                 assert rank.forked == bool(fork)
-                for _ in range(2):
+                ranks.append(rank)
+                messages = []
+                while messages.count(b"up") < 2:  # a rank also reports its imports on this socket
                     await trio.lowlevel.wait_readable(rank.sock)
-                    rank.sock.recv(10)
+                    messages.append(rank.sock.recv(10))
+                    assert messages[-1], "the rank has exited"
             print("up", flush=True)
             await trio.sleep_forever()
     """
