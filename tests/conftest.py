@@ -18,6 +18,7 @@ from .gpu.fixtures import gpus, launch_on_gpus, older_torch, run_on_gpus  # noqa
 from .gpu.machines import uses_newest
 from .gpu.report import GpuReport
 from .leftovers import orphaned_files, remove_new_orphans
+from .lines.recorder import LineRecorder, start_recording
 from .s3.fixtures import s3, s3_server  # noqa: F401
 from .slurm.crashes import ClusterCrashes
 from .strays import Strays
@@ -55,6 +56,11 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(StrictSkips())
     if costs := config.getoption("--costs"):
         config.pluginmanager.register(Costs(Path(costs).resolve(), is_main=not hasattr(config, "workerinput")))
+    if lines := config.getoption("--lines"):
+        if hasattr(config, "workerinput"):
+            config.pluginmanager.register(LineRecorder(Path(lines).resolve()))
+        else:
+            start_recording(config, Path(lines).resolve())
     if config.getoption("--real-gpus"):
         config.pluginmanager.register(GpuReport())
     if slurm_conf := os.environ.get("SLURM_CONF"):
@@ -86,6 +92,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--real-gpus", action="store_true", help="run the GPU tests without the stub drivers")
     parser.addoption("--newest-torch", action="store_true", help="run all GPU tests as if they were marked newest")
     parser.addoption("--costs", metavar="FILE", help="write each test's CPU and wall time to this file")
+    parser.addoption("--lines", metavar="DIRECTORY", help="record the lines that each test reaches: see tests/lines")
 
 
 def take_signals_as_a_terminal_would() -> None:
