@@ -546,7 +546,14 @@ class Controller:
         await self._store_cases()
         first_line = end.reason.partition("\n")[0]
         verdict = JobEnd(
-            end.code, first_line, end.reason, time.time(), end.safe_step, completes_training=end.completes_training
+            end.code,
+            first_line,
+            end.reason,
+            time.time(),
+            end.safe_step,
+            completes_training=end.completes_training,
+            resumes=end.resumes,
+            exactness=end.exactness,
         )
         await self._memory.publish(self._directory.verdict, encode_readable(verdict))
 

@@ -56,6 +56,8 @@ class FaultKind(str, Enum):
     HEALTH_CHECK = "health_check"
     WRONG_PARAMETERS = "wrong_parameters"
     """The rank's parameters differ from those of its replicas."""
+    RESUME_DIFFERS = "resume_differs"
+    """A repeated step has another result in reused processes, so the job tries new ones."""
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -17,6 +17,7 @@ continues its sibling's training only if the array runs one element at a time, a
 
 import msgspec
 
+from .exactness import NO_EVIDENCE, Exactness
 from .settings import Settings
 
 VERSION = 1
@@ -89,6 +90,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         has_committed: The training has committed a durable checkpoint.
         has_ended: The attempt has ended, and has not asked to be requeued.
         ended_early: With `has_ended`: a failure or a stop has ended the attempt, so the training is unfinished.
+        exactness: What the checks of all resumes so far have found.
         element: The attempt's `JobIdentity.element`.
         stages: The `trainer_save_dir` of the resilient functions after the first.
         home_age: Only on a node that also stores the record in the home: the greatest `age` that it has stored there.
@@ -107,6 +109,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     stages: tuple[StageHome, ...] = ()
     home_age: tuple[int, int] | None = None
     ended_early: bool = False
+    exactness: Exactness = NO_EVIDENCE
 
     @property
     def age(self) -> tuple[int, int]:

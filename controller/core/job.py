@@ -47,6 +47,7 @@ from .policies import (
     preview,
     process_replacement,
     replica_mismatch,
+    resume_checks,
     script_requests,
     stalls,
     stop_deadline,
@@ -154,10 +155,11 @@ _IN_EVERY_PHASE = (
     # 2. Checkpoints that can no longer complete, so that no later rule waits for them.
     Rule(missed_saves.expire, when=lambda job: job.round.checkpoints.awaited or _SAVES in job.timers),
     Rule(write_policy.review_carried_writes, when=lambda job: job.saves.carried),
-    # 3. The ends of waits for joining nodes, and for evidence about an unmodified script.
+    # 3. The ends of waits for joining nodes, and for evidence about an unmodified script or a resume.
     Rule(growing.decide, when=lambda job: _GROW in job.timers),
     Rule(stalls.conclude, when=lambda job: _STALL in job.timers),
     Rule(overwrite_guard.decide, when=lambda job: _OVERWRITE in job.timers),
+    Rule(resume_checks.decide, when=lambda job: job.round.resume.is_open),
     # 4. Further work on checkpoints, on which requests and stops depend.
     Rule(shard_replication.order_missing_replicas, when=lambda job: job.settings.replication),
     Rule(repeated_save.decide, when=lambda job: job.round.checkpoints.repeating),

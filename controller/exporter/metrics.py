@@ -55,6 +55,12 @@ def job_metrics(model: JobModel) -> Iterator[Metric]:
     yield metric("controller_failovers_total", "How often a new controller has taken over.", len(model.failovers))
     yield metric("repeatedly_failing_nodes", "The nodes that caused several incidents.", len(model.repeated_nodes))
 
+    yield metric("resumes_total", "The number of resumes, by the result of their check.", model.resume_counts, "result")
+    is_inexact = model.exactness.inexact_step is not None
+    is_doubted = model.exactness.doubted_step is not None
+    yield metric("training_not_exact", "1 if any resume of the training was not exact.", float(is_inexact))
+    yield metric("training_may_not_be_exact", "1 if a resume has lost a change that may matter.", float(is_doubted))
+
     used = {each.setting: each.used for each in model.budgets}
     limits = {each.setting: each.limit for each in model.budgets}
     yield metric("budget_used", "The use of each limit on restarts.", used, "setting")

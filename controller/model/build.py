@@ -4,14 +4,18 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 
+import msgspec
+
+from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ...protocol.host.text import shell_word
 from ..history.attempt import AttemptHistory, RoundHistory
+from ..history.records import LoggedLine
 from .abandoned import SAVE_TIERS, AbandonedSteps, saving_round
 from .failed_saves import failed_saves
 from .health import health_of
 from .incidents import describe_incidents
 from .timeline import Timeline
-from .types import MAX_COLUMNS, MAX_POINTS, BudgetUse, HeatColumn, JobModel, SavedStep, StepPoint
+from .types import MAX_COLUMNS, MAX_POINTS, BudgetUse, CheckedResume, HeatColumn, JobModel, SavedStep, StepPoint
 
 _UNUSABLE_EVENTS = frozenset({"bad_save", "struck", "save_lost"})
 
@@ -31,6 +35,7 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
     ping = timeline.points[-1][-1] if timeline.points else None
     header = current.header
     failed = failed_saves(attempts)
+    resumes = list(_lines(attempts, "resume_check"))
     return JobModel(
         job=header.job,
         attempt=header.attempt,
@@ -63,7 +68,9 @@ def build_model(attempts: Sequence[AttemptHistory], now: float) -> JobModel:
         newest_checkpoints=newest,
         goodput=timeline.goodput,
         heat_map=tuple(_heat_map(attempts)),
-        requests=tuple(_requests(attempts)),
+        requests=tuple((line.at, line.text) for line in _lines(attempts, "operator", "stacks")),
+        resumes=tuple(CheckedResume(line.at, ResumeResult(line.fields["result"]), line.text) for line in resumes),
+        exactness=msgspec.convert(resumes[-1].fields["exactness"], Exactness) if resumes else NO_EVIDENCE,
         quoted_run_dir=run_dir,
         gaps=tuple(gap for attempt in attempts for gap in attempt.gaps),
     )
@@ -79,10 +86,10 @@ def _step(attempts: Sequence[AttemptHistory], abandoned: AbandonedSteps) -> int 
     return None
 
 
-def _requests(attempts: Sequence[AttemptHistory]) -> Iterator[tuple[float, str]]:
+def _lines(attempts: Sequence[AttemptHistory], *events: str) -> Iterator[LoggedLine]:
     for attempt in attempts:
         for round in (attempt.forming, *attempt.rounds):
-            yield from ((line.at, line.text) for line in round.lines if line.event in ("operator", "stacks"))
+            yield from (line for line in round.lines if line.event in events)
 
 
 def attempts_of_job(attempts: Sequence[AttemptHistory]) -> Sequence[AttemptHistory]:

@@ -33,6 +33,7 @@ _ACTIONS = {
     FaultKind.AGENT_LOST: "read the agent's stderr",
     FaultKind.HEALTH_CHECK: "drain the node and have its devices checked",
     FaultKind.WRONG_PARAMETERS: "drain the node and have its devices checked",
+    FaultKind.RESUME_DIFFERS: "run `perdure rehearse` to find the state that is not restored",
 }
 
 

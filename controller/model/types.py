@@ -12,6 +12,7 @@ job, so it never runs on the controller's loop. The model covers all attempts si
       rollbacks    [Rollback]      each time that steps had to be repeated
       incidents    [Incident]      root cause, stacks, cost and recommended action
       checkpoints  [SavedStep]     each complete checkpoint on each tier; see also `newest_checkpoints`
+      resumes      [CheckedResume] the result of each resume; see also `exactness`
       goodput      Goodput         the wall time by `Part`, in total and as a timeline
       heat_map     [HeatColumn]    work time by rank; at most MAX_COLUMNS columns of at most 128 values
       gaps         [RecordsLost]   periods for which the history is incomplete
@@ -25,6 +26,7 @@ from enum import Enum
 
 import msgspec
 
+from ...protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ..history.records import AttemptEnded, RecordsLost, SlowRank
 
 MAX_POINTS = 2000
@@ -144,6 +146,14 @@ class SavedStep(msgspec.Struct, frozen=True, gc=False):
     seconds: float | None = None
 
 
+class CheckedResume(msgspec.Struct, frozen=True, gc=False):
+    """The result of one resume, and its line in the log."""
+
+    at: float
+    result: ResumeResult
+    text: str
+
+
 class FailedSaves(msgspec.Struct, frozen=True):
     """The checkpoints that have failed or were skipped on one tier.
 
@@ -250,3 +260,11 @@ class JobModel(msgspec.Struct, frozen=True, kw_only=True):
     """The absolute run directory as a shell word, for the commands that a view recommends."""
     failed_saves: dict[str, FailedSaves] = {}
     """By tier, for the tiers that have had a failure."""
+    resumes: tuple[CheckedResume, ...] = ()
+    exactness: Exactness = NO_EVIDENCE
+    """What the resumes of the whole training have found, including those of earlier jobs."""
+
+    @property
+    def resume_counts(self) -> dict[str, int]:
+        """The number of resumes for each value of `ResumeResult`."""
+        return {result.value: sum(resume.result is result for resume in self.resumes) for result in ResumeResult}

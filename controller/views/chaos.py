@@ -35,6 +35,7 @@ FOUND_BY = {
     FaultKind.BARRIER_LATE: "a barrier that it missed",
     FaultKind.HEALTH_CHECK: "its health check",
     FaultKind.WRONG_PARAMETERS: "its parameters",
+    FaultKind.RESUME_DIFFERS: "the check of its resume",
 }
 
 

@@ -40,6 +40,7 @@ def encode_round(history: AttemptHistory, round: RoundHistory, incident: Inciden
         "story": round.story,
         "phases": _with_plan_ms(round.phases),
         "resume": round.resume,
+        "resume_check": next((line.fields for line in reversed(round.lines) if line.event == "resume_check"), None),
         "checkpoints": [{"at": _stamp(line.at), **line.fields} for line in round.lines if line.event == "checkpoint"],
         "cause": failure and _failure(history, round, failure.cause),
         "companions": [_failure(history, round, each) for each in failure.companions] if failure else [],

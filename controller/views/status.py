@@ -11,7 +11,7 @@ from ...protocol.host.text import counted, shortened
 from ..model.health import SEE_INSPECT, shown_reason
 from ..model.types import PART_LABELS, SEVERITY, HealthState, JobModel, Part, SavedStep
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table, unwrapped
-from .words import duration
+from .words import describe_resumes, duration
 
 RECENT_INCIDENTS = 3
 NODES = 3
@@ -50,6 +50,8 @@ def _rows(model: JobModel) -> Iterator[tuple[str, str]]:
         yield "slowest", f"{', '.join(slowest)} the median work time"
     saved = [_checkpoint(each, model.now) for each in model.newest_checkpoints.values()]
     yield "checkpoints", "; ".join(saved) or "none known to perdure"
+    if model.resumes:
+        yield "resumes", shortened(describe_resumes(model), REASON_WIDTH)
     limited = [each for each in model.budgets if each.limit is not None and each.used is not None]
     if model.end is None:
         yield "budget", ", ".join(f"{e.used} of {e.limit} {_BUDGET_WORDS[e.setting]}" for e in limited) or "no limit"
@@ -116,6 +118,8 @@ def status_record(model: JobModel) -> dict[str, Any]:
             for tier, each in model.newest_checkpoints.items()
         },
         "failed_saves": model.failed_saves,
+        "resumes": model.resume_counts,
+        "exactness": model.exactness,
         "budget": {each.setting: {"used": each.used, "limit": each.limit} for each in model.budgets},
         "goodput": {"ratio": goodput.ratio, "wall_s": goodput.wall_s, "seconds": goodput.seconds},
         "incident_count": len(model.incidents),

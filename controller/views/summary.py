@@ -10,14 +10,14 @@ from ...protocol.host.text import counted
 from ..core.state import wording
 from ..model.types import PART_LABELS, JobModel
 from .terminal import incident_cause, incident_cost, incident_time, labelled, literal, state_style, table
-from .words import date_and_time, describe_gap, describe_goodput, duration, exit_code_name
+from .words import date_and_time, describe_gap, describe_goodput, describe_resumes, duration, exit_code_name
 
-INCIDENTS, REQUESTS, GAPS = 40, 10, 5
-"""The summary shows at most the last this many incidents, requests and gaps, unless it is complete."""
+INCIDENTS, RESUMES, REQUESTS, GAPS = 40, 5, 10, 5
+"""The summary shows at most the last this many incidents, resumes, requests and gaps, unless it is complete."""
 
 
 def summary(model: JobModel, *, is_complete: bool = False) -> RenderableType:
-    events = *_incidents(model, is_complete), *_requests(model, is_complete)
+    events = *_incidents(model, is_complete), *_resumes(model, is_complete), *_requests(model, is_complete)
     return Group(*_head(model), *events, *_goodput(model), *_gaps(model, is_complete))
 
 
@@ -62,6 +62,15 @@ def _incidents(model: JobModel, is_complete: bool) -> Iterator[RenderableType]:
         nodes = wording.listing(f"{node} ({count} times)" for node, count in model.repeated_nodes.items())
         yield ""
         yield Text.assemble(("nodes that failed repeatedly: ", "bold red"), literal(nodes))
+
+
+def _resumes(model: JobModel, is_complete: bool) -> Iterator[RenderableType]:
+    if not model.resumes:
+        return
+    shown = model.resumes if is_complete else model.resumes[-RESUMES:]
+    yield ""
+    yield literal(f"resumes: {describe_resumes(model)}", "bold yellow" if model.exactness.warning else "bold")
+    yield labelled((date_and_time(resume.at), resume.text) for resume in shown)
 
 
 def _requests(model: JobModel, is_complete: bool) -> Iterator[RenderableType]:

@@ -4,7 +4,7 @@ import time
 
 from ...protocol.exit_codes import ExitCode
 from ..history.records import RecordsLost
-from ..model.types import PART_LABELS, Goodput, Part
+from ..model.types import PART_LABELS, Goodput, JobModel, Part
 
 UNKNOWN_SHARE = 0.005
 """A smaller share of unknown time is not mentioned beside the goodput."""
@@ -49,3 +49,9 @@ def duration(seconds: float) -> str:
     if hours >= 48:
         return f"{hours // 24} d {hours % 24} h"
     return f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
+
+
+def describe_resumes(model: JobModel) -> str:
+    """Format `3 verified, 1 not exact; the training is not exact since its resume from step 500`."""
+    counts = (f"{count} {result.replace('_', ' ')}" for result, count in model.resume_counts.items() if count)
+    return "; ".join(filter(None, (", ".join(counts), model.exactness.warning)))

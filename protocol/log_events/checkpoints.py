@@ -280,6 +280,27 @@ class RollbackEvent(LogEvent, tag="rollback", frozen=True, kw_only=True):
     """The step of the checkpoint."""
 
 
+class ResumeCheckEvent(LogEvent, tag="resume_check", frozen=True, kw_only=True):
+    """The result of comparing the first steps after a resume with their earlier run.
+
+    Action: If the resume is not exact, `perdure rehearse` can find the state that is not restored.
+    """
+
+    shown_as = "resume"
+
+    result: str
+    """`verified`, `unverified`, `not_exact`, `retried` (in new processes) or `refused`."""
+    comparison: str
+    """`same_loss`, `close_loss`, `same_inputs`, `no_record`, `other_batch`, `other_random`, `other_loss` or
+    `other_rates`."""
+    resumed_step: int
+    """The step of the checkpoint."""
+    step: int | None
+    """The compared step."""
+    exactness: dict[str, int | str | None]
+    """What all resumes of the training have found so far, as in `verdict.json`."""
+
+
 class TrainingEvent(LogEvent, tag="training", frozen=True):
     """The checkpoint directory was moved, copied or emptied, or the job ignores another training's local checkpoints.
 

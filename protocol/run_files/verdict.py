@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from ..exactness import NO_EVIDENCE, Exactness, ResumeResult
 from .versions import decode_versioned
 
 RESTARTED = "_PERDURE_CONTROLLER_RESTARTED"
@@ -25,6 +26,8 @@ class JobEnd(msgspec.Struct, frozen=True):
     unfinished: The journal could not be continued, so the next attempt also inherits the fault and restart counts.
     agents_rejoin: The next attempt runs on the same agents, which join it with new processes.
     completes_training: No later job is expected to continue this training. None if that was not recorded.
+    resumes: The number of this attempt's resumes with each result.
+    exactness: What the resumes of the whole training have found, including those of earlier jobs.
     """
 
     code: int
@@ -36,6 +39,8 @@ class JobEnd(msgspec.Struct, frozen=True):
     version: int = 1
     agents_rejoin: bool = False
     completes_training: bool | None = None
+    resumes: dict[ResumeResult, int] = {}
+    exactness: Exactness = NO_EVIDENCE
 
     @staticmethod
     def read(path: Path) -> "JobEnd | None":

@@ -71,6 +71,7 @@ def _take_quickly(job: JobState, agent: AgentRecord, slots: Iterable[SlotState])
             or state.step > budget.furthest_step
             or state.awaits_repeat >= 0
             or state.reuse is _SPENT
+            or (state.resume_check is not None and state.resume_check != record.state.resume_check)
             or not (state.fault is None and state.position is None and state.checked is None)
             or (state.stage is _RUNNING and (state.passed is not None or state.can_rescue or state.rescue is not None))
         ):
@@ -122,6 +123,9 @@ def _record_slot(job: JobState, agent: AgentRecord, state: SlotState) -> None:
     if state.awaits_repeat >= 0:
         _record_repeated_save(job, record)
     _record_rescue(job, record)
+    check = state.resume_check
+    if check is not None and check.round == job.round.index and record.rank is not None:
+        job.round.resume.note(record.rank, check)
     if state.checked is not None:
         results.record_checks(job, record, state.checked)
     if state.fault is not None:

@@ -10,6 +10,7 @@ from ..policies import (
     process_replacement,
     rerun_elsewhere,
     resizing,
+    resume_checks,
     round_summary,
     stopping,
 )
@@ -119,9 +120,11 @@ def _has_deliberate_exit(round: RoundState) -> bool:
 def _charge_failure(job: JobState, round: RoundState) -> bool:
     """Charge the job's failure budgets for a round whose ranks have all left. Return whether the job ends."""
     certification.drop_uncertified(job)
+    resume_checks.note_corruption(job)
     blame = round.faults.attribute()
     cause = blame.cause.fault
-    is_excused = carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
+    is_retry = cause.kind is FaultKind.RESUME_DIFFERS
+    is_excused = is_retry or carried_writes.excuses(job, cause) or resizing.return_to_saved_size(job, cause)
     if is_excused or job.budget.excuses(cause) or operator_rollback.undo_if_to_blame(job, blame):
         # Mark all ranks as charged, so that `planning.py` does not charge this round's late reports either.
         round.faults.charged = round.size

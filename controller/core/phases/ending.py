@@ -1,6 +1,7 @@
 """The STOPPING phase: waits for agents to stop their ranks and for the last commits, then ends the job."""
 
 from ....protocol.checkpoints import Tier
+from ....protocol.exactness import ResumeResult
 from ....protocol.exit_codes import ExitCode
 from ....protocol.log_events.job import StopLateEvent, StoppedEvent
 from ..agents import sizing
@@ -61,7 +62,7 @@ def finish(job: JobState) -> None:
             parts.append(f"{tally.saved_count} of {tally.tried_count} checkpoints {where}{missing}")
     has_missed = any(tally.saved_count < tally.tried_count for tally in tallies.values())
     level = job.level
-    if level == "info" and (job.smallest or has_missed):
+    if level == "info" and (job.smallest or has_missed or job.resumes.exactness.warning):
         level = "warning"
     safe_step = resumable.last_step(job)
     if job.stop.request is not None:
@@ -69,7 +70,17 @@ def finish(job: JobState) -> None:
     learned_limits.store(job)
     completes = job.completes_training and job.code == ExitCode.COMPLETED
     job.commands.append(
-        Finished(job.code, job.reason, level, ", ".join(parts), safe_step, sizing.summary(job), completes)
+        Finished(
+            job.code,
+            job.reason,
+            level,
+            ", ".join(parts),
+            safe_step,
+            sizing.summary(job),
+            completes,
+            resumes={result: job.resumes.counts[result] for result in ResumeResult},
+            exactness=job.resumes.exactness,
+        )
     )
 
 

@@ -21,6 +21,7 @@ from ..saves.choose import NoCheckpoint, choose, log_unreachable_checkpoint
 from ..state import script_errors, wording
 from ..state.job_state import JobState, StopState
 from ..state.phase import JobPhase, Timer
+from ..state.resume_checks import RoundResume
 from ..state.resume_plan import ResumePlan
 from ..state.roster import ALIVE, SlotRecord, SlotStatus, is_being_renewed, is_inside, is_on_its_way
 from ..state.round import RoundState
@@ -260,6 +261,8 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         job.log(WarmUpEvent(f"warm_spares has no effect: {why}, and none runs training code ahead"))
     if index == 0 and job.settings.relay_min_agents is not None:
         job.log(RelaysEvent("relay_min_agents has no effect: every agent communicates directly with the controller"))
+    is_restart = index > job.budget.first_round
+    reuses_processes = is_restart and any(record.has_run_function for record in assignments.values())
     moved, generations = _assign_ranks(previous, assignments)
     if job.has_automatic_interval:
         fault_rate.note_round(job)
@@ -270,6 +273,7 @@ def _open_round(job: JobState, index: int, assignments: dict[int, SlotRecord], p
         times=Times(planned=job.now, idle_since=previous.times.quiesced),
         master_port=assignments[0].state.port,
         resumes_from=plan,
+        resume=RoundResume(is_open=plan is not None, reuses_processes=reuses_processes),
         follows=job.stop.planned,
         validation=_next_validation(job, index, len(assignments)),
         chaos=job.chaos.of_steps(),

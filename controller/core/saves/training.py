@@ -140,6 +140,7 @@ def identify(job: JobState) -> None:
             ledger.take(job, agent, own, from_scan=True)
     _log_ignored(job, scan, {save for save in local if not record.owns(save.epoch)})
     state.record = rollback.inherit(job, record, is_copy=scan.is_copy)
+    job.resumes.exactness = record.exactness
     state.home = scan.home
     state.held = {}
     state.on_nodes = set()
@@ -161,7 +162,7 @@ def _record_in_home(job: JobState, scan: TrainingScan, durable: set[SaveId]) -> 
         return new
     if scan.is_copy:
         job.log(TrainingEvent(f"{scan.home} is a copy of {stored.directory}, and is now a training of its own"))
-        return replace(new, rollbacks=stored.rollbacks, pending=stored.pending)
+        return replace(new, rollbacks=stored.rollbacks, pending=stored.pending, exactness=stored.exactness)
     later = [record for record in job.training.on_nodes if record.id == stored.id or record.owns(stored.age[0])]
     if any(record.home_age is not None and record.home_age > stored.age for record in later):
         job.log(TrainingEvent(f"{scan.home} is an earlier copy of a training, and is now a training of its own"))

@@ -7,6 +7,7 @@ import msgspec
 
 from ....protocol.config.section_limits import LearnedLimits
 from ....protocol.control.chaos import PlannedFault
+from ....protocol.exactness import NO_EVIDENCE, Exactness, ResumeResult
 from ....protocol.log_events.base import LogEvent
 from ....protocol.log_events.catalog import check_declared
 from ....protocol.messages.controller_agent import Directive
@@ -104,6 +105,7 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     safe_step: the last step that a later attempt can resume from, or -1.
     world: the smallest world size for that line; empty if every round had the full size.
     completes_training: the code is 0, and no later job is expected to continue this training.
+    resumes, exactness: see `JobEnd`.
     """
 
     code: int
@@ -113,6 +115,8 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
     safe_step: int = -1
     world: str = ""
     completes_training: bool = False
+    resumes: dict[ResumeResult, int] = {}
+    exactness: Exactness = NO_EVIDENCE
 
 
 Command = Accept | Refuse | SendDirective | Answer | SendFault | Log | KeepLimits | KeepSettings | Finished

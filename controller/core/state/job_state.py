@@ -29,6 +29,7 @@ from .events import StopAsked
 from .learning import Learning
 from .operator import OperatorState, PendingRequest
 from .phase import ENDING, TRANSITIONS, IllegalTransition, JobPhase, Timer
+from .resume_checks import JobResumes
 from .retries import AttemptCarryover, Retries
 from .roster import AgentRecord, LeftOut, Roster, SlotRecord, SlotStatus
 from .round import RoundState, before_the_first
@@ -185,6 +186,7 @@ class JobState:
     ends_at: float | None = None
     """When the scheduler kills the job, on the current controller's clock; None if that is unknown."""
     training: TrainingState = field(default_factory=TrainingState)
+    resumes: JobResumes = field(default_factory=JobResumes)
     budget: Budget = field(default_factory=Budget)
     retries: Retries = field(default_factory=Retries)
     chaos: Chaos = field(default_factory=Chaos)

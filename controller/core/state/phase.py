@@ -65,6 +65,8 @@ class Timer(str, Enum):
     """Deadline for the agents of a stalled unmodified script to report where their ranks are."""
     OVERWRITE = "overwrite"
     """Deadline for a report that a restarted unmodified script has resumed, while it waits to overwrite a file."""
+    COMPARISON = "comparison"
+    """Deadline for the other ranks to compare the steps that a resume repeats, after the first one has."""
     BARRIER = "barrier"
     """Deadline for ranks to leave the training function after a fault."""
     WRITE = "write"

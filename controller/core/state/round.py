@@ -12,6 +12,7 @@ from ....protocol.control.chaos import PlannedFault
 from ....protocol.messages.controller_agent import SlotAssignment
 from ....protocol.names import NO_ROUND, AgentName
 from .long_work import Activities
+from .resume_checks import RoundResume
 from .resume_plan import ResumePlan
 from .roster import SlotRecord
 from .round_records import (
@@ -74,6 +75,7 @@ class RoundState:
     hang: RoundHang = field(init=False)
     stall: RoundStall = field(default_factory=RoundStall)
     restart: RoundRestart = field(default_factory=RoundRestart)
+    resume: RoundResume = field(default_factory=RoundResume)
     activities: Activities = field(default_factory=Activities)
     validation: RoundValidation = field(default_factory=RoundValidation)
     checkpoints: RoundCheckpoints = field(default_factory=RoundCheckpoints)

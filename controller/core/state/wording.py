@@ -92,7 +92,8 @@ def _last_stderr_line(fault: Fault) -> str:
 def ended(end: Finished) -> str:
     """Format the last log line: `the job ended with code 0: completed; 8 of 8 checkpoints committed`."""
     reason = end.reason.partition("\n")[0].removesuffix(":")
-    return f"the job ended with code {end.code}: {'; '.join(filter(None, (reason, end.world, end.saves)))}"
+    parts = (reason, end.exactness.warning, end.world, end.saves)
+    return f"the job ended with code {end.code}: {'; '.join(filter(None, parts))}"
 
 
 def describe(fault: Fault, rank: int | None = None, *, short: bool = False) -> str:

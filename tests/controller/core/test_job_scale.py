@@ -31,6 +31,7 @@ from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.controller_agent import ExitRecord, Stage
 from perdure.protocol.names import NO_ROUND
+from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.protocol.reports.reuse import Reuse
 from perdure.protocol.settings import Settings
 
@@ -90,6 +91,12 @@ def saving_crowd(agents: int, **knobs: Any) -> Any:
     crowd.take(crowd.enter())
     assert crowd.job.state.phase is JobPhase.RUNNING
     return crowd
+
+
+def resume_checked_one_by_one(agents: int) -> Any:
+    crowd = saving_crowd(agents)
+    yield from one_by_one(crowd, resume_check=ResumeCheck(0, 10, Comparison.OTHER_BATCH, 11, 1, doubt="a hook"))
+    assert crowd.job.state.resumes.counts == {"not_exact": 1}
 
 
 def all_ranks_raise(agents: int) -> Any:
@@ -191,6 +198,7 @@ STORMS = (
     *benchmark("report_bursts").STORMS,
     one_round,
     all_ranks_raise,
+    resume_checked_one_by_one,
     forming_and_leaving_one_by_one,
     planned_restart_with_stragglers,
     new_processes_one_by_one,

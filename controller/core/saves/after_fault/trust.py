@@ -20,8 +20,8 @@ _DEVICE_ERRORS = frozenset({DEVICE_FAULT, "AcceleratorError"})
 
 
 def may_be_corrupted(job: JobState) -> bool:
-    """Whether a faulty device has taken part in the training, or replicas have different parameters."""
-    return job.saves.doubted or job.round.validation.dispute is not None
+    """Whether a faulty device has taken part in the training, replicas differ, or the round's resume was wrong."""
+    return job.saves.doubted or job.round.validation.dispute is not None or job.round.resume.is_discarded
 
 
 def objection_to_rescue(job: JobState, step: int) -> str:
@@ -69,6 +69,8 @@ def _doubt(fault: Fault, rank: int) -> str:
     """Return why a fault puts the training state in doubt, or an empty string."""
     if fault.kind is FaultKind.WRONG_PARAMETERS:
         return "the parameters of replicas differ"
+    if fault.kind is FaultKind.RESUME_DIFFERS:
+        return "the resume is repeated"
     if fault.error in _WRONG_RESULTS:
         return "a result was rejected"
     if fault.error in _DEVICE_ERRORS or (fault.kind is FaultKind.EXCEPTION and "CUDA error" in fault.message):

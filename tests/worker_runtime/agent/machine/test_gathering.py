@@ -6,6 +6,7 @@ from perdure.protocol.faults import Fault, FaultKind
 from perdure.protocol.messages.agent_rank import Entered, Raised, Ready
 from perdure.protocol.messages.controller_agent import Directive, Kill, Phase, Report, SlotAssignment, Stage
 from perdure.protocol.names import Slot
+from perdure.protocol.reports.resume_check import Comparison, ResumeCheck
 from perdure.worker_runtime.agent.machine.actions import Action
 from perdure.worker_runtime.agent.machine.gathering import GATHER_FROM, GATHER_S
 from perdure.worker_runtime.agent.machine.machine import AgentMachine
@@ -30,6 +31,16 @@ def test_entry_reports_are_batched_until_the_last_rank_enters() -> None:
     agent.directed(1, Directive(0, Phase.RUN, (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1)), GATHER_FROM), 2.0)
     assert not agent.rank_message(S0, 1, Entered(0), -1, 2.0)
     assert reports(agent.rank_message(S1, 1, Entered(0), -1, 2.0)) == [[(S0, Stage.RUNNING), (S1, Stage.RUNNING)]]
+
+
+def test_comparisons_are_batched_unless_they_differ() -> None:
+    agent = running()
+    agent.directed(1, Directive(0, Phase.RUN, (SlotAssignment(S0, 1, 0), SlotAssignment(S1, 1, 1)), GATHER_FROM), 3.0)
+    same = ResumeCheck(0, 10, Comparison.SAME_LOSS, 11, 1, is_final=False)
+    assert not agent.rank_message(S0, 1, same, 10, 3.0)
+    (batch,) = agent.rank_message(S1, 1, same, 10, 3.0)
+    assert [state.resume_check for state in batch.slots] == [same, same]
+    assert reports(agent.rank_message(S0, 1, ResumeCheck(0, 10, Comparison.OTHER_LOSS, 12, 2), 11, 3.0))
 
 
 def test_exit_reports_are_batched_until_the_last_rank_leaves() -> None:

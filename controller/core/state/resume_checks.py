@@ -1,0 +1,90 @@
+"""The ranks' comparisons of a resume, and what the job keeps of them; see `policies/resume_checks.py`."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from ....protocol.exactness import Exactness, ResumeResult
+from ....protocol.reports.resume_check import STEPS_COMPARED, Comparison, ResumeCheck
+
+
+@dataclass(slots=True)
+class RoundResume:
+    """The comparisons of one round. A report takes constant time, whatever the world size."""
+
+    is_open: bool = False
+    """Whether the round has resumed, and its result is still to be decided."""
+    reuses_processes: bool = False
+    result: ResumeResult | None = None
+    checks: dict[int, ResumeCheck] = field(default_factory=dict[int, ResumeCheck])
+    """The latest report of each rank."""
+    finished: set[int] = field(default_factory=set[int])
+    """The ranks that compare no further step."""
+    decisive: tuple[int, ResumeCheck] | None = None
+    """The report that describes the resume best, with its rank."""
+    equal_steps: int = 0
+    """The most steps after which a rank's loss has agreed with its record."""
+
+    def note(self, rank: int, check: ResumeCheck) -> None:
+        if self.checks.get(rank) == check:
+            return
+        self.checks[rank] = check
+        if check.is_final:
+            self.finished.add(rank)
+        if check.comparison in (Comparison.SAME_LOSS, Comparison.CLOSE_LOSS):
+            self.equal_steps = max(self.equal_steps, check.count)
+        # A first difference counts even if it comes after the deadline.
+        if self.result is None or (check.comparison.differs and self.difference is None):
+            self.is_open = True
+        if self.decisive is None or _weight(rank, check) > _weight(*self.decisive):
+            self.decisive = rank, check
+
+    @property
+    def difference(self) -> ResumeCheck | None:
+        if self.decisive is None:
+            return None
+        _, check = self.decisive
+        return check if check.comparison.differs else None
+
+    @property
+    def is_discarded(self) -> bool:
+        """Whether the round's steps are wrong, and must not be saved."""
+        return self.result in (ResumeResult.RETRIED, ResumeResult.REFUSED)
+
+    def is_complete(self, world_size: int) -> bool:
+        """Whether no further report can change the result."""
+        if self.difference is not None and self.difference.count <= 1:
+            return len(self.checks) == world_size
+        return len(self.finished) == world_size
+
+    def open_doubt(self) -> str:
+        """Return a change that a rank could not restore and that equal steps have not cleared, or an empty string."""
+        for _, check in sorted(self.checks.items()):
+            if check.doubt and min(check.count, self.equal_steps) < STEPS_COMPARED:
+                return check.doubt
+        return ""
+
+    def refusal(self) -> str:
+        """Return the error of any rank, because one rank's lost state can show in another rank's loss."""
+        return next((check.refusal for _, check in sorted(self.checks.items()) if check.refusal), "")
+
+
+def _weight(rank: int, check: ResumeCheck) -> tuple[int, ...]:
+    """Order the reports, whatever their order of arrival. The earliest difference explains the later ones."""
+    if check.comparison.differs:
+        return 1, -max(check.count, 1), check.comparison, -rank
+    return 0, check.comparison, -check.count, -rank
+
+
+@dataclass(slots=True)
+class JobResumes:
+    """The results of the attempt's resumes."""
+
+    counts: Counter[ResumeResult] = field(default_factory=Counter[ResumeResult])
+    exactness: Exactness = field(default_factory=Exactness)
+    """This includes the training's earlier jobs."""
+    retried: ResumeCheck | None = None
+    """The difference for which the job tries new processes, until they have reported."""
+    corrupted_until: int = -1
+    """The last step whose recorded loss may be wrong, because silent data corruption has ended a round."""
+    is_retry_futile: bool = False
+    """Whether new processes have been tried, and have differed too."""

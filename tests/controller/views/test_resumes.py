@@ -1,0 +1,41 @@
+"""Every view shows the results of the resumes, and what they say about the training."""
+
+import json
+
+from rich.console import Console
+
+from perdure.controller.history.records import LoggedLine
+from perdure.controller.report.page import render_page
+from perdure.controller.views.json_lines import encode_round
+from perdure.controller.views.status import status_record, status_screen
+from perdure.controller.views.summary import summary
+
+from ..exporter.test_metrics import samples
+from ..synthetic_history import running
+
+
+def test_all_views_show_the_counts_and_the_doubt_as_text(tmp_path):
+    past = running(tmp_path)
+    exactness = {"inexact_step": None, "doubted_step": 10, "doubt": "[red]<lambda>"}
+    for result in ("verified", "verified", "unverified"):
+        fields = {"result": result, "exactness": exactness}
+        past.store([LoggedLine(past.wall, "resume_check", "the line", round=0, fields=fields)])
+    model = past.model()
+
+    for view in (status_screen, summary):
+        console = Console(width=200)
+        with console.capture() as captured:
+            console.print(view(model))
+        for words in ("2 verified, 1 unverified", "may not be exact", "[red]<lambda>"):
+            assert words in captured.get()
+    page = render_page(model, "1.0")
+    assert "2 verified" in page
+    assert "&lt;lambda&gt;" in page
+
+    record = status_record(model)
+    assert (record["resumes"]["verified"], record["exactness"]) == (2, exactness)
+    history = past.read()
+    assert json.loads(encode_round(history, history.rounds[0]))["resume_check"] == fields
+    found = samples(model)
+    assert [found["perdure_resumes_total", result] for result in ("verified", "not_exact")] == [2, 0]
+    assert [found[(f"perdure_training_{name}",)] for name in ("may_not_be_exact", "not_exact")] == [1, 0]
