@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from . import oracle
-from .history import History
+from .history import History, Resumed
 from .sandbox import missing_requirement, run_seed, runnable_seeds
 from .schedule import Setup, draw_setup
 
@@ -26,8 +26,14 @@ def judge(history: History, folder: Path) -> bool:
         print(f"{report}\nThe logs are in {folder}", flush=True)
         return False
     figures = f"{history.action_count} actions, {len(history.rounds())} rounds, {history.cpu_s:.0f} s of CPU time"
-    print(f"seed {history.seed}: no violation in {figures}", flush=True)
+    print(f"seed {history.seed}: no violation in {figures}; {_count_results(history.resumes)}", flush=True)
     return True
+
+
+def _count_results(resumes: list[Resumed]) -> str:
+    counts = Counter(verified=0, unverified=0, not_exact=0)
+    counts.update(resume.result for resume in resumes)
+    return "resumes: " + ", ".join(f"{count} {result.replace('_', ' ')}" for result, count in counts.items())
 
 
 def judge_again(options) -> bool:
@@ -49,6 +55,7 @@ def run_campaign(options) -> bool:
     out = Path(tempfile.mkdtemp(prefix="nemesis-", dir=options.out))
     seeds = runnable_seeds(options.first)
     in_a_row = Counter()
+    resumes = []
     failures = 0
     running = deque()
     with ThreadPoolExecutor(options.jobs) as threads:
@@ -62,6 +69,7 @@ def run_campaign(options) -> bool:
                 break
             history = running.popleft().result()
             folder = out / str(history.seed)
+            resumes += history.resumes
             if judge(history, folder):
                 in_a_row.update(_kinds_of(history))
                 shutil.rmtree(folder)
@@ -70,6 +78,7 @@ def run_campaign(options) -> bool:
                 failures += 1
             print(f"{in_a_row.total()} actions in a row without a violation", flush=True)
     print(", ".join(f"{number} {kind}" for kind, number in in_a_row.most_common()))
+    print(_count_results(resumes))
     return not failures
 
 

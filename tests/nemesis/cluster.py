@@ -17,7 +17,7 @@ from ..gpu.machines import PYTHON as CUDA_PYTHON
 from ..stubcuda.machine import StubMachine
 from ..warm import CHECKOUT, WITH_TORCH, PreloadingPopen, run_warm
 from . import linux
-from .history import History, Logged, Note
+from .history import History, Logged, Note, Resumed
 from .node import TEMPLATES, Node, Process
 from .sandbox import ROOT
 from .schedule import STEP_S, TIMEOUT_S
@@ -175,7 +175,7 @@ class Cluster:
         return self.history.notes
 
     def read_log(self) -> None:
-        """Add the log's lines about checkpoints to the history. A lost line only weakens the oracle."""
+        """Add the log's lines about checkpoints and resumes to the history. A lost line only weakens the oracle."""
         for path in self.run_dir.files.glob("**/perdure.jsonl"):
             with suppress(FileNotFoundError):  # a new attempt has just archived the file
                 for line in path.read_bytes().splitlines():
@@ -193,6 +193,8 @@ class Cluster:
             self.history.commits.append(logged)
         elif entry["event"] == "local_save":
             self.history.local_saves.append(logged)
+        elif entry["event"] == "resume_check":
+            self.history.resumes.append(Resumed(logged.at, entry["result"], entry["text"]))
         elif entry["event"] == "write_wait" or TOO_SLOW in entry["text"]:
             self.history.slow_writes.append(logged)
 

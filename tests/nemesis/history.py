@@ -92,6 +92,14 @@ class Logged(msgspec.Struct, frozen=True, array_like=True):
     step: int
 
 
+class Resumed(msgspec.Struct, frozen=True, array_like=True):
+    """The line of the job's log with the result of a resume."""
+
+    at: float
+    result: str
+    text: str
+
+
 class Round:
     """The notes of one round."""
 
@@ -138,6 +146,7 @@ class History(msgspec.Struct, kw_only=True, omit_defaults=True):
     local_saves: list[Logged] = []
     slow_writes: list[Logged] = []
     """The steps whose write would have held up a restart, or has outlasted its round. The job may give these up."""
+    resumes: list[Resumed] = []
 
     stuck: str = ""
     """What the run was waiting for when a deadline passed."""

@@ -22,7 +22,17 @@ class Violation(NamedTuple):
 
 def violations(history: History) -> list[Violation]:
     """Return all violations, the earliest first."""
-    checks = (_lost_steps, _rollbacks, _commands, _exit_codes, _progress, _bits, _stored_checkpoints, _leftovers)
+    checks = (
+        _lost_steps,
+        _rollbacks,
+        _commands,
+        _exit_codes,
+        _progress,
+        _bits,
+        _resumes,
+        _stored_checkpoints,
+        _leftovers,
+    )
     return sorted(violation for check in checks for violation in check(history))
 
 
@@ -148,6 +158,13 @@ def _bits(history: History) -> Iterator[Violation]:
             detail = f"rank {note.rank} has other parameters after step {note.step - 1} in round {note.round}"
             yield Violation(note.at, "wrong bits", detail)
             return
+
+
+def _resumes(history: History) -> Iterator[Violation]:
+    """The trainers hide no state, so no repeated step differs. Without wrong bits, such a line is a false alarm."""
+    for resume in history.resumes:
+        if resume.result not in ("verified", "unverified"):
+            yield Violation(resume.at, "resume differs", resume.text)
 
 
 def promised_steps(history: History) -> set[int]:

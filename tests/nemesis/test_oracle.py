@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from . import oracle
-from .history import Action, Exit, History, Logged, Note, Point
+from .history import Action, Exit, History, Logged, Note, Point, Resumed
 from .schedule import Kind
 
 
@@ -257,3 +257,10 @@ def test_a_deadline_and_leftovers_are_violations(finished):
     finished.stuck = "the next step"
     finished.leftovers = ["n0: process 12"]
     assert rules(finished) == ["leftovers", "no progress"]
+
+
+@pytest.mark.parametrize("result", ["not_exact", "retried"])
+def test_a_false_alarm_about_a_resume_is_a_violation(result):
+    history = recorded("stop_and_finish")
+    history.resumes = [Resumed(1.0, "verified", ""), Resumed(2.0, "unverified", ""), Resumed(3.0, result, "")]
+    assert rules(history) == ["resume differs"]
