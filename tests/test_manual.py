@@ -63,8 +63,6 @@ def test_the_first_example_of_a_page_resumes_exactly(tmp_path, page, indent):
     fault = "now = perdure.current_round(); assert (now.index, now.rank, step) != (0, 1, 20); optimizer.zero_grad()"
     result = "print('result', getattr(perdure.current_round().resume, 'step', 0), model.module.weight.tolist())"
     loop = loop.replace("optimizer.step()", f"optimizer.step()\n{indent}{result}").replace("1000", "40")
-    # A busy machine can delay the healthy rank's update by more than the second for which a rescue waits.
-    loop = f"from perdure.worker_runtime.rescue import updates\nupdates.LEAST_SHIELD_S = 10.0\n{loop}"
     results = []
     for name, script in (("healthy", loop), ("faulty", loop.replace("optimizer.zero_grad()", fault))):
         (tmp_path / f"{name}.py").write_text(script)

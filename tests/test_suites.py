@@ -1,6 +1,7 @@
 """The test runner's own plugins: suites, strict skips, costs and CPU sharing; and what bin/test installs."""
 
 import fcntl
+import importlib
 import os
 import shutil
 import subprocess
@@ -10,12 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from . import steady
 from .conftest import add_implied_markers
 from .cpu_sharing import CpuSharing, may_start
 from .gpu.machines import machine_for
 from .leftovers import orphaned_files, remove_new_orphans
 from .stubcuda import machine as stub
 from .suites import EXPECTED_SKIPS, SUITES, belongs_to
+from .warm import COLD, run_warm
 
 
 @pytest.mark.parametrize(
@@ -118,6 +121,19 @@ def test_unexpected_skips_fail_and_costs_include_children(tmp_path):
     assert "1 failed, 1 passed, 1 skipped, 1 error" in done.stdout, done.stdout + done.stderr
     (row,) = [row for row in (tmp_path / "costs").read_text().splitlines() if row.endswith("test_busy_child")]
     assert min(map(float, row.split("\t")[:2])) > 0.4
+
+
+@pytest.mark.slow
+def test_load_decides_nothing_in_a_warm_process(monkeypatch):
+    monkeypatch.delenv(COLD, raising=False)
+    lines = [f"from {steady.PRECAUTIONS} import Stakes, pays", "assert pays(Stakes(9, 0, None))"]
+    lines.append("assert not pays(Stakes(0, 9, 9))")
+    for module, names in steady.LIMITS.items():
+        for name in names:
+            assert getattr(importlib.import_module(module), name) <= steady.STRETCHED_S
+            lines += [f"from {module} import {name}", f"assert {name} == {steady.STRETCHED_S}, '{module}.{name}'"]
+    done = run_warm([sys.executable, "-c", "\n".join(lines)])
+    assert done.returncode == 0, done.stderr
 
 
 FAILING = """

@@ -347,6 +347,7 @@ if __name__ == "__main__":
     gc.disable()  # torch is a million objects, none of them garbage
     for name in sys.argv[2:-1]:
         sys.path.insert(0, name) if os.path.isabs(name) else importlib.import_module(name)
+    runpy.run_path(str(Path(__file__).with_name("steady.py")), run_name="__main__")
     _keep_at_exit()
     gc.freeze()
     gc.enable()

@@ -20,7 +20,8 @@ from trainer_kit import emit, has_flag, set_flag, wait_flag
 
 import perdure
 from perdure.checkpoint_io.saving import rescue
-from perdure.worker_runtime.rescue import state_backups, updates
+from perdure.tests.steady import stretch_limits
+from perdure.worker_runtime.rescue import state_backups
 
 WIDTH = 160
 """Makes the weight matrices too large to be copied in each step."""
@@ -155,7 +156,7 @@ def run(kind, plans, *, steps=None, device="cpu", begin=_nothing, change=_nothin
     """
     Training.inside = staticmethod(inside)
     state_backups.BackupExchange.send = _with_places(state_backups.BackupExchange.send, "capsule", "sent")
-    updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+    stretch_limits()
     state_backups.maximum = _with_places(state_backups.maximum, "gate", "passed")
     rescue.RescueWriter.write = _with_places(rescue.RescueWriter.write, "rescue")
 

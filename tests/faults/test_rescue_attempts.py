@@ -8,10 +8,8 @@ TRAINER = """
 import errno, hashlib, signal, torch, torch.distributed as dist
 from perdure.checkpoint_io.saving import precautions, saver, streaming, writer_client
 from perdure.checkpoint_io.storage.directory import DirectoryStorage
-from perdure.worker_runtime.rescue import updates
 
 precautions.pays = lambda stakes: False
-updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
 
 def encode(order, encode=writer_client.encode):
     if isinstance(order, writer_client.WriteSave) and (order.save.round, order.rank) == (0, 0):

@@ -14,8 +14,6 @@ def test_no_step_is_lost_unless_a_device_has_failed(launch_on_gpus, tmp_path):
     job = launch_on_gpus(
         f"""
         import torch, rescue_kit
-        from perdure.worker_runtime.rescue import updates
-        updates.LEAST_SHIELD_S = 10.0  # on a busy machine, a survivor's update may take longer than a second
         rescue_kit.run("ddp", {plans!r}, device="cuda")
         """,
         save=tmp_path / "save",

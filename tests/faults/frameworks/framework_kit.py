@@ -16,7 +16,7 @@ import torch
 import perdure
 from perdure.checkpoint_io.saving import cadence, interval, overlap, precautions, saver
 from perdure.tests.faults import standby_kit
-from perdure.worker_runtime.rescue import updates
+from perdure.tests.steady import stretch_limits
 
 OPTIONS = json.loads(os.environ.get("SCRIPT_OPTIONS", "{}"))
 FAULTS = json.loads(os.environ.get("SCRIPT_FAULTS", "{}"))
@@ -25,7 +25,7 @@ STEPS = 20
 SAVE_EVERY = 10
 SLOW_S = 6.0
 
-updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+stretch_limits()
 precautions.pays = lambda stakes: OPTIONS.get("precautions", False)  # no measured time decides which steps are saved
 
 

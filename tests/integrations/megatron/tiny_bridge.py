@@ -32,9 +32,9 @@ from megatron.core.num_microbatches_calculator import get_num_microbatches
 
 from perdure.checkpoint_io.saving import precautions
 from perdure.examples.megatron_bridge import tiny_gpt
-from perdure.worker_runtime.rescue import updates
+from perdure.tests.steady import stretch_limits
 
-updates.LEAST_SHIELD_S = 10.0  # a busy machine can delay an update by seconds
+stretch_limits()
 precautions.pays = lambda stakes: False  # no measured time decides which steps are saved
 
 if template := sys.modules.get(f"{bridge_imports.__package__}.bridge_template"):

@@ -1,0 +1,47 @@
+"""Keeps the load of the machine from deciding what a test job does.
+
+perdure has short time limits that are not settings, and takes some decisions from measured times. A busy machine
+stalls a healthy process for seconds, so the templates of warm starts (tests/warm.py) replace both for all their
+processes. Unit tests check the real values. A script that may start cold calls `stretch_limits` itself.
+"""
+
+import importlib
+import sys
+
+STRETCHED_S = 10.0
+UPDATES = "perdure.worker_runtime.rescue.updates"
+
+LIMITS = {
+    "perdure.checkpoint_io.daemon.process": ("FLUSH_S",),
+    "perdure.checkpoint_io.daemon.training": ("FINISH_S",),
+    "perdure.controller.monitor": ("FLUSH_TIMEOUT_S",),
+    "perdure.worker_runtime.agent.daemon_link": ("EXIT_WAIT_S", "FINISH_S"),
+    "perdure.worker_runtime.agent.processes.fork_server": ("REPLY_S",),
+    UPDATES: ("LEAST_SHIELD_S",),
+}
+"""Module -> its limits that should expire only if something hangs.
+
+No limit of the controller's core belongs here, because tests replay a job's journal with the real values.
+"""
+
+PRECAUTIONS = "perdure.checkpoint_io.saving.precautions"
+
+
+def stretch_limits():
+    """Raise the limits of the modules that this process has imported, or will import as a trainer."""
+    if "torch" in sys.modules:
+        importlib.import_module(UPDATES)
+    for module in LIMITS.keys() & sys.modules.keys():
+        for name in LIMITS[module]:
+            setattr(sys.modules[module], name, STRETCHED_S)
+
+
+def ignore_measured_times():
+    """Decide as an idle machine does about brief evaluations: only a round's first of each kind gets a precaution."""
+    if precautions := sys.modules.get(PRECAUTIONS):
+        precautions.pays = lambda stakes: stakes.work_s is None and not stakes.is_in_every_step
+
+
+if __name__ == "__main__":
+    stretch_limits()
+    ignore_measured_times()
