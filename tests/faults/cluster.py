@@ -41,8 +41,13 @@ def run_times_s(job: Job) -> dict[int, float]:
 
 
 def phase_of(job: Job) -> str:
+    """Return the job's phase. Unlike in the core, it is "running" only once all ranks have entered the round."""
     core = core_of(job)
-    return core.state.phase.value if core is not None else ""
+    if core is None:
+        return ""
+    if core.state.phase.value == "running" and core.state.round.times.entered is None:
+        return "entering"
+    return core.state.phase.value
 
 
 def reserves(job: Job) -> set[str]:

@@ -25,6 +25,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -32,7 +33,7 @@ from perdure.checkpoint_io.format.side_files import RUN_VALUES
 
 from ..cpu_sharing import ALONE_BELOW_S, reserve_cpu
 from ..warm import LightPopen, WarmPopen
-from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory
+from .processes import Key, command_of, is_zombie, kill_all_with, lives, processes_with, shared_memory, signal_all_with
 
 T = TypeVar("T")
 
@@ -214,6 +215,7 @@ class Job:
             **(env or {}),
         }
         self._shared_memory = shared_memory()
+        self._created = datetime.now(UTC)
 
     # ---- starting and ending ----------------------------------------------------------------------------------
 
@@ -288,6 +290,16 @@ class Job:
         if number == signal.SIGKILL:
             self.wait_for(lambda: not lives(who.key), f"the death of pid {who.pid}")
 
+    def signal_agent(self, number: int = signal.SIGTERM, node: str = "n0") -> None:
+        """Send a signal to an agent once the round runs. A test of an earlier moment signals `agents[node]` itself."""
+        self.wait_running()
+        self.agents[node].send_signal(number)
+
+    def signal_all(self, number: int = signal.SIGTERM) -> None:
+        """Send a signal to every process of the job once the round runs, as `scancel` does."""
+        self.wait_running()
+        signal_all_with(self.mark, number)
+
     # ---- trainer events -----------------------------------------------------------------------------------------
 
     def events(self, event: str | None = None, **wanted: object) -> list[Event]:
@@ -339,6 +351,21 @@ class Job:
         """Wait for a log record of type `event` that contains `text`."""
         what = f"a line {event!r} with {text!r} in the log"
         return self.wait_for(lambda: [x for x in self.log(event) if text in x["text"]], what, deadline_s)[0]
+
+    def wait_running(self) -> None:
+        """Wait until the controller knows that all ranks have entered the newest round that a trainer has recorded.
+
+        A trainer's event reaches the test before its report reaches the controller. A stop in between has no common
+        step, and so saves no checkpoint.
+        """
+        newest = max((each.round for each in self.events()), default=0)
+
+        def is_start(line: dict[str, Any]) -> bool:
+            if line["event"] not in ("running", "recovered") or line["round"] < newest:
+                return False
+            return datetime.fromisoformat(line["time"]) > self._created  # an earlier job may have used the same log
+
+        self.wait_for(lambda: any(map(is_start, self.log())), f"the controller to log that round {newest} runs")
 
     def stragglers(self) -> set[int]:
         """Return the ranks that were logged as slower than their peers.

@@ -120,7 +120,7 @@ def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way
     settings |= {"termination_grace_time": 60, "inexact_data": "resize"}
     job = launch("", nproc=2, rank_section_timeouts="stall=1", section_warmup_timeout=0, **settings)
     job.wait_for((job.folder / "said-13").exists, "step 13", DEADLINE_S)
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end(DEADLINE_S) == ExitCode.TERMINATED
     console = console_of(job)
     assert console.count(" RECOVERED ") == 3

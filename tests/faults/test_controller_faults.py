@@ -173,7 +173,7 @@ def test_controller_crash_while_stopping(launch: Callable[..., Job]) -> None:
     job.wait_round(0)
     for rank in (1, 3):
         job.wait_event("slow", rank=rank)
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     crash_controller(job, "stopping")
     job.set_flag("unwind")
     assert job.wait_end() == 143

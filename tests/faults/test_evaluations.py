@@ -31,8 +31,7 @@ def test_a_stop_interrupts_the_ranks_only_after_the_last_one_has_left_its_evalua
         """
     job = launch(source, nproc=2, save=tmp_path / "saves", preempt_time=70)  # leaves 6 s for an answer
     job.wait_round(0, "holds")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_waits", "rank 0 could not save a finished step")
     job.set_flag("evaluated")
     assert job.wait_end() == 128 + signal.SIGTERM
@@ -105,7 +104,7 @@ def test_a_fault_and_a_stop_in_the_evaluation_after_the_first_step(launch, tmp_p
     job = launch(EVALUATES_AFTER_THE_FIRST_STEP, nproc=1, save=tmp_path / "saves", preempt_time=200)
     job.wait_round(1, "evaluates")
     job.wait_log("recovered")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_log("stop_step")["text"] == "all ranks stop after step 1"
     job.set_flag("evaluated")
     assert job.wait_end() == 128 + signal.SIGTERM

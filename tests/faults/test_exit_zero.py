@@ -100,7 +100,6 @@ def test_an_exit_in_answer_to_should_stop_does_not_end_a_planned_round(launch):
     job.wait_log("running")
     run_warm([PERDURE, "drain", "1", "--run-dir", job.run_dir], torch=False, env=job.env).check_returncode()
     assert job.wait_round(1, "steps")[0].key == job.rounds()[0][0].key
-    job.wait_for(lambda: len(job.log("running") + job.log("recovered")) == 2, "the second round to be logged")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143
     assert job.log("fault") == []

@@ -58,6 +58,7 @@ def test_two_nodes_with_only_a_master_address_and_a_range_continue_after_sigterm
     options = launcher("--nnodes=1:2", "--master_addr=127.0.0.1", "--master_port=29500")
     job = launch(source, head=SCRIPT, nodes=("n0", "n1"), launcher=options, env=UNNAMED)
     assert len(job.wait_round(0)) == 2
+    job.wait_for(lambda: "round 0 runs" in job.output("n0"), "the controller to see that all ranks have entered")
     evicted = job.agents.pop("n1")
     evicted.terminate()
     assert len(job.wait_round(1)) == 1
@@ -179,7 +180,7 @@ def test_a_replacement_waits_for_its_name_until_an_evicted_node_whose_ranks_neve
     job = launch("run()", nodes=("n0", "n1"), launcher=options, env=UNNAMED)
     before = job.wait_round(0)
     evicted = job.agents["n1"]
-    evicted.terminate()
+    job.signal_agent(signal.SIGTERM, "n1")
     job.wait_log("planned")
     job.start_agent("n1", 1)
     assert job.wait_round(1)[0].key == before[0].key

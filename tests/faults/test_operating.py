@@ -90,6 +90,7 @@ train()
 
 
 def begin(job, *words):
+    job.wait_running()
     command = [str(PERDURE), *map(str, words), "--run-dir", str(job.run_dir)]
     return LightPopen(command, env=job.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 

@@ -50,7 +50,7 @@ def stop_and_outlast_the_grace(launch, *, inside, first="pass"):
     job = launch(HANDLES.replace("INSIDE", str(inside)).replace("FIRST", first), nproc=2, preempt_time=100)
     job.wait_round(1)
     job.wait_log("recovered")
-    job.agents["n0"].send_signal(signal.SIGUSR1)
+    job.signal_agent(signal.SIGUSR1)
     job.wait_round(1, "heard")
     end = time.monotonic() + 1.5
     job.wait_for(lambda: time.monotonic() > end, "three times termination_grace_time")
@@ -96,8 +96,7 @@ train()
 def test_hang_timeouts_do_not_shorten_the_time_to_save(launch):
     job = launch(SAVES_SLOWLY, nproc=1, preempt_time=100, soft_timeout=2, hard_timeout=3)
     job.wait_round(0)
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143
     assert len(job.events("saved")) == 1
 
@@ -105,8 +104,7 @@ def test_hang_timeouts_do_not_shorten_the_time_to_save(launch):
 def test_an_unmodified_script_that_dies_of_sigterm_is_not_logged_as_complete(launch):
     job = launch('emit("entered"); wait_flag("never")', head=SCRIPT, nproc=2)
     job.wait_round(0)
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143
     assert job.log("complete") == []
     assert "ranks 0-1 ended by a signal" in job.log("terminated")[0]["text"]

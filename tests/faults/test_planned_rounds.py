@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from ..warm import run_warm
-from .harness import PERDURE, Job
+from .harness import Job
 from .processes import lives
+from .test_operating import ask
 
 TRAINER = """
 from saving_kit import train_and_save
@@ -21,14 +21,6 @@ def announce(round, step):
 train_and_save(announce, on_restored=lambda round, step: restored.append(step), due=True)
 """
 """Calls `due` in every step, but never `should_stop`."""
-
-
-def ask(job: Job, *words: str) -> str:
-    """Run a perdure command on the job, assert that it succeeds, and return its stdout."""
-    command = [str(PERDURE), *words, "--run-dir", str(job.run_dir)]
-    done = run_warm(command, torch=False, env=job.env)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def resumed_after(job: Job, index: int) -> int:
@@ -46,7 +38,6 @@ def test_a_job_is_drained_reloaded_and_stopped_without_losing_a_step(
 ) -> None:
     job = launch(TRAINER, nproc=3, active_world_size=2, save=tmp_path / "saves", save_interval=1000, preempt_time=60)
     first = job.wait_round(0, "trains")
-    job.wait_log("running")
     ask(job, "drain", "1")
     drained = resumed_after(job, 1)
     second = job.wait_round(1, "trains")

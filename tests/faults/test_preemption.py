@@ -10,7 +10,7 @@ import pytest
 
 from ..suites import in_release
 from .harness import Job
-from .processes import processes_with, send, signal_all_with
+from .processes import processes_with, send
 
 LOADING = """
 import torch
@@ -103,7 +103,7 @@ def test_a_signal_to_any_process_stops_the_job_with_a_checkpoint(
 ) -> None:
     job = training(launch, tmp_path)
     if whom == "all":
-        signal_all_with(job.mark, number)
+        job.signal_all(number)
     else:
         os.kill(job.events("entered", rank=1)[0].pid if whom == "rank" else job.agents["n0"].pid, number)
     assert_saved(job, tmp_path, code)

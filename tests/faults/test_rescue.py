@@ -94,8 +94,7 @@ def test_a_lost_node_loses_no_step_and_the_next_job_resumes_from_the_durable_tie
 def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_one_is_saved(start):
     job = start("fsdp", [[("forward", "node", 1)]], preempt_time=20)
     job.wait_event("strikes")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 128 + signal.SIGTERM
     assert [each["step"] for each in job.log("checkpoint")] == [2]
 
@@ -131,8 +130,7 @@ def test_a_preemption_in_the_evaluation_after_a_save_keeps_that_checkpoint(start
     evaluate = 'end=lambda training, step: rescue_kit.Faults.current.at("evaluation")'
     job = start("ddp", [[("evaluation", "node", 0)]], evaluate, nproc=1, local=False, save_interval=3, preempt_time=20)
     job.wait_event("strikes")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 128 + signal.SIGTERM
     assert [each["step"] for each in job.log("checkpoint")] == [3]
 

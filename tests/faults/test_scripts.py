@@ -198,8 +198,7 @@ def test_sigterm_reaches_the_scripts_own_handler(launch: Callable[..., Job]) -> 
         termination_grace_time=30,
     )
     job.wait_round(0)
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 75
     assert len(job.events("saved")) == 2
 

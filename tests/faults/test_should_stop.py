@@ -10,7 +10,7 @@ import pytest
 from ..suites import in_release
 from .cluster import kill_controller, replace_controller
 from .harness import Job
-from .processes import lives, signal_all_with
+from .processes import lives
 from .test_signals import insist
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "train_gpt.py"
@@ -69,7 +69,7 @@ def test_all_ranks_leave_after_the_same_step(launch: Callable[..., Job], after: 
     """The agent gets SIGTERM when rank 1 reaches step `after`. The ranks run a few hundred steps per second."""
     job = stepping(launch, f"if step == {after} and round.rank == 1: emit('now', round)")
     job.wait_event("now")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert_left_together(job, 3, 143)
     assert "SIGTERM to agent n0" in job.reason()
 
@@ -92,7 +92,7 @@ def test_sigterm_to_every_agent_is_one_stop_request(launch: Callable[..., Job]) 
 def test_sigterm_to_every_process_is_one_stop_request(launch: Callable[..., Job]) -> None:
     """`scancel` signals all processes. Ranks that ignore SIGTERM still stop together."""
     job = stepping(launch, nodes=("n0", "n1"), nproc=2, head="signal.signal(signal.SIGTERM, signal.SIG_IGN)")
-    signal_all_with(job.mark, signal.SIGTERM)
+    job.signal_all(signal.SIGTERM)
     assert_left_together(job, 4, 143)
 
 
@@ -102,7 +102,7 @@ def test_a_slow_rank_is_waited_for(launch: Callable[..., Job]) -> None:
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
     job.wait_for(lambda: (job.folder / "steps-0").read_bytes().count(21) == 2, "the others to be in step 21")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step")
     assert job.events("returned") == []
     job.set_flag("faster")
@@ -114,7 +114,7 @@ def test_a_rank_that_misses_preempt_time_is_terminated(launch: Callable[..., Job
     slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('never', round)"
     job = stepping(launch, slow, preempt_time=1)
     job.wait_event("slow")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_late", "rank")
     assert job.wait_end(60) == 143
     assert job.events("returned") == []
@@ -124,7 +124,7 @@ def test_a_second_signal_ends_the_job_at_once(launch: Callable[..., Job]) -> Non
     slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('never', round)"
     job = stepping(launch, slow, preempt_time=80)
     job.wait_event("slow")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step")
     insist(job, signal.SIGTERM)
     assert job.wait_end(60) == 143
@@ -135,7 +135,7 @@ def test_a_death_during_the_stop_ends_the_job_at_once(launch: Callable[..., Job]
     job = stepping(launch, slow, preempt_time=80)
     before = job.rounds()[0]
     job.wait_event("slow")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step")
     job.kill(before[2])
     assert job.wait_end(60) == 143
@@ -146,7 +146,7 @@ def test_a_new_controller_completes_a_stop_in_progress(launch: Callable[..., Job
     slow = "if round.rank == 2 and step == 20: emit('slow', round); wait_flag('faster', round)"
     job = stepping(launch, slow, nodes=("n0", "n1"), nproc=2, preempt_time=80)
     job.wait_event("slow")
-    job.agents["n1"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM, "n1")
     job.wait_log("stopping")
     kill_controller(job)
     replace_controller(job)
@@ -163,7 +163,7 @@ def test_the_example_saves_a_checkpoint_when_it_leaves(launch: Callable[..., Job
         """
     job = launch(source, nproc=2, preempt_time=60, save=tmp_path / "saves", save_interval=10)
     job.wait_log("checkpoint", "step 10 ")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143
     assert "final step=" not in job.output(), "the code after the loop must not run"
     step = job.log("stop_step")[0]["step"]

@@ -17,7 +17,7 @@ from perdure.worker_runtime.agent import controller_keeper
 from ..suites import in_release
 from .cluster import STARTED, started, wait_phase
 from .harness import Job
-from .processes import is_zombie, lives, signal_all_with, state_of
+from .processes import is_zombie, lives, state_of
 
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
 
@@ -113,6 +113,7 @@ def test_a_signal_to_the_controller(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
     assert job.controller is not None
+    job.wait_running()
     job.controller.send_signal(signal.SIGTERM)
     assert end_of(job) == {143}
     assert "SIGTERM to the controller" in job.reason()
@@ -122,7 +123,7 @@ def test_a_signal_to_the_controller(launch: Callable[..., Job]) -> None:
 def test_a_signal_to_one_of_two_agents_ends_the_whole_job(launch: Callable[..., Job]) -> None:
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
-    job.agents["n1"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM, "n1")
     assert end_of(job) == {143}
     assert "SIGTERM to agent n1" in job.reason()
     assert_quiet(job)
@@ -132,7 +133,7 @@ def test_a_signal_to_all_processes_at_once(launch: Callable[..., Job]) -> None:
     """Like `scancel`, signal the agents, the controller, the ranks and their descendants."""
     job = launch(nodes=("n0", "n1"), nproc=2)
     job.wait_round(0)
-    signal_all_with(job.mark, signal.SIGTERM)
+    job.signal_all(signal.SIGTERM)
     assert end_of(job) == {143}
 
 
@@ -153,7 +154,7 @@ def test_a_second_signal_forces_the_end(launch: Callable[..., Job], number: sign
     )
     job.wait_round(0, "slow")
     agent = job.agents["n0"]
-    agent.send_signal(number)
+    job.signal_agent(number)
     job.wait_for(lambda: [x for x in job.log() if f"{number.name} to agent n0" in x["text"]], "the word of the stop")
     assert agent.poll() is None
     began = time.monotonic()
@@ -181,7 +182,7 @@ def test_hangup_ends_the_job(launch: Callable[..., Job]) -> None:
     """The terminal is gone."""
     job = launch()
     job.wait_round(0)
-    job.agents["n0"].send_signal(signal.SIGHUP)
+    job.signal_agent(signal.SIGHUP)
     assert end_of(job) == {129}
     assert "SIGHUP to agent n0" in job.reason()
     assert_quiet(job)
@@ -190,7 +191,7 @@ def test_hangup_ends_the_job(launch: Callable[..., Job]) -> None:
 def test_hangup_is_ignored_under_nohup(launch: Callable[..., Job]) -> None:
     job = launch(prefix=["nohup"], nproc=2)
     before = job.wait_round(0)
-    job.agents["n0"].send_signal(signal.SIGHUP)
+    job.signal_agent(signal.SIGHUP)
     for each in before.values():
         os.kill(each.pid, signal.SIGHUP)
     os.kill(job.controller_pid(), signal.SIGHUP)
@@ -301,7 +302,7 @@ def test_a_signal_to_one_job_does_not_affect_another(launch: Callable[..., Job])
     assert first.survivors(one, first.wait_round(1), dead={1}) == 2
     after = second.wait_round(1)
     assert second.survivors(two, after, dead={0}) == 2
-    first.agents["n0"].send_signal(signal.SIGTERM)
+    first.signal_agent(signal.SIGTERM)
     assert end_of(first) == {143}
     assert all(lives(each.key) for each in after.values())
     assert second.finish() == 0

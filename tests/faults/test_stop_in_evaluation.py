@@ -39,8 +39,7 @@ ANNOUNCES = 'if batch == 5: emit("evaluates", round)'
 def evaluating(launch, *lines, **options):
     job = launch(EVALUATES % "\n                ".join(lines), **{"nproc": 2, "preempt_time": 100, **options})
     job.wait_round(0, "evaluates")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step", "step 4")
     return job
 
@@ -97,8 +96,7 @@ def test_a_loop_that_asks_twice_in_every_step_stops_at_a_first_call(launch):
         """
     job = launch(source, nproc=2)
     job.wait_round(0, "between")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     job.wait_log("stop_step")
     job.set_flag("go")
     assert_left_after(job, 4)
@@ -128,8 +126,7 @@ def test_the_finished_step_is_committed(launch, tmp_path, interval):
         """
     job = launch(source, nproc=2, save=tmp_path / "saves", save_interval=interval)
     job.wait_round(0, "evaluates")
-    job.wait_log("running")
-    job.agents["n0"].send_signal(signal.SIGTERM)
+    job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143
     assert [each.name for each in (tmp_path / "saves").glob("iter_*")] == ["iter_0000003"]
     assert job.log("stopped")[0]["level"] == "info"
