@@ -87,7 +87,10 @@ UNEXAMINED: dict[str, object] = {
 SLOWER_THAN_PEERS = "as long as its peers"
 
 HANGS: dict[str, object] = {"soft_timeout": 2, "hard_timeout": 4}
-"""Timeouts for hang tests."""
+"""Timeouts for a hang test that runs alone."""
+
+SLOW_HANGS: dict[str, object] = {"soft_timeout": 6, "hard_timeout": 7}
+"""Timeouts for a hang test that runs beside others. Work of 8 s outlasts both."""
 
 
 @dataclass(frozen=True)
@@ -127,11 +130,12 @@ def command_line(knobs: Mapping[str, object]) -> list[str]:
 def shortest_timeout(options: Sequence[str]) -> float:
     """Return the shortest timeout in a command line.
 
-    0 means that there is no wait, and a warm-up only adds to another timeout. Ranks enter the section `stall` only to
-    hang there, so its timeout needs no machine of its own.
+    0 means that there is no wait, and a warm-up only adds to another timeout. Some timeouts need no machine of their
+    own, because tests shorten them only for what never ends: the section `stall`, an exit that hangs, and the wait for
+    a dead controller.
     """
-    values = " ".join(re.findall(r"(?<!warmup.)timeouts?[= ](\S+)", " ".join(options)))
-    values = re.sub(r"stall=[\d.]+", f"stall={ALONE_BELOW_S}", values)
+    line = re.sub(r"(stall|exit-timeout|takeover-timeout)=[0-4](\.\d+)?\b", rf"\1={ALONE_BELOW_S}", " ".join(options))
+    values = " ".join(re.findall(r"(?<!warmup.)timeouts?[= ](\S+)", line))
     timeouts = [float(number) for number in re.findall(r"\d+(?:\.\d+)?", values)]
     return min((timeout for timeout in timeouts if timeout > 0), default=float("inf"))
 

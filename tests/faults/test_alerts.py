@@ -58,7 +58,6 @@ def command_lines(job):
     return lines
 
 
-@pytest.mark.alone
 def test_metrics_and_notifications_survive_faults_of_every_process(launch):
     with (
         webhook() as hook,

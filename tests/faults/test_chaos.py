@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ..warm import run_warm
-from .harness import HANGS, PERDURE, Job
+from .harness import PERDURE, SLOW_HANGS, Job
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -63,9 +63,8 @@ KINDS = {
 """Fault kind -> how the fault is detected."""
 
 
-@pytest.mark.alone
 def test_each_fault_kind_is_injected_once_and_attributed_to_its_target(launch: Callable[..., Job]) -> None:
-    job = launch(nproc=2, num_in_job_restarts="off", **HANGS)
+    job = launch(nproc=2, num_in_job_restarts="off", **SLOW_HANGS)
     job.wait_round(0)
     # One fault per round, after its first ping: before that, an endless loop counts as setup.
     plan = "".join(f'[[fault]]\nkind = "{kind}"\nstep = {100_000 * index + 5}\n' for index, kind in enumerate(KINDS))

@@ -16,7 +16,7 @@ from perdure.checkpoint_io.directory.claim import CLAIM
 from perdure.checkpoint_io.directory.fence import FENCE
 
 from .cluster import freeze, pids, stamp, wait_new
-from .harness import Job
+from .harness import SLOW_HANGS, Job
 from .processes import Usage, command_of, descendants_of, processes_with, state_of
 from .test_checkpoints import INTERVAL, LONG_S, newest_saved, resumes, train, verified, wait_committed, wait_reached
 
@@ -188,18 +188,17 @@ def test_the_job_ends_despite_a_stopped_checkpoint_daemon(memory: Path, launch: 
 # ---- the writer -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.alone
 def test_the_job_waits_for_a_checkpoint_in_progress_before_it_ends(launch: Callable[..., Job], tmp_path: Path) -> None:
     """The job waits for a slow writer beyond completion_timeout, and commits the step before it ends."""
     folder = tmp_path / "saves"
-    job = train(launch, folder, STANDS, completion_timeout=2, save_timeout=60)
+    job = train(launch, folder, STANDS, completion_timeout=6, save_timeout=60)
     wait_committed(job, folder, 2 * INTERVAL)
     slow = writer_of(job, 1)
     freeze(slow)
     job.set_flag("release")
     returned = job.wait_round(0, "returned")
     job.wait_for(
-        lambda: time.monotonic() > max(each.at for each in returned.values()) + 3, "completion_timeout to pass"
+        lambda: time.monotonic() > max(each.at for each in returned.values()) + 7, "completion_timeout to pass"
     )
     assert published(folder) == [INTERVAL, 2 * INTERVAL]
     os.kill(slow, signal.SIGCONT)
@@ -265,16 +264,15 @@ def test_a_stopped_writer_causes_skipped_checkpoints(launch: Callable[..., Job],
     finished(job, folder)
 
 
-@pytest.mark.alone
 def test_waiting_for_a_slow_writer_is_not_a_hang(launch: Callable[..., Job], tmp_path: Path) -> None:
     """Both staging buffers are in use, and training waits for one for longer than the hang timeout."""
     folder = tmp_path / "saves"
-    job = train(launch, folder, "train_and_save(patience_s=0.1)", on_busy="wait", save_timeout=30, **SLACK)
+    job = train(launch, folder, "train_and_save(patience_s=0.1)", on_busy="wait", save_timeout=60, **SLOW_HANGS)
     wait_committed(job, folder, INTERVAL)
     job.wait_event("saved", rank=1)  # the commit may precede the return of `save`
     stopped = writer_of(job, 1)
     freeze(stopped)
-    last = job.wait_for(lambda: time.monotonic() > job.events("saved", rank=1)[-1].at + 6, "training to wait")
+    last = job.wait_for(lambda: time.monotonic() > job.events("saved", rank=1)[-1].at + 8, "training to wait")
     os.kill(stopped, signal.SIGCONT)
     assert last
     wait_next(job, folder)

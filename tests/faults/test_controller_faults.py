@@ -292,18 +292,17 @@ def test_a_second_controller_is_refused_by_the_lease(launch: Callable[..., Job],
     job.assert_rounds(1)
 
 
-@pytest.mark.alone
 def test_without_a_controller_the_agents_end_the_job_in_time(launch: Callable[..., Job]) -> None:
-    job = launch(controller_timeout=5, heartbeat_timeout=4, **TWO)
+    job = launch(controller_timeout=8, heartbeat_timeout=7, **TWO)
     job.wait_round(0)
     wait_phase(job, "running")
     began = time.monotonic()
     kill_controller(job)
     job.controller = None
     assert job.wait_end() == 94
-    assert 4.5 < time.monotonic() - began < 30
+    assert 7.5 < time.monotonic() - began < 60
     for node in job.nodes:
-        assert "no controller for 5 s (controller_timeout)" in job.output(node)
+        assert "no controller for 8 s (controller_timeout)" in job.output(node)
         assert "Traceback" not in job.output(node)
 
 

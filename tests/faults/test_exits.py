@@ -228,10 +228,9 @@ match os.environ["PERDURE_SLOT"]:
 """
 
 
-@pytest.mark.alone
 def test_an_interpreter_that_does_not_exit_is_killed_and_the_job_keeps_its_code(launch: Callable[..., Job]) -> None:
     """An atexit handler, a thread and a child that ignores SIGTERM are each logged, and none keeps the job alive."""
-    job = launch(HANGING_EXITS, exit_timeout=3)
+    job = launch(HANGING_EXITS, exit_timeout=8)
     job.wait_round(0)
     assert job.finish() == 0
     assert job.reason() == "completed"
@@ -240,11 +239,10 @@ def test_an_interpreter_that_does_not_exit_is_killed_and_the_job_keeps_its_code(
     assert "uploader " in said["n0/1"]
     assert f"children: {job.events('stuck')[0].pid}" in said["n0/2"]
     assert all("exit_timeout" in text for text in said.values())
-    killed = {str(line["slot"]) for line in job.log("kill") if "no exit within 3 s (exit_timeout)" in line["text"]}
+    killed = {str(line["slot"]) for line in job.log("kill") if "no exit within 8 s (exit_timeout)" in line["text"]}
     assert killed == {"n0/0", "n0/1", "n0/2"}
 
 
-@pytest.mark.alone
 def test_an_error_after_the_function_counts_even_if_the_exit_hangs(launch: Callable[..., Job]) -> None:
     job = launch(HANGING_EXITS, nproc=4, exit_timeout=2, respawn=False)
     job.wait_round(0)
@@ -252,7 +250,6 @@ def test_an_error_after_the_function_counts_even_if_the_exit_hangs(launch: Calla
     assert "exited with code 1 afterwards" in job.reason()
 
 
-@pytest.mark.alone
 def test_an_exit_code_after_the_function_counts_even_if_the_exit_hangs(launch: Callable[..., Job]) -> None:
     job = launch(HANGING_EXITS.replace("n0/4", "n0/0", 1).replace("n0/0", "none", 1), nproc=1, exit_timeout=2)
     job.wait_round(0)

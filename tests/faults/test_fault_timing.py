@@ -141,9 +141,8 @@ def test_a_rank_that_had_returned_is_killed_while_it_waits_for_the_others(launch
     assert len(job.events("left")) == 3
 
 
-@pytest.mark.alone
 def test_a_rank_that_never_returns_restarts_in_process_after_completion_timeout(launch: Callable[..., Job]) -> None:
-    job = launch(FINISH, nproc=3, completion_timeout=3, respawn=False)
+    job = launch(FINISH, nproc=3, completion_timeout=6, respawn=False)
     before = job.wait_round(0)
     job.set_flag("release")
     after = job.wait_round(1)

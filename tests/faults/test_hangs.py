@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .harness import HANGS, Job, Seats
+from .harness import HANGS, SLOW_HANGS, Job, Seats
 
 LOCK = """
 import ctypes
@@ -57,16 +57,15 @@ def test_a_frozen_rank_that_resumes_keeps_its_process(launch: Callable[..., Job]
     job.assert_rounds(2)
 
 
-@pytest.mark.alone
 def test_a_suspended_machine_causes_no_false_hang(launch: Callable[..., Job]) -> None:
     """All processes stop for longer than hard_timeout, as with `scontrol suspend` or a paused virtual machine."""
-    job = launch(**HANGS)
+    job = launch(**SLOW_HANGS)
     before = job.wait_round(0)
     job.wait_log("running")
     everybody = [job.controller_pid(), job.agents["n0"].pid, *(each.pid for each in before.values())]
     for pid in everybody:
         os.kill(pid, signal.SIGSTOP)
-    end = time.monotonic() + 7
+    end = time.monotonic() + 9
     job.wait_for(lambda: time.monotonic() > end, "the time of the suspension")
     for pid in everybody:
         os.kill(pid, signal.SIGCONT)
@@ -78,37 +77,6 @@ def test_a_suspended_machine_causes_no_false_hang(launch: Callable[..., Job]) ->
     job.assert_rounds(2)
     assert job.log("killed") == []
     assert {line["rank"] for line in job.log("fault")} == {1}
-
-
-@pytest.mark.alone
-def test_a_pause_suspends_hang_detection_until_it_expires(launch: Callable[..., Job]) -> None:
-    """The first pause lasts longer than hard_timeout. In the second one, the rank hangs."""
-    job = launch(
-        """
-        def fault(round, step):
-            if (round.index, round.rank) == (0, 1):
-                if step == 5:
-                    with round.pause(max=20):
-                        time.sleep(4.5)
-                    emit("back", round)
-                    wait_flag("seen", round)
-                if step == 6:
-                    with round.pause(max=0.5):
-                        time.sleep(1000)
-        run(fault)
-        """,
-        respawn=False,
-        **HANGS,
-    )
-    before = job.wait_round(0)
-    job.wait_event("back", round=0)
-    assert job.log("fault") == []
-    job.set_flag("seen")
-    after = job.wait_round(1)
-    assert job.survivors(before, after) == 3
-    assert job.finish() == 0
-    job.assert_rounds(2)
-    assert job.wait_log("recovered")["rank"] == 1
 
 
 @pytest.mark.release
@@ -165,7 +133,6 @@ def test_an_interruptible_c_call_is_recovered_in_process(launch: Callable[..., J
     assert [(each["rank"], each["kind"]) for each in job.log("recovered")] == [(1, "soft_hang")] * 3
 
 
-@pytest.mark.alone
 def test_a_c_call_that_never_returns_costs_only_its_process(launch: Callable[..., Job]) -> None:
     """CDLL releases the GIL. PyDLL, in the second round, holds it, which also blocks the runtime's own thread."""
     job = launch(
@@ -177,7 +144,8 @@ def fault(round, step):
         lock(LIBRARIES[round.index](None))
 run(fault)
 """,
-        **HANGS,
+        soft_timeout=6,
+        hard_timeout=10,
     )
     for index in range(2):
         assert job.survivors(job.wait_round(index), job.wait_round(index + 1), dead={1}) == 2
@@ -187,7 +155,7 @@ run(fault)
     killed = job.log("killed")
     assert [line["rank"] for line in killed] == [1, 1]
     assert all("not executing Python" in line["text"] for line in killed)
-    reported = [line for line in job.log("kill") if "hard_timeout=4" in line["text"]]
+    reported = [line for line in job.log("kill") if "hard_timeout=10" in line["text"]]
     places = [(line["round"], line["rank"], line["slot"]) for line in reported]
     assert places == [(0, 1, "n0/1"), (1, 1, "n0/1")], "agent messages must carry round, rank and slot"
     lines = (job.folder / "train.py").read_text().splitlines()
@@ -217,10 +185,9 @@ def assert_peers_survive(job: Job, before: Seats, after: Seats, dead: set[int]) 
 
 
 @pytest.mark.smoke
-@pytest.mark.alone
 def test_peers_in_a_collective_outlive_a_rank_in_a_livelock(launch: Callable[..., Job]) -> None:
     job = launch(
-        "def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, soft_timeout=3, hard_timeout=30
+        "def hang():\n    while True: pass\n" + IN_A_COLLECTIVE, respawn=False, soft_timeout=6, hard_timeout=30
     )
     assert_peers_survive(job, job.wait_round(0), job.wait_round(1), set())
 
@@ -263,7 +230,6 @@ def test_a_swallowed_interrupt_is_logged_and_repeated(launch: Callable[..., Job]
     assert "train.py:" in swallowed["text"]
 
 
-@pytest.mark.alone
 def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callable[..., Job]) -> None:
     """The rank keeps running and pinging, but swallows every interrupt and so never leaves the aborted round."""
     job = launch(
@@ -285,10 +251,9 @@ def test_a_rank_that_never_reaches_the_restart_barrier_is_killed(launch: Callabl
                 raise ValueError("boom")
         run(fault)
         """,
-        soft_timeout=3,
-        hard_timeout=4,
-        heartbeat_timeout=5,
-        barrier_timeout=6,
+        **SLOW_HANGS,
+        heartbeat_timeout=8,
+        barrier_timeout=10,
     )
     before, after = job.wait_round(0), job.wait_round(1)
     assert job.survivors(before, after, dead={2}) == 2

@@ -101,7 +101,6 @@ def test_a_job_that_started_small_grows_without_losing_a_step(launch, tmp_path, 
     assert job.wait_end() == 0
 
 
-@pytest.mark.alone
 def test_with_a_shared_run_directory_the_survivors_outlast_the_first_node(launch, port):
     options = launcher("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--run-dir=run", takeover_timeout=0.5)
     env = {**UNNAMED, "PERDURE_KEYS": new_keys().text(), "KUBERNETES_SERVICE_HOST": "127.0.0.1"}

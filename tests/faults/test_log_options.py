@@ -5,8 +5,6 @@ import signal
 import sys
 from collections.abc import Callable
 
-import pytest
-
 from .harness import SCRIPT, Job, command_line
 
 
@@ -35,7 +33,6 @@ def test_a_resilient_process_moves_on_to_the_next_attempts_files(launch: Callabl
     assert (job.finish(), len(pids)) == (0, 1)
 
 
-@pytest.mark.alone
 def test_silence_names_the_rank_whose_script_is_stopped_below_a_shell(launch: Callable[..., Job]) -> None:
     source = """
         emit("entered")
@@ -44,7 +41,7 @@ def test_silence_names_the_rank_whose_script_is_stopped_below_a_shell(launch: Ca
                 print("going on", flush=True)
             time.sleep(0.05)
         """
-    options = [*command_line({"output_timeout": 4, "heartbeat_interval": 0.2}), "--ft-no-restart-exit-code=64"]
+    options = [*command_line({"output_timeout": 7, "heartbeat_interval": 0.2}), "--ft-no-restart-exit-code=64"]
     command = ("bash", "-c", f"{sys.executable} train.py; exit $?")
     job = launch(source, head=SCRIPT, nproc=2, command=command, agent_options=[*options, "--max-restarts=1"])
     os.kill(job.wait_round(0)[1].pid, signal.SIGSTOP)

@@ -5,14 +5,14 @@ from collections.abc import Callable
 import pytest
 
 from ..warm import run_warm
-from .harness import PERDURE, SCRIPT, Job
+from .harness import PERDURE, SCRIPT, SLOW_HANGS, Job
 
-TIMEOUTS = {"soft_timeout": 3, "hard_timeout": 5, "section_warmup_timeout": 0}
+TIMEOUTS = {**SLOW_HANGS, "section_warmup_timeout": 0}
 TWO_NODES = {"nodes": ("n0", "n1"), "nproc": 1, **TIMEOUTS}
 
 PRELUDE = """
 import ctypes, torch, torch.distributed as dist
-LONG_S = 6  # longer than hard_timeout
+LONG_S = 8  # longer than hard_timeout
 
 def connect(round):
     emit("entered", round)
@@ -26,7 +26,6 @@ def assert_healthy(job: Job) -> None:
     assert job.log("fault") == []
 
 
-@pytest.mark.alone
 def test_work_before_the_first_ping_is_setup(launch: Callable[..., Job]) -> None:
     """Rank 0 holds the GIL in C. Rank 1 waits in init_process_group, and rank 2 does so after it has pinged."""
     source = """
@@ -67,7 +66,6 @@ def test_a_function_that_never_pings_outlasts_the_setup_timeout_and_its_hang_is_
     assert "--rank-section-timeouts setup=SECONDS" in line["text"]
 
 
-@pytest.mark.alone
 def test_declared_work_on_one_rank_covers_the_waiting_rank_on_another_node(launch: Callable[..., Job]) -> None:
     """The other rank waits at a barrier, in a backward pass, and after it has returned."""
     source = """
@@ -93,7 +91,7 @@ def train(round):
             time.sleep(LONG_S)
 train()
 """
-    assert_healthy(launch(PRELUDE + source, rank_section_timeouts="eval=600", completion_timeout=4, **TWO_NODES))
+    assert_healthy(launch(PRELUDE + source, rank_section_timeouts="eval=600", completion_timeout=6, **TWO_NODES))
 
 
 @pytest.mark.release
@@ -129,7 +127,6 @@ train()
     assert_healthy(job)
 
 
-@pytest.mark.alone
 def test_hangs_during_and_after_a_pause_are_found_and_explained(launch: Callable[..., Job]) -> None:
     source = """
 @perdure.resilient
@@ -156,18 +153,18 @@ train()
     job = launch(PRELUDE + source, **{**TWO_NODES, "hard_timeout": 30})
     assert job.wait_end() == 0
     job.assert_rounds(4)
+    assert len({each.key for each in job.events("entered")}) == 2, "both processes survive"
     assert len(job.events("evaluated")) == 1
     lines = job.log("hang")
     assert [line["rank"] for line in lines] == [1, 0, 0]
     story = run_warm([PERDURE, "inspect", job.run_dir, "--details"], torch=False).stdout
     for text in (*(line["text"] for line in lines), job.output("controller"), story):
-        assert "(soft_timeout=3)" in text
+        assert "(soft_timeout=6)" in text
         assert "declare the long work as a pause" in text
         assert "raise --soft-timeout" in text
     assert "after a pause of 1 s expired" in story
 
 
-@pytest.mark.alone
 def test_a_rank_that_shadows_collectives_in_join_is_not_hung_but_a_hang_there_is_found(
     launch: Callable[..., Job],
 ) -> None:
@@ -198,7 +195,6 @@ emit("entered")
 """
 
 
-@pytest.mark.alone
 def test_a_client_section_covers_the_waiting_rank_of_an_unmodified_script(launch: Callable[..., Job]) -> None:
     source = """
 import torch.distributed as dist
@@ -207,12 +203,12 @@ dist.barrier()
 client.init_workload_monitoring()
 if RANK == 0:
     client.start_section("checkpointing")
-    time.sleep(6)
+    time.sleep(8)
     client.end_section("checkpointing")
 dist.barrier()
 client.shutdown_workload_monitoring()
 """
-    assert_healthy(launch(CLIENT + source, head=SCRIPT, rank_out_of_section_timeout=3, **TWO_NODES))
+    assert_healthy(launch(CLIENT + source, head=SCRIPT, rank_out_of_section_timeout=6, **TWO_NODES))
 
 
 @pytest.mark.release
@@ -265,7 +261,7 @@ def train(round):
     train_step(torch.sum)
     round.ping(1)
     if round.index == 0:
-        SECONDS = LONG_S
+        SECONDS = 6
         train_step(slow_forward)
         torch.compiler.reset()
         with round.section("step"):
@@ -277,13 +273,13 @@ def train(round):
 train()
 """
     limits = {"rank_section_timeouts": "setup=12,step=3", "rank_out_of_section_timeout": 3}
-    job = launch(PRELUDE + COMPILES + source, **TWO_NODES, **limits)
+    limits |= {"soft_timeout": 3, "hard_timeout": 5}
+    job = launch(PRELUDE + COMPILES + source, **TWO_NODES | limits)
     assert job.wait_end() == 0
     assert len(job.events("compiled")) == 2
     assert "after a pause of 12 s expired" in job.wait_log("hang")["text"]
 
 
-@pytest.mark.alone
 def test_a_compilation_is_no_stall_of_an_unmodified_script(launch: Callable[..., Job]) -> None:
     source = """
 SECONDS = LONG_S

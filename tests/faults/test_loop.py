@@ -2,8 +2,6 @@
 
 import pytest
 
-from .harness import HANGS
-
 pytestmark = pytest.mark.fault
 
 TRAINER = """
@@ -130,7 +128,6 @@ def test_the_loop_resumes_from_a_hand_written_one_and_restores_plain_values_in_p
     assert results(job) == {0: [3, 2, [1, 2], 2, [1, 2]]}
 
 
-@pytest.mark.alone
 def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, tmp_path):
     source = """
         import torch.distributed as dist
@@ -144,17 +141,17 @@ def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, t
             for step, _ in loop:
                 dist.barrier()
                 if (round.index, round.rank, step) == (1, 1, 2):
-                    for _ in DataLoader(range(30)):
+                    for _ in DataLoader(range(70)):
                         time.sleep(0.1)
                     with loop.evaluating():
-                        time.sleep(3)  # longer than soft_timeout
+                        time.sleep(7)  # longer than soft_timeout
                 if step == 2 and (round.index or round.rank == 0):
                     break
             emit("result", round, values=round.index)
 
         train()
         """
-    job = launch(source, nproc=2, save=tmp_path / "saves", save_interval=2, **HANGS)
+    job = launch(source, nproc=2, save=tmp_path / "saves", save_interval=2, soft_timeout=6, hard_timeout=30)
     assert results(job) == {0: 1, 1: 1}, job.output()
     assert resumed(job) == [None, None]
     assert "is waiting for ranks [1]: all ranks must leave the loop at the same step" in job.output()

@@ -185,10 +185,9 @@ def test_the_job_survives_an_agent_that_dies_repeatedly(launch: Callable[..., Jo
     assert job.finish() == 0
 
 
-@pytest.mark.alone
 def test_a_frozen_agent_rejoins_with_its_ranks_as_hot_spares(launch: Callable[..., Job]) -> None:
     """Its ranks are healthy and keep training in the old round until the agent resumes and interrupts them."""
-    job = launch(heartbeat_interval=0.5, heartbeat_timeout=3, **TWO)
+    job = launch(heartbeat_interval=0.5, heartbeat_timeout=6, **TWO)
     before = job.wait_round(0)
     freeze(job.agents["n1"].pid)
     middle = job.wait_round(1)

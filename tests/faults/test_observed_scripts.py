@@ -83,7 +83,6 @@ def train_step():
 
 
 @pytest.mark.parametrize("is_below_a_shell", [False, in_release(True)])
-@pytest.mark.alone
 def test_a_timeout_that_the_user_has_set_restarts_a_script(launch, is_below_a_shell):
     source = """
 train_step()
@@ -94,11 +93,11 @@ train_step()
     command = ("bash", "-c", f"PYTHONPATH=more:$PYTHONPATH {sys.executable} train.py; exit $?")
     first = 'if RESTART:\n    sys.exit()\nassert "startup" not in os.environ["PYTHONPATH"]\n'
     start = {"command": command, "cold": True} if is_below_a_shell else {}
-    job = launch(first + DDP + source, head=SCRIPT, nproc=2, soft_timeout=2, hard_timeout=4, **start)
+    job = launch(first + DDP + source, head=SCRIPT, nproc=2, soft_timeout=6, hard_timeout=12, **start)
     assert job.wait_end() == 0
     hang, recovered = job.wait_log("hang"), job.wait_log("recovered")
     assert (hang["rank"], hang["function"], recovered["rank"]) == (1, "wait_flag", 1)
-    assert "(soft_timeout=2)" in hang["text"]
+    assert "(soft_timeout=6)" in hang["text"]
 
 
 @pytest.mark.cold

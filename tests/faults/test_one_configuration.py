@@ -6,8 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from perdure.protocol.config.knobs import KnobKind
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import KNOBS, Settings
@@ -146,7 +144,7 @@ def train(round):
         else:
             time.sleep(0.01)
     if round.rank == 0:
-        atexit.register(time.sleep, 4)  # longer than exit_timeout
+        atexit.register(wait_flag, "overdue")
 train()
 """
 
@@ -158,7 +156,6 @@ def test_the_table_has_a_non_default_value_for_every_setting() -> None:
     assert {name for name, value in SET.items() if value == getattr(defaults, name)} == LEFT_AT_DEFAULT
 
 
-@pytest.mark.alone
 def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_path: Path) -> None:
     """A rank receives the same settings object that its agent uses. The test also checks some of the effects."""
     folders = {name: str(tmp_path / str(SET[name])) for name, knob in KNOBS.items() if knob.kind is KnobKind.DIRECTORY}
@@ -170,7 +167,10 @@ def test_every_setting_reaches_agents_and_ranks(launch: Callable[..., Job], tmp_
     # An agent that used its own 30 s heartbeat interval would be declared lost during this wait.
     entered = time.monotonic()
     job.wait_for(lambda: time.monotonic() > entered + SET["heartbeat_timeout"] + 1, "a heartbeat_timeout to pass")
-    assert job.finish(90) == 0
+    job.set_flag("release")
+    job.wait_for(lambda: any(line["slot"] == "n0/0" for line in job.log("observed")), "exit_timeout to pass")
+    job.set_flag("overdue")
+    assert job.wait_end() == 0
     first, *_, line = (line["text"] for line in job.log("settings"))
     assert first.startswith("settings that differ from the defaults")
     assert line[8:] == " was given soft_timeout = 17 s (--soft-timeout); using the controller's 31 s (--soft-timeout)"

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from ..suites import in_release
-from .harness import SCRIPT
+from .harness import SCRIPT, SLOW_HANGS
 
 HANDLES = """
 heard = []
@@ -85,16 +85,15 @@ def train(round):
     while not heard:
         round.ping(1)
         time.sleep(0.005)
-    time.sleep(5)  # stands for a save that outlasts hard_timeout
+    time.sleep(9)  # stands for a save that outlasts hard_timeout
     emit("saved", round)
 
 train()
 """
 
 
-@pytest.mark.alone
 def test_hang_timeouts_do_not_shorten_the_time_to_save(launch):
-    job = launch(SAVES_SLOWLY, nproc=1, preempt_time=100, soft_timeout=2, hard_timeout=3)
+    job = launch(SAVES_SLOWLY, nproc=1, preempt_time=100, **SLOW_HANGS)
     job.wait_round(0)
     job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 143

@@ -66,7 +66,6 @@ def test_processes_that_have_used_symmetric_memory_save_and_are_replaced_without
     assert "torch's symmetric memory, which cannot be reset" in line["text"]
 
 
-@pytest.mark.alone
 def test_a_blocked_rank_is_replaced_and_the_job_falls_back_if_that_repeats(launch):
     source = """
 def fault(round, step):
@@ -79,7 +78,7 @@ def fault(round, step):
         raise ValueError("boom")
 run(fault)
 """
-    job = launch(DEAF + source, recovery_timeout=3, soft_timeout=70, hard_timeout=80, max_rank_faults=3)
+    job = launch(DEAF + source, recovery_timeout=6, soft_timeout=70, hard_timeout=80, max_rank_faults=3)
     rounds = [job.wait_round(index, deadline_s=60) for index in range(4)]
     assert job.finish() == 0
     kept = [{rank for rank in range(3) if rounds[i][rank].key == rounds[i + 1][rank].key} for i in range(3)]

@@ -102,7 +102,6 @@ def has_fork_server(job: Job) -> bool:
     return False
 
 
-@pytest.mark.alone
 def test_section_timeouts_apply_to_a_script_with_the_nvrx_client(launch: Callable[..., Job]) -> None:
     """Only the import differs from NVRx. Rank 0 sends no heartbeats and is not considered hung."""
     job = launch(
@@ -127,14 +126,15 @@ def test_section_timeouts_apply_to_a_script_with_the_nvrx_client(launch: Callabl
         head=SCRIPT,
         nproc=2,
         section_warmup_timeout=0,
-        rank_section_timeouts="step=4",
-        initial_rank_heartbeat_timeout=3,
-        rank_heartbeat_timeout=3,
+        rank_section_timeouts="step=7",
+        initial_rank_heartbeat_timeout=6,
+        rank_heartbeat_timeout=6,
     )
     before = job.wait_round(0)
-    assert "'step': 4.0" in before[0].more["limits"]
+    assert "'step': 7.0" in before[0].more["limits"]
     job.wait_round(1)
-    said = job.wait_log("hang", "in section 'step' for 4.")
+    said = job.wait_log("hang", "in section 'step' for ")
+    assert "step=7" in said["text"]
     assert said["rank"] == 1
     assert f"it is blocked at {job.folder}/train.py:" in said["text"]
     assert job.finish() == 0

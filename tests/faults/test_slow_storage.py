@@ -1,12 +1,10 @@
 """Real jobs on slow or full storage. The policies' variants are tested with the core's harness."""
 
-import pytest
-
 SLOW_RESTORE = """
 import os, time, torch
 
 def slowly(*arguments, read=os.preadv):
-    time.sleep(0.4)
+    time.sleep(0.8)
     return read(*arguments)
 
 @perdure.resilient
@@ -47,9 +45,8 @@ train()
 """
 
 
-@pytest.mark.alone
 def test_a_restore_that_advances_is_no_hang(launch, tmp_path) -> None:
-    job = launch(SLOW_RESTORE, nproc=1, save=tmp_path / "save", rank_section_timeouts="setup=3", soft_timeout=3)
+    job = launch(SLOW_RESTORE, nproc=1, save=tmp_path / "save", rank_section_timeouts="setup=6", soft_timeout=6)
     assert job.wait_end() == 0
     assert [each.more["step"] for each in job.events("restored")] == [1]
     assert len(job.log("fault")) == 1

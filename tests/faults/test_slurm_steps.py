@@ -39,7 +39,6 @@ def test_a_step_on_another_node_begins_a_new_attempt_after_a_killed_one(launch):
     assert "its Slurm step was killed" in (job.run_dir / "attempt-1" / "verdict.json").read_text()
 
 
-@pytest.mark.alone
 def test_the_second_task_starts_the_controller_if_the_first_never_does(launch):
     second = STEP | {"SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "1", "SLURM_NODEID": "1"}
     settings = {"takeover_timeout": 1, "controller_timeout": 600, "active_world_size": 1, "elastic_wait": 0.1}

@@ -174,8 +174,7 @@ def test_a_hang_names_the_rank_that_hangs_or_none(launch_on_gpus):
     assert "in hangs_in_one_call" in hangs[3]["text"]
 
 
-@pytest.mark.alone
 def test_a_hang_of_an_unmodified_script_names_the_rank_that_hangs(launch_on_gpus):
-    job = launch_on_gpus(UNMODIFIED, head=SCRIPT, soft_timeout=4, **NO_HARD_TIMEOUT)
+    job = launch_on_gpus(UNMODIFIED, head=SCRIPT, soft_timeout=8, **NO_HARD_TIMEOUT | {"recovery_timeout": 5})
     assert job.wait_end() == 0
     assert job.log("hang")[0].get("rank") == 1

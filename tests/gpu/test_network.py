@@ -78,7 +78,6 @@ def fault(round, gradient):
     assert job.events("saved") == []
 
 
-@pytest.mark.alone
 def test_a_rank_whose_abort_waits_for_a_busy_neighbour_is_replaced(run, gpus):
     gpus.abort_waits_for_peers()
     source = """
@@ -91,5 +90,5 @@ def fault(round, gradient):
         while not (aborts := machine.calls("abort")) or os.path.exists(f"/proc/{aborts[0]['pid']}"):
             time.sleep(0.05)
 """
-    job = run(source, recovery_timeout=3)
+    job = run(source, recovery_timeout=6)
     assert "the abort of its communicators did not finish" in job.output()
