@@ -60,7 +60,7 @@ def check_home(directory: Location) -> str:
     """Test a job's `save` as `Storage.check` does. A full or read-only home of a training has an `Outage`."""
     why = storage(directory).check()
     with suppress(OSError):
-        if is_unwritable(why) and (directory / IN_HOME).exists() and not (directory / MOVED).exists():
+        if is_unwritable(why) and (directory / IN_HOME).exists() and not read_moved(directory):
             return Outage(why)
     return why
 

@@ -5,12 +5,13 @@ import errno
 import re
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from perdure.bin.configuration import RESERVED, Configuration, add_arguments, load, try_directories
 from perdure.bin.options import Parser
-from perdure.checkpoint_io.directory.training_file import name_on_node
+from perdure.checkpoint_io.directory.training_file import IN_HOME, mark_moved, name_on_node
 from perdure.protocol.config.knobs import show
 from perdure.protocol.config.rules import ConfigurationError
 from perdure.protocol.host.directory_trial import problem_of
@@ -294,3 +295,16 @@ def test_a_full_directory_refuses_only_a_first_start(
     (directory / "node").mkdir(parents=True)
     (directory / "node" / name_on_node(7)).touch()
     try_directories(chosen, [name])
+
+
+def test_a_job_does_not_wait_for_a_full_directory_that_its_training_has_left(tmp_path, monkeypatch):
+    error = OSError(errno.ENOSPC, "full")
+    storage = "perdure.checkpoint_io.storage.directory"
+    monkeypatch.setattr(f"{storage}.check_writable", Mock(return_value=problem_of("the disk is full", error)))
+    monkeypatch.setattr(f"{storage}.write_atomic", Mock(side_effect=error))
+    chosen = SimpleNamespace(settings=Settings(save=str(tmp_path)), sources={"save": "a flag"})
+    (tmp_path / IN_HOME).touch()
+    try_directories(chosen, ["save"])
+    mark_moved(tmp_path, "/new")
+    with pytest.raises(ConfigurationError, match="--save /new"):
+        try_directories(chosen, ["save"])
