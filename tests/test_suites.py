@@ -16,6 +16,7 @@ from .conftest import add_implied_markers
 from .cpu_sharing import CpuSharing, may_start
 from .gpu.machines import machine_for
 from .leftovers import orphaned_files, remove_new_orphans
+from .mentions import Mentions
 from .stubcuda import machine as stub
 from .suites import EXPECTED_SKIPS, SUITES, belongs_to
 from .warm import COLD, run_warm
@@ -134,6 +135,11 @@ def test_load_decides_nothing_in_a_warm_process(monkeypatch):
             lines += [f"from {module} import {name}", f"assert {name} == {steady.STRETCHED_S}, '{module}.{name}'"]
     done = run_warm([sys.executable, "-c", "\n".join(lines)])
     assert done.returncode == 0, done.stderr
+
+
+def test_a_message_must_mention_whole_terms_in_order_and_in_one_line():
+    texts = ["rank 1 lost step 2.", "step 2, rank 1", "rank 1 step 20", "rank 1-3 step 2", "rank 1\nstep 2", None]
+    assert [text for text in texts if text == Mentions("rank 1", "step 2")] == texts[:1]
 
 
 FAILING = """

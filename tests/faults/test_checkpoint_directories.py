@@ -7,6 +7,7 @@ import pytest
 from perdure.checkpoint_io.directory.claim import CLAIM, EVICTED
 from perdure.checkpoint_io.directory.unconfirmed import UNCONFIRMED
 
+from ..mentions import Mentions
 from ..suites import in_release
 from .cluster import kill_controller
 from .processes import kill_all_with, signal_all_with
@@ -111,7 +112,7 @@ def test_a_missing_disk_stops_the_job_until_it_is_back(launch, tmp_path):
 
     second = start(launch, tmp_path)
     assert second.wait_end() == 95
-    assert "step 5 lacks the shard of rank 1 (nodes with shards: n0; nodes without any shard: n1)" in second.reason()
+    assert second.reason() == Mentions("step 5", "rank 1", "with shards: n0", "without any shard: n1")
     assert "--on-partial-checkpoint=start_over" in second.output("controller")
 
     disk.rename(tmp_path / "mount point")

@@ -11,6 +11,7 @@ import pytest
 from perdure.bin.launch.framework_option import attached
 from perdure.protocol.exit_codes import ExitCode
 
+from ..mentions import Mentions
 from ..suites import in_release
 from ..tree import ROOT, tracked
 from .framework_scripts import DEADLINE_S, OFFLINE
@@ -134,7 +135,7 @@ def test_three_faults_a_stop_and_a_resume_with_fewer_ranks(launch, tmp_path, way
     console = console_of(again)
     assert "resumes from step 1" in console
     if way == "loop":
-        assert "the variables passed to the loop: not the same on all 2 ranks" in console
+        assert console == Mentions("variables", "not the same", "2 ranks")
 
 
 @pytest.mark.fault

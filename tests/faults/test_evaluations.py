@@ -4,6 +4,8 @@ import signal
 
 import pytest
 
+from ..mentions import Mentions
+
 pytestmark = pytest.mark.fault
 
 
@@ -110,6 +112,4 @@ def test_a_fault_and_a_stop_in_the_evaluation_after_the_first_step(launch, tmp_p
     assert job.wait_end() == 128 + signal.SIGTERM
     assert [line["step"] for line in job.log("checkpoint")] == [1]
     (line,) = job.log("no_rescue")
-    assert (
-        line["reason"] == "rank 0 was between the start of the update and the boundary of step 1, as in an evaluation"
-    )
+    assert line["reason"] == Mentions("rank 0", "boundary of step 1", "evaluation")

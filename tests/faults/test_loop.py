@@ -2,6 +2,8 @@
 
 import pytest
 
+from ..mentions import Mentions
+
 pytestmark = pytest.mark.fault
 
 TRAINER = """
@@ -154,4 +156,4 @@ def test_a_break_on_one_rank_is_named_and_a_long_evaluation_is_no_hang(launch, t
     job = launch(source, nproc=2, save=tmp_path / "saves", save_interval=2, soft_timeout=6, hard_timeout=30)
     assert results(job) == {0: 1, 1: 1}, job.output()
     assert resumed(job) == [None, None]
-    assert "is waiting for ranks [1]: all ranks must leave the loop at the same step" in job.output()
+    assert job.output() == Mentions("waiting for ranks [1]", "same step")

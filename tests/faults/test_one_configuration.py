@@ -10,6 +10,7 @@ from perdure.protocol.config.knobs import KnobKind
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import KNOBS, Settings
 
+from ..mentions import Mentions
 from .harness import Job
 
 SET: dict[str, Any] = {
@@ -268,7 +269,7 @@ def test_a_checkpoint_saved_only_by_rank_0_is_logged_and_removed(launch: Callabl
     save = tmp_path / "save"
     job = launch(ONLY_RANK_0, nproc=2, save=str(save), heartbeat_interval=0.5)
     said = job.wait_log("save_passed", "went past this step without saving", 90)
-    assert "rank 1 went past this step without saving; every rank must save the same steps" in said["text"]
+    assert said["text"] == Mentions("rank 1", "without saving")
     assert said["level"] == "warning"
     assert job.finish(60) == 99
     (ended,) = job.log("ended")

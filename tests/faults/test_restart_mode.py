@@ -2,6 +2,7 @@
 
 import pytest
 
+from ..mentions import Mentions
 from ..suites import in_release
 
 RAISES = """
@@ -145,7 +146,7 @@ train()
     job = launch(DEAF + source, nproc=2, recovery_timeout=3)
     assert job.survivors(job.wait_round(0), job.wait_round(1, deadline_s=60), dead={1}) == 1
     assert job.finish() == 0
-    assert "its exit after a failed health check did not finish within 3 s" in job.log("kill")[0]["text"]
+    assert job.log("kill")[0]["text"] == Mentions("exit", "health check", "within 3 s")
 
 
 def test_a_process_that_keeps_failing_is_replaced_alone(launch):

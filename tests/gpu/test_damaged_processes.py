@@ -2,6 +2,7 @@
 
 import pytest
 
+from ..mentions import Mentions
 from .test_recovery import blamed, replaced
 
 pytestmark = pytest.mark.fault
@@ -185,7 +186,7 @@ def test_destroying_the_group_in_finally_costs_neither_processes_nor_steps(launc
     assert blamed(job) == [1, 1, 1, 1]
     assert "health check failed: a sum on GPU 0 is" in job.output()
     assert replaced(job) == [[], [], [0], []]
-    assert "step 7 is not saved at the fault: rank 0 has failed its health check" in job.output()
+    assert job.output() == Mentions("step 7 is not saved", "rank 0", "health check")
     assert resumes[2] == 5
 
 

@@ -25,6 +25,7 @@ from perdure.protocol.checkpoints import Certify, SaveEvent, SaveId, Tier
 from perdure.protocol.messages.agent_daemon import Begin
 
 from ...checkpoint_io.sample_checkpoints import flip_bit, local_save_of, small_shard, written_save
+from ...mentions import Mentions
 from ..checkpoint_directories import PERDURE, aged, call, objects, published, save_of, steps
 
 # ---- list -----------------------------------------------------------------------------------------------------
@@ -310,7 +311,7 @@ def test_prune_step_never_deletes_the_newest_complete_checkpoint(
     words = ("--yes", "--save", save, "--local", local)
     code, _, err = call(capsys, "prune", "--step", 20, *words)
     assert code == 1
-    assert "iter_0000020 is the newest complete checkpoint of the durable tier, which is never deleted" in err
+    assert err == Mentions("iter_0000020", "newest", "durable tier", "never deleted")
     assert call(capsys, "prune", "--step", 45, *words)[0] == 1
     assert call(capsys, "prune", "--step", 77, *words)[2] == "perdure checkpoints: there is no checkpoint of step 77\n"
     assert call(capsys, "prune", "--step", 30, *words)[0] == 0

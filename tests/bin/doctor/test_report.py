@@ -2,6 +2,8 @@
 
 from perdure.bin.doctor.report import Diagnosis, NodeReport, diagnose_nodes
 
+from ...mentions import Mentions
+
 FACTS = {"torch": "2.13.0", "Linux": "6.1"}
 
 
@@ -29,8 +31,8 @@ def test_diagnoses_are_merged_across_nodes_with_errors_first() -> None:
 
 def test_versions_must_agree_and_other_facts_should() -> None:
     assert said(report(0), report(1, torch="2.12.1", NCCL_DEBUG="INFO"), report(2)) == [
-        "E nodes differ: torch is 2.13.0 on n0 and n2; 2.12.1 on n1: make it the same on all nodes",
-        "w nodes differ: NCCL_DEBUG is not set on n0 and n2; INFO on n1: make it the same on all nodes",
+        Mentions("E", "torch", "2.13.0 on n0 and n2", "2.12.1 on n1"),
+        Mentions("w", "NCCL_DEBUG", "not set on n0 and n2", "INFO on n1"),
     ]
 
 

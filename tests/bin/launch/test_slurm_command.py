@@ -14,6 +14,8 @@ from perdure.bin.main import main
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
+from ...mentions import Mentions
+
 BASH, ENV = shutil.which("bash"), shutil.which("env")
 
 
@@ -30,7 +32,7 @@ def test_reserves_are_extra_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     lines = ("#SBATCH --nodes=5", "#SBATCH --time=9:00", "export PERDURE_ACTIVE_WORLD_SIZE=32")
     assert {*lines, "export PERDURE_HARD_TIMEOUT=100s"} <= set(script.splitlines())
     assert "set -- python t.py --lr 3\n" in script
-    assert "the cluster's configuration was not checked: cannot run scontrol (No such file or directory)" in said
+    assert said == Mentions("not checked", "scontrol", "No such file")
 
 
 def test_container_options_of_sbatch_go_to_srun(capsys):

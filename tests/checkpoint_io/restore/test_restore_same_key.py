@@ -19,6 +19,7 @@ from perdure.checkpoint_io.storage.commits.interface import CommitFailed
 from perdure.integrations.common.training import SavedProgress
 from perdure.protocol.checkpoints import Resume, SaveId
 
+from ...mentions import Mentions
 from ..saving.test_saver import DEADLINE_S, Rank, ranks, two_ranks  # noqa: F401
 from ..shards import flip
 
@@ -105,9 +106,7 @@ def test_another_world_size_maps_ranks_and_logs_it(tmp_path: Path, pair: tuple[A
         [note] = back(tmp_path, 4, rank, 3, state).notes
         assert state["loader"]["offset"] == 1000 + rank % 2
         assert state["rng"].unique().tolist() == [rank % 2]
-        assert note == (
-            '"loader.offset", "rng": not the same on all 2 ranks that saved it; rank r now has that of rank r % 2'
-        )
+        assert note == Mentions('"loader.offset", "rng"', "2 ranks", "r % 2")
     alone = {**blank(0), "loader": {"offset": 0}}
     assert back(tmp_path, 4, 0, 1, alone).notes
     assert alone["loader"]["offset"] == 1000

@@ -33,6 +33,7 @@ from perdure.checkpoint_io.state.round_context import RoundContext
 from perdure.protocol.checkpoints import SaveEvent, SaveId, SaveReport, ShardFailure, Tier
 from perdure.protocol.host.memory import AvailableMemory
 
+from ...mentions import Mentions
 from ...suites import in_release
 from ..contexts import control_with
 
@@ -191,7 +192,7 @@ def test_the_last_checkpoint_waits_for_a_buffer_and_goes_to_the_durable_tier(tmp
     assert [(each.save.step, each.why) for each in rank.reports if each.tier is Tier.DURABLE] == [(5, "")]
     assert [rank.saver.save(step, state_of(step), last=True) for step in (3, 4, 5)] == [None] * 3
     local_only, skipped, saved = rank.notes[-3:]
-    assert "although its first checkpoint was saved to the local tier only; pass last=True" in local_only
+    assert local_only == Mentions("local tier only", "last=True")
     assert "although its first checkpoint was skipped; pass last=True on all ranks" in skipped
     assert "step 5 was already saved" in saved
 

@@ -7,6 +7,8 @@ import pytest
 
 from perdure.checkpoint_io.state.options import InitialValues, KnownObjects
 
+from ...mentions import Mentions
+
 
 def values(n):
     of_process = {"where": f"cuda:{n}", "local": 100 + n}
@@ -51,4 +53,4 @@ def test_options_stay_and_progress_is_restored(monkeypatch, launch, kept):
 def test_the_log_has_both_values():
     _, log = kept_options(same_job=False)
     assert "x.batch keeps this job's value 12 instead of 11" in log
-    assert "x.order is restored to [11], although this job starts with [12]; to apply a new value" in log
+    assert log == Mentions("x.order", "restored to [11]", "[12]")

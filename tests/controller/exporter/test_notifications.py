@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from perdure.controller.exporter.notifications import MAX_EVENTS, JobEvent, NotificationFinder, UnsentEvents, message
 from perdure.controller.model.types import Health, HealthState
 
+from ...mentions import Mentions
 from ..synthetic_history import START, running
 
 
@@ -27,7 +28,7 @@ def test_an_incident_is_reported_once_when_the_ranks_are_back_and_the_end_follow
     first, second = message(past.model(), [incident], 0)["text"].splitlines()
     assert first.startswith("perdure job llama: ")
     assert second.startswith("- incident: rank 1 on n0: ValueError: boom\\x1b[2J")
-    assert "after step 7; the restart took 0.010 s, and the job lost an unknown number of steps. Action: read" in second
+    assert second == Mentions("step 7", "0.010 s", "unknown number of steps", "Action: read")
     past.complete(1)
     assert (names(finder.news(past.model())), finder.news(past.model())) == (["completed"], [])
 

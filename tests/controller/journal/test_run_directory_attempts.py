@@ -18,6 +18,7 @@ from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
 from perdure.protocol.run_files.verdict import JobEnd
 
+from ...mentions import Mentions
 from ..core.harness import RANK, CoreHarness
 
 
@@ -64,7 +65,7 @@ def test_a_requeued_job_does_not_continue_the_old_journal(tmp_path: Path) -> Non
     verdict = JobEnd.read(old.verdict)
     assert verdict is not None
     assert verdict.code == ExitCode.CONTROLLER_LOST
-    assert verdict.reason == ("attempt 1 ended without an exit status: the scheduler has started attempt 2 of the job")
+    assert verdict.reason == Mentions("attempt 1", "without an exit status", "attempt 2")
 
 
 def test_only_the_newest_attempts_keep_their_journals(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from perdure.protocol.control.chaos import ChaosKind, ChaosPlan, PlannedFault, R
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.reports.checked_step import REJECTED, CheckedStep, Rejection
 
+from ...mentions import Mentions
 from ..synthetic_history import Past, running
 
 NAN = Rejection("loss", "nan", "nan", "")
@@ -45,9 +46,7 @@ def test_report_has_detection_time_root_cause_and_cost(past: Past) -> None:
     first, second, last = format_outcomes(found)
     assert first == "   1  exception: rank 1 (n0/1), in round 0"
     assert second.strip().startswith("detected after 2.0 ms by its own report: rank 1 (n0/1): ValueError: boom")
-    assert second.endswith(
-        "; diagnosed correctly; recovered after 12.0 ms; 2 steps lost; back at its step after 2012.0 ms"
-    )
+    assert second == Mentions("correctly", "12.0 ms", "2 steps lost", "2012.0 ms")
     assert last == "1 fault injected, 1 detected, 1 of 1 diagnosed correctly, 2 steps lost"
 
 

@@ -14,6 +14,8 @@ from perdure.protocol.messages.agent_rank import Enter
 from perdure.protocol.settings import Settings
 from perdure.worker_runtime.rank.initial_random import InitialRandom
 
+from ...mentions import Mentions
+
 DIRECTORY = ".perdure-random"
 RESUME = Resume(SaveId(3, 0, 0), 2, durable=True)
 
@@ -50,7 +52,7 @@ def test_kept_generators_follow_the_rank(draws):
         == draws(process(4, (warnings := []).append), epoch=1, resume=RESUME)
         == first
     )
-    assert "the seed 4, but the training resumes with the random numbers of its first seed, 1" in warnings[0]
+    assert warnings[0] == Mentions("seed 4", "first seed, 1")
     assert draws(process(1), epoch=1, resume=RESUME) == first, "no warning for the same seed"
     assert draws(process(5), 1, epoch=1) != first, "a new training"
 

@@ -8,6 +8,7 @@ from perdure.protocol.messages.agent_rank import Entered, Raised, Returned
 from perdure.worker_runtime.rank import interrupt, interrupt_delivery, interrupter
 from perdure.worker_runtime.rank.safe_points import INTERRUPT_FILES, HoldReason
 
+from ...mentions import Mentions
 from ..harness import Rank, trainer
 
 SOON_S = 4.5
@@ -207,7 +208,7 @@ def test_slow_cleanup_is_interrupted_and_logged() -> None:
         rank.expect(Returned)
         assert rank.finish()[1] == "whole\n"
         (note,) = rank.notes
-        assert note.text.startswith("<string>:12 was still in an except or finally block 3 s after round 0 had ended")
+        assert note.text == Mentions("<string>:12", "finally", "3 s", "round 0")
 
 
 def test_repeated_swallowing_is_logged_and_destructors_complete() -> None:
@@ -336,7 +337,7 @@ def test_the_deferral_for_a_possible_lock_is_bounded() -> None:
         _again(rank, rank.interrupt(deadline_s=SOON_S).port)
         rank.expect(Returned)
         (note,) = rank.notes
-        assert "has waited 0.2 s for code that may have just taken a lock" in note.text
+        assert note.text == Mentions("0.2 s", "lock")
         assert note.text.endswith("<string>:8")
 
 

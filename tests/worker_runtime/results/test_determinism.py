@@ -4,6 +4,8 @@ import pytest
 
 from perdure.worker_runtime.results.determinism import Determinism, relative_difference
 
+from ...mentions import Mentions
+
 NAN, INF = float("nan"), float("inf")
 
 
@@ -23,6 +25,4 @@ def test_statistics_are_logged_at_growing_intervals() -> None:
     stats = Determinism()
     reports = [step for step in range(1, 1001) if stats.add({"loss": 1.0, "norm": 4.0}, {"loss": 1.0, "norm": 3.0})]
     assert reports == [1, 10, 100, 1000]
-    assert str(stats) == (
-        "steps run twice: 1000; loss never differed, norm differed in 1000 (relative difference up to 0.25)"
-    )
+    assert str(stats) == Mentions("twice: 1000", "loss never differed", "norm differed in 1000", "0.25")

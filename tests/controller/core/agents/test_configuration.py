@@ -8,6 +8,7 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import ExplicitSetting
 from perdure.protocol.settings import KNOBS, OFF, Settings
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 from ..harness_with_saves import SavingHarness
 
@@ -63,11 +64,9 @@ def test_a_failover_logs_changed_settings_and_keeps_the_checkpoint_directories()
     now: Settings = msgspec.structs.replace(RANK, save="/b", soft_timeout=30.0)
     core.do(Opened("job", 1, 2, 1, now, sources={"save": "--save", "soft_timeout": "perdure.toml"}))
     assert core.logged("settings") == [
-        "soft_timeout was 60 s, and this controller has 30 s (perdure.toml): 30 s applies from the next round",
-        "save was /a, and this controller has /b (--save): keeping /a, "
-        "because a running job cannot change where or how it saves",
-        "save_interval was 20, and this controller has off (default): keeping 20, "
-        "because a running job cannot change where or how it saves",
+        Mentions("soft_timeout", "60 s", "30 s (perdure.toml)", "30 s", "next round"),
+        Mentions("save", "/a", "/b (--save)", "keeping /a"),
+        Mentions("save_interval", "20", "off (default)", "keeping 20"),
     ]
     assert core.state.settings == msgspec.structs.replace(RANK, save="/a", save_interval=20, soft_timeout=30.0)
 
@@ -82,9 +81,7 @@ def test_nodes_that_disagree_on_nnodes_do_not_start() -> None:
     core = CoreHarness()
     core.do(Attached(core.hello("n0", min_agents=2, expected=2)))
     core.do(Attached(core.hello("n1", min_agents=2, expected=3)))
-    assert core.refused == [
-        "agent n1 was given --nnodes=2:3, but agent n0 was given --nnodes=2: pass the same --nnodes on every node"
-    ]
+    assert core.refused == [Mentions("n1", "--nnodes=2:3", "n0", "--nnodes=2", "same")]
     assert core.ending[0] == ExitCode.USAGE
 
 

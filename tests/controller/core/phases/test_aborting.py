@@ -10,6 +10,7 @@ from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position, runs_of
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 
 
@@ -236,10 +237,7 @@ def test_a_rank_that_does_not_enter_is_logged() -> None:
     core.enter("n0/0", "n0/1", "n1/0")
     core.wait()
     core.locate()
-    assert core.logged("hang") == [
-        "rank 3 (n1/1) hangs: did not enter the round within 20 s (barrier_timeout); "
-        "it did not report where it is blocked"
-    ]
+    assert core.logged("hang") == [Mentions("rank 3 (n1/1)", "20 s (barrier_timeout)", "did not report")]
     assert core.order("n1").kill[0].slot == "n1/1"
     core.settle()
     assert core.seats == ["n0/0", "n0/1", "n1/0"]

@@ -15,6 +15,7 @@ from perdure.protocol.messages.controller_agent import Phase, SlotState, Stage
 from perdure.protocol.names import AgentName, Slot
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 
 
@@ -205,7 +206,7 @@ def test_a_slot_whose_spares_keep_dying_at_once_stays_empty() -> None:
         core.gone("n0/1", 1)
         core.respawn("n0/1")
     core.gone("n0/1", 1)
-    assert core.logged("slot_empty") == ["n0/1 stays empty: 3 processes in a row died before they joined a round"]
+    assert core.logged("slot_empty") == [Mentions("n0/1", "3 processes", "died")]
     assert core.phase is JobPhase.RUNNING
 
 

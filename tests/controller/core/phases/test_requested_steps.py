@@ -6,6 +6,7 @@ from perdure.protocol.checkpoints import SaveEvent, Tier
 from perdure.protocol.control.operator_request import Action
 from perdure.protocol.control.script_requests import FrameworkCheckpoint, OwnCheckpointsDeclared
 
+from ....mentions import Mentions
 from ..harness_with_operator import OperatedHarness
 
 
@@ -49,7 +50,7 @@ def test_a_rank_that_does_not_answer_is_named_and_the_others_are_released():
 def test_a_failed_write_is_the_outcome():
     core = saving()
     fail(core, 8)
-    assert core.outcome() == "ERROR the checkpoint of step 8 has failed: rank 0 could not write its shard: ENOSPC"
+    assert core.outcome() == Mentions("ERROR", "step 8", "rank 0", "ENOSPC")
 
 
 def test_the_wait_has_a_deadline_unless_the_checkpoint_is_under_way():

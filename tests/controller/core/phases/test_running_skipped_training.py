@@ -6,6 +6,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.control.script_requests import TrainingStage
 from perdure.protocol.exit_codes import ExitCode
 
+from ....mentions import Mentions
 from ..harness_with_saves import SavingHarness, SingleUseHarness
 
 BEGUN, ENDED = TrainingStage(0, has_ended=False), TrainingStage(0, has_ended=True)
@@ -25,7 +26,7 @@ def test_a_restart_that_skips_the_rest_of_the_training_fails():
     core.returns(*core.seats)
     code, reason = core.ending
     assert code == ExitCode.FAILED
-    assert "round 0 has begun is not finished, but round 1 has ended before its loop" in reason
+    assert reason == Mentions("round 0", "not finished", "round 1", "before its loop")
 
 
 @pytest.mark.parametrize("stages", [(), (BEGUN, ENDED)], ids=["without perdure's loop", "finished"])

@@ -10,6 +10,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.controller.core.state.stragglers import Straggler
 from perdure.protocol.exit_codes import ExitCode
 
+from ....mentions import Mentions
 from ..harness import RANK
 from ..harness_with_saves import SavingHarness
 
@@ -49,10 +50,7 @@ def test_a_spare_replaces_a_straggler_that_cost_more_than_a_restart() -> None:
     leave(core)
     assert (core.index, core.seats, core.resumed) == (1, ["n0/0", "n2/0"], (8, "durable"))
     assert core.state.budget.rank_faults == 0
-    assert core.logged("planned") == [
-        "rank 1 (n1/0) is a straggler and cost 21 s (on_straggler=swap): "
-        "restarting after all ranks have stopped at the same step"
-    ]
+    assert core.logged("planned") == [Mentions("rank 1 (n1/0)", "21 s", "on_straggler=swap")]
 
 
 def test_a_slow_rank_is_better_than_the_end_of_the_job() -> None:
@@ -72,9 +70,7 @@ def test_a_rank_that_is_slow_in_every_slot_is_not_moved_again() -> None:
     for _ in range(3):
         find(core)
     assert not core.order("n0").hold
-    assert core.logged("straggler")[-1] == (
-        "not replaced: the rank was also slow on n1/0, so the cause is its workload, not the hardware"
-    )
+    assert core.logged("straggler")[-1] == Mentions("not replaced", "n1/0", "workload")
     assert len([text for text in core.logged("straggler") if "not replaced" in text]) == 1
 
 

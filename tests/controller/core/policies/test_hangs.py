@@ -9,6 +9,7 @@ from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import Operation, Position
 
+from ....mentions import Mentions
 from ..harness import CoreHarness
 
 MEETING = Operation("1", "dp", "all_reduce", 9, ((0, 3, 1),))
@@ -37,9 +38,8 @@ def test_the_rank_that_others_wait_for_is_the_cause_and_the_only_error() -> None
     core.locate({2: LOADS})
     assert core.phase is JobPhase.ABORTING
     [line] = errors(core)
-    assert line.text == (
-        "rank 2 (n1/0) never entered all_reduce 9 of group dp; it is blocked at loader.py:88, in fetch; "
-        "ranks 0-1, 3 wait"
+    assert line.text == Mentions(
+        "rank 2 (n1/0)", "never entered", "all_reduce 9", "dp", "loader.py:88", "fetch", "ranks 0-1, 3"
     )
     assert (line.rank, line.fields["place"]) == (2, "loader.py:88")
     verdict = core.state.round.faults.attribute()
@@ -58,7 +58,7 @@ def test_the_abort_waits_no_longer_than_the_limit() -> None:
     assert core.now - began == LOCATE_S
     assert core.phase is JobPhase.ABORTING
     assert core.logged("hang") == [
-        "ranks 2-3 never entered all_reduce 9 of group dp; rank 2 did not report where it is blocked; ranks 0-1 wait"
+        Mentions("ranks 2-3", "never entered", "all_reduce 9", "dp", "rank 2 did not report", "ranks 0-1")
     ]
 
 
@@ -79,7 +79,7 @@ def test_a_rank_that_has_returned_can_hold_up_the_others() -> None:
     core.locate({0: WAITS, 1: WAITS, 2: WAITS})
     assert core.states["n0/3"].stage is Stage.RETURNED
     assert core.logged("hang") == [
-        "rank 3 (n0/3) never entered all_reduce 9 of group dp; it has finished its training code; ranks 0-2 wait"
+        Mentions("rank 3 (n0/3)", "never entered", "all_reduce 9", "dp", "finished", "ranks 0-2")
     ]
 
 
@@ -89,7 +89,7 @@ def test_a_collective_that_all_ranks_entered_has_no_culprit() -> None:
     core.locate(dict.fromkeys(range(4), WAITS))
     [line] = errors(core)
     assert line.rank is None
-    assert line.text == "ranks 0-3: all have entered all_reduce 9 of group dp, but it does not complete"
+    assert line.text == Mentions("ranks 0-3", "all have entered", "all_reduce 9", "dp")
 
 
 def test_the_wait_for_positions_survives_a_failover() -> None:

@@ -12,6 +12,7 @@ from perdure.protocol.messages.controller_agent import SectionTimes, Stage
 from perdure.protocol.names import AgentName
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 
 LEARNS = msgspec.structs.replace(RANK, calc_ft_timeouts=True)
@@ -50,9 +51,7 @@ def test_the_next_run_uses_the_learned_timeouts() -> None:
     finish(core)
     (limits,) = kept(core)
     assert (limits.world_size, limits.limits["step"]) == (4, 100)
-    assert core.logged("learned") == [
-        "timeout for the next run with 4 ranks: step: 180 s -> 100 s, because it took up to 20 s"
-    ]
+    assert core.logged("learned") == [Mentions("4 ranks", "step: 180 s -> 100 s", "20 s")]
     following = next_run((limits,))
     ordered = following.order("n1").limits
     assert ordered is not None

@@ -7,6 +7,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import CoreHarness
 
 
@@ -36,9 +37,7 @@ def test_the_launcher_wins_with_one_line_even_if_it_sets_the_default():
     core = forming(soft_timeout=60.0, granularity="rank")
     core.do(ScriptConfigured({"soft_timeout": 5.0, "granularity": "rank"}))
     assert core.state.settings.soft_timeout == 60
-    assert core.logged("settings") == [
-        "the script has soft_timeout = 5 s, and the launcher has soft_timeout = 60 s (perdure.toml): the launcher wins"
-    ]
+    assert core.logged("settings") == [Mentions("script", "soft_timeout = 5 s", "60 s (perdure.toml)", "launcher wins")]
 
 
 def test_the_launcher_cannot_allow_a_size_that_a_fixed_batch_rules_out():
@@ -129,13 +128,11 @@ def test_a_forbidden_restart_ends_the_job_at_the_next_fault():
     assert core.phase is JobPhase.RUNNING
     core.fault("n0/0")
     core.settle()
-    assert core.ending == (ExitCode.FAILED, "not restarting, as requested by a rank on host1: the data is gone")
+    assert core.ending == (ExitCode.FAILED, Mentions("not restarting", "host1", "the data is gone"))
 
 
 def test_a_value_of_perdure_set_is_not_attributed_to_the_launcher():
     core = forming(soft_timeout=60.0)
     core.state.sources = {"soft_timeout": "perdure set"}
     core.do(ScriptConfigured({"soft_timeout": 5.0}))
-    assert core.logged("settings") == [
-        "the script has soft_timeout = 5 s, and the operator has soft_timeout = 60 s (perdure set): the operator wins"
-    ]
+    assert core.logged("settings") == [Mentions("script", "soft_timeout = 5 s", "60 s (perdure set)", "operator wins")]

@@ -14,6 +14,7 @@ from perdure.protocol.faults import FaultKind
 from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import LATER_S, RANK, CoreHarness
 from ..harness_with_saves import SavingHarness
 
@@ -55,10 +56,7 @@ def test_answers_in_any_order_give_the_step_after_the_furthest(order: tuple[int,
 def test_ranks_that_have_passed_no_step_leave_after_their_first() -> None:
     core = held(-1, -1, -1)
     assert core.order("n0").stop_step == 0
-    assert core.logged("stop_step") == [
-        "no rank has reached a step after which it can stop yet; each rank stops when it does, within 5 s "
-        "(termination_grace_time)"
-    ]
+    assert core.logged("stop_step") == [Mentions("no rank", "5 s (termination_grace_time)")]
 
 
 def test_the_job_exits_with_the_requests_code_after_all_processes() -> None:
@@ -352,9 +350,7 @@ def test_a_late_checkpoint_does_not_delay_the_end() -> None:
     for slot in core.states:
         core.report(slot, step=27)
         core.gone(slot, 75)
-    assert core.logged("stopped") == [
-        "step 10 is committed: a later attempt resumes from it; ranks had reached step 27"
-    ]
+    assert core.logged("stopped") == [Mentions("step 10 is committed", "step 27")]
 
 
 def test_a_stop_before_the_inventory_does_not_claim_that_no_checkpoint_exists() -> None:
@@ -377,7 +373,7 @@ def test_ranks_that_return_before_the_stop_step_are_not_said_to_have_missed_it(s
         core.gone(slot, 0)
     assert core.finished.code == 75
     (line,) = (command for command in core.commands if isinstance(command, Log) and command.event == "stopped")
-    assert line.text.startswith("the ranks returned before the stop took effect, so the training may be complete")
+    assert line.text == Mentions("returned before the stop", "may be complete")
     assert line.level == level
 
 

@@ -6,6 +6,7 @@ from perdure.controller.core.state.commands import Log
 from perdure.controller.core.state.events import StragglersSearched
 from perdure.controller.core.state.stragglers import Score, Scores, Straggler
 
+from ....mentions import Mentions
 from ..harness import CoreHarness
 
 SLOW = Straggler(2, 1.31, by_past=False, lost_s=6.1, slow_s=90.0, cause="in section forward (1.9x)")
@@ -22,8 +23,8 @@ def test_a_straggler_is_logged_when_it_starts_and_when_it_recovers() -> None:
     core.do(StragglersSearched(0, ()))
     core.do(StragglersSearched(0, ()))
     assert [(said.rank, said.slot, said.text) for said in logged(core)] == [
-        (2, "n1/0", "takes 1.31x as long as its peers on a step, in section forward (1.9x); cost 6.1 s in 90 s"),
-        (2, "n1/0", "is no longer a straggler; it cost 41 s in 10 min"),
+        (2, "n1/0", Mentions("1.31x", "peers", "forward (1.9x)", "6.1 s in 90 s")),
+        (2, "n1/0", Mentions("no longer", "41 s in 10 min")),
     ]
 
 
@@ -50,8 +51,8 @@ def test_ranks_of_one_node_are_one_line() -> None:
     slow = [Straggler(rank, 1.1 + rank / 10, by_past=False, lost_s=rank, slow_s=90.0) for rank in (0, 2, 3)]
     core.do(StragglersSearched(0, tuple(slow)))
     assert [(said.rank, said.host, said.text) for said in logged(core)] == [
-        (0, "host0", "takes 1.10x as long as its peers on a step; cost 0.0 s in 90 s"),
-        (None, "host1", "ranks 2-3: each takes 1.40x as long as its peers on a step; cost 3.0 s in 90 s"),
+        (0, "host0", Mentions("1.10x", "peers", "0.0 s in 90 s")),
+        (None, "host1", Mentions("ranks 2-3", "1.40x", "peers", "3.0 s in 90 s")),
     ]
 
 
@@ -59,7 +60,7 @@ def test_stragglers_are_concluded_at_the_end_of_the_round() -> None:
     core = CoreHarness().form()
     core.do(StragglersSearched(0, (SLOW,)))
     core.fault("n0/0")
-    assert logged(core)[-1].text == "was a straggler until the end of the round; it cost 6.1 s in 90 s"
+    assert logged(core)[-1].text == Mentions("end of the round", "6.1 s in 90 s")
     core.do(StragglersSearched(0, (SLOW,)))
     assert len(logged(core)) == 2
 

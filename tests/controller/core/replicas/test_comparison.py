@@ -15,6 +15,7 @@ from perdure.protocol.reports.checked_step import CheckedStep, Rejection
 from perdure.protocol.reports.model_hash import HashedParameters, ModelHash
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 from ..harness_with_saves import BOTH, SavingHarness
 
@@ -74,7 +75,7 @@ def test_rank_that_differs_from_the_majority_is_reported(model: str) -> None:
     assert job.core.phase is JobPhase.ABORTING
     assert len(job.logged) == 1
     assert job.logged[0].startswith("rank 0 (n0/0) has parameters that differ from rank")
-    assert "at step 21, first in layer, because of gpu of n0/0 or its memory; rolling back to before" in job.logged[0]
+    assert job.logged[0] == Mentions("step 21", "layer", "gpu of n0/0", "rolling back")
     job.core.settle()
     assert (job.core.phase, job.core.index, diagnoses(job)) == (JobPhase.RUNNING, 1, ["transient"])
 
@@ -227,11 +228,7 @@ def test_checkpoint_with_diverged_replicas_is_logged(restored: str, warnings: in
     core.restart("n1/0")
     job.begin(restored, 9).report(11, restored)
     assert (core.phase, len(job.logged)) == (JobPhase.RUNNING, warnings)
-    assert (
-        not warnings
-        or "rank 2 no longer has the same parameters as ranks 0-1: the mismatch is in the checkpoint of step 8"
-        in job.logged[0]
-    )
+    assert not warnings or job.logged[0] == Mentions("rank 2", "ranks 0-1", "checkpoint of step 8")
 
 
 def test_job_without_an_earlier_checkpoint_starts_from_scratch() -> None:

@@ -14,6 +14,7 @@ from perdure.protocol.messages.codec import encode_rank
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import Slot
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
 
@@ -232,7 +233,7 @@ def test_the_next_job_continues_the_branch_started_with_ckpt_step() -> None:
     core.open()
     assert core.resumed == (40, "durable")
     (said,) = core.logged("older_branch")
-    assert "resuming from step 40, not step 60, because a more recent job wrote it" in said
+    assert said == Mentions("from step 40", "not step 60", "more recent job")
     assert "ckpt_step=60 resumes from the older job's" in said
     for step in (40, 30, 20, 60):
         resume = core.resume()

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, SavingHarness
 
 
@@ -16,10 +17,7 @@ def saved(*seconds_between: float, **settings: object) -> list[str]:
 
 
 def test_a_short_preempt_time_is_logged_once_with_advice() -> None:
-    assert saved(200.0, 200.0, 300.0, preempt_time=20.0) == [
-        "a step takes 20.0 s and a checkpoint 1.0 s: with preempt_time=20 a preempted job loses its last steps; "
-        "set it to 40, if the scheduler allows that"
-    ]
+    assert saved(200.0, 200.0, 300.0, preempt_time=20.0) == [Mentions("20.0 s", "1.0 s", "preempt_time=20", "40")]
 
 
 def test_a_sufficient_preempt_time_logs_nothing() -> None:

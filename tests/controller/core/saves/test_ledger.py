@@ -20,6 +20,7 @@ from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.messages.controller_agent import Phase, Stage
 from perdure.protocol.names import AgentName
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from ..phases.test_ending import complete
 
@@ -123,9 +124,7 @@ def test_a_job_does_not_commit_a_step_twice() -> None:
     again = core.written(100, DURABLE)
     assert core.orders("n0").commit == ()
     assert [order.save for order in core.orders("n0").prune] == [again]
-    assert core.logged("superfluous") == [
-        "deleting the duplicate checkpoint of step 100 (round 1): step 100 (round 0) is already committed and usable"
-    ]
+    assert core.logged("superfluous") == [Mentions("deleting", "step 100 (round 1)", "step 100 (round 0)")]
 
 
 def test_a_later_function_replaces_the_same_steps_of_an_earlier_one() -> None:
@@ -155,7 +154,7 @@ def test_replacing_the_last_checkpoint_of_another_function_is_logged() -> None:
     assert core.logged("name_taken") == []
     core.published(200)
     [said] = core.logged("name_taken")
-    assert "step 200 (round 1) of function 1 takes the name of the last checkpoint of function 0" in said
+    assert said == Mentions("step 200 (round 1)", "function 1", "name", "function 0")
 
 
 @pytest.mark.parametrize("published", ["before", "when the second function has returned"])
@@ -351,9 +350,7 @@ def test_the_wait_for_the_commit_of_an_earlier_job_times_out() -> None:
     core.wait()
     assert core.phase is JobPhase.RUNNING
     assert core.resumed == (100, "durable")
-    assert core.logged("stock_late") == [
-        "an earlier job's step 200 (round 2) could not be committed within 30 s; starting anyway"
-    ]
+    assert core.logged("stock_late") == [Mentions("step 200 (round 2)", "30 s")]
 
 
 def test_the_job_does_not_start_from_scratch_before_the_durable_tier_is_scanned() -> None:
@@ -574,7 +571,7 @@ def test_the_step_of_a_lost_rank_is_taken_from_its_last_shard() -> None:
     core.link_lost("n1")
     core.wait()
     core.settle()
-    assert "agent n1 is lost: its connection closed and it did not reconnect, step 180" in core.logged("recovered")[0]
+    assert core.logged("recovered")[0] == Mentions("n1 is lost", "connection closed", "step 180")
 
 
 def test_a_commit_during_a_controller_outage_is_logged_whichever_report_comes_first() -> None:

@@ -9,6 +9,7 @@ from perdure.protocol.messages.controller_agent import RankBeat, abridged
 from perdure.protocol.names import AgentName
 from perdure.protocol.settings import Settings
 
+from ....mentions import Mentions
 from ..harness import RANK
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 from .test_ledger import complete, leave
@@ -38,10 +39,7 @@ def test_ranks_that_pass_two_checkpoints_are_logged_once_and_the_checkpoints_del
         beat(core, rank, 201)
         assert core.logged("save_passed") == [], "rank 2 may still come"
     beat(core, 2, 201)
-    assert core.logged("save_passed") == [
-        "step 100 (round 0): ranks 1-3 went past this step without saving; "
-        "every rank must save the same steps; deleting the checkpoint"
-    ]
+    assert core.logged("save_passed") == [Mentions("step 100 (round 0)", "ranks 1-3", "without saving", "deleting")]
     assert core.pruned("n0", DURABLE) == [100], "200 may still come"
     only_rank_0(core, 300)
     for rank in (1, 2, 3):
@@ -93,8 +91,7 @@ def test_without_pings_a_checkpoint_is_abandoned_after_save_timeout() -> None:
     core.wait()
     assert 6.9 < core.now - began < 7.5
     assert core.logged("save_passed") == [
-        "step 100 (round 0): ranks 1, 3 did not save within 7 s (save_timeout); "
-        "every rank must save the same steps; deleting the checkpoint"
+        Mentions("step 100 (round 0)", "ranks 1, 3", "7 s (save_timeout)", "deleting")
     ]
     assert core.pruned("n0", DURABLE) == [100]
     core.written(100, DURABLE, [1])

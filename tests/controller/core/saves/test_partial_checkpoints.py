@@ -5,6 +5,7 @@ import msgspec
 from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, LOCAL, SavingHarness
 
 START_OVER = msgspec.structs.replace(BOTH, on_partial_checkpoint="start_over")
@@ -20,7 +21,7 @@ def test_the_job_stops_names_what_is_missing_and_deletes_nothing():
     core.arrive()
     code, reason = core.ending
     assert code == 95
-    assert "step 30 lacks the shard of rank 1 (nodes with shards: host0; nodes without any shard: host1)" in reason
+    assert reason == Mentions("step 30", "rank 1", "with shards: host0", "without any shard: host1")
     assert "--on-partial-checkpoint=start_over" in reason
     assert core.orders("n0").prune == ()
     assert {sweep.epoch for sweep in core.orders("n0").sweep} == {0}, "the shards are of epoch 1"

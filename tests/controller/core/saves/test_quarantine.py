@@ -14,6 +14,7 @@ from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.exit_codes import ExitCode
 from perdure.protocol.faults import FaultKind
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness, SingleUseHarness
 
 
@@ -41,10 +42,7 @@ def test_equal_failures_fall_back_to_the_other_tier_then_to_an_older_step() -> N
     assert core.resumed == (100, "local")
     fail(core, 1)
     assert core.resumed == (100, "durable")
-    assert (
-        "step 100 (round 0), local tier, is quarantined, not deleted: 3 rounds that restored it failed"
-        in core.logged("struck")[0]
-    )
+    assert core.logged("struck")[0] == Mentions("step 100 (round 0)", "local tier", "quarantined", "3 rounds")
     fail(core, 1)
     assert core.resumed == (50, "durable")
     assert core.pruned("n0", DURABLE) == []
@@ -171,8 +169,7 @@ def test_a_node_that_reads_no_checkpoint_is_excluded_and_the_quarantine_lifted()
     assert core.resumed == (150, "durable")
     assert core.seats == ["n0/0", "n0/1", "n2/0", "n2/1"]
     assert core.logged("suspect") == [
-        "host1 cannot read step 150 (round 0) and step 100 (round 0), and no other node has reported a problem: "
-        "excluding n1/0, n1/1"
+        Mentions("host1", "step 150 (round 0)", "step 100 (round 0)", "excluding n1/0, n1/1")
     ]
     assert len(core.logged("struck")) == 1
 

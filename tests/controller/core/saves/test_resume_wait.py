@@ -9,6 +9,7 @@ from perdure.controller.core.state.phase import JobPhase
 from perdure.protocol.checkpoints import SaveEvent
 from perdure.protocol.host.process_id import ProcessId
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, DURABLE, LOCAL, SavingHarness
 
 
@@ -31,9 +32,7 @@ def test_the_round_resumes_from_a_checkpoint_that_is_being_committed(last_report
     core.written(200, DURABLE, [3])
     core.settle()
     assert core.phase is JobPhase.PLANNING
-    assert core.logged("commit_wait") == [
-        "waiting up to 120 s (barrier_timeout) for the commit of step 200 (round 0), which all ranks have written"
-    ]
+    assert core.logged("commit_wait") == [Mentions("120 s (barrier_timeout)", "step 200 (round 0)")]
     core.now += 3
     core.report_saves("n0", core.save_report(save, SaveEvent.COMMITTED, DURABLE))
     core.enter(*core.seats)

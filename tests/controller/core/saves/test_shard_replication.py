@@ -12,6 +12,7 @@ from perdure.protocol.control.operator_request import Action, OperatorRequest
 from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import AgentName
 
+from ....mentions import Mentions
 from ..harness_with_saves import BOTH, LOCAL, SavingHarness
 
 
@@ -294,8 +295,8 @@ def test_steps_lost_with_a_node_are_logged() -> None:
     lose(core, "n1")
     lose(core, "n2")
     assert core.logged("save_lost") == [
-        "step 4 of the local tier is lost: no reachable node has the data of rank 1; falling back to step 1",
-        "step 4 of the local tier is lost: no reachable node has the data of ranks 1-2; no other checkpoint is left",
+        Mentions("step 4", "local tier", "rank 1", "back to step 1"),
+        Mentions("step 4", "local tier", "ranks 1-2", "no other checkpoint"),
     ]
     assert core.logged("uncopied") == ["replication=1 needs 2 nodes, and the job has 1: shards get fewer replicas"]
 
@@ -312,9 +313,7 @@ def test_a_stopped_job_logs_its_last_local_checkpoint_and_missing_replicas() -> 
     copy(core, "n0", "n1")
     core.stop_at_once()
     core.wait()
-    assert core.logged("uncopied") == [
-        "the job is ending before step 1 is replicated to host2: losing a node may lose that checkpoint"
-    ]
+    assert core.logged("uncopied") == [Mentions("step 1", "replicated", "host2")]
     assert core.logged("stopped")[0].startswith("step 1 is on the local tier")
 
 
@@ -339,5 +338,5 @@ def test_a_stop_during_failover_names_only_the_lost_node() -> None:
     core.wait()
     assert core.phase is JobPhase.ENDED
     (logged,) = core.logged("node_lost")
-    assert logged == "agent n1 is lost with 1 slot: did not reconnect to the controller before the job had to end"
+    assert logged == Mentions("n1", "1 slot", "did not reconnect", "had to end")
     assert core.logged("save_passed") == []

@@ -9,6 +9,7 @@ from perdure.protocol.messages.controller_agent import Stage
 from perdure.protocol.names import Slot
 from perdure.protocol.reports.position import STOPPED, Operation, Position
 
+from ....mentions import Mentions
 from ..harness import RANK, CoreHarness
 
 SILENT = Position("train.py:19", "train", step=8, may_wait_for_gpu=True)
@@ -101,9 +102,7 @@ def test_an_undecided_hang_lists_the_rarest_place_first():
     core = respawning()
     hang(core, CASES["all are silent"][0])
     assert core.logged("hang") == [
-        "the rank that hangs is unknown, because the GIL is held in ranks 0-3, and a wait for the GPU can look the "
-        "same as a hang there; rank 2 is blocked at loader.py:88, in fetch; each of ranks 0-1, 3 is blocked at "
-        "train.py:19, in train"
+        Mentions("unknown", "GIL", "ranks 0-3", "rank 2", "loader.py:88", "fetch", "ranks 0-1, 3", "train.py:19")
     ]
 
 

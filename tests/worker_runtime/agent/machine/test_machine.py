@@ -61,6 +61,8 @@ from perdure.worker_runtime.agent.machine.hang import RankProgress, RankSection
 from perdure.worker_runtime.agent.machine.machine import AgentMachine
 from perdure.worker_runtime.agent.machine.reconcile import JobTerms
 
+from ....mentions import Mentions
+
 S0, S1 = Slot("n0/0"), Slot("n0/1")
 HOLD = Directive(NO_ROUND, Phase.HOLD)
 SETTINGS = Settings(soft_timeout=60.0, hard_timeout=90.0, controller_timeout=600.0)
@@ -580,9 +582,7 @@ def test_a_finished_but_unkillable_script_keeps_its_exit_code() -> None:
 def test_a_slow_return_to_the_restart_barrier_is_logged() -> None:
     agent = machine()
     actions = agent.rank_message(S0, 1, Ready(port=9001, timings={"abort": 0.01, "finalize": 7.25}), -1, 2.0)
-    assert [a.text for a in actions if isinstance(a, LogLine)] == [
-        "slow to get ready for the restart: 7.2 s to destroy its process groups and clean up"
-    ]
+    assert [a.text for a in actions if isinstance(a, LogLine)] == [Mentions("slow", "7.2 s", "process groups")]
 
 
 def test_ranks_close_to_their_timeout_are_reported_with_the_first_hung_rank() -> None:

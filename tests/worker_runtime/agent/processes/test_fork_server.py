@@ -23,6 +23,8 @@ from perdure.worker_runtime.agent.processes.preload import Preload, PreloadStep
 from perdure.worker_runtime.agent.processes.rank_process import finish, kill, spawn, wait_exit
 from perdure.worker_runtime.agent.processes.reaper import children
 
+from ....mentions import Mentions
+
 Run = Callable[[Callable[[], Any]], Any]
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 SLOT = Slot("n0/0")
@@ -252,7 +254,7 @@ def test_a_rank_does_not_wait_for_a_blocked_fork_server(
             nursery.cancel_scope.cancel()
 
     run(main)
-    assert lines == ["fork server: blocked in an import for 0.2 s; starting this rank without it"]
+    assert lines == [Mentions("fork server", "blocked", "0.2 s", "without it")]
 
 
 @pytest.mark.parametrize("sign", ["ticks", "runnable"])

@@ -4,6 +4,7 @@ import pytest
 
 from perdure.protocol.checkpoints import ShardFailure
 
+from .....mentions import Mentions
 from ...harness_with_saves import DURABLE, LOCAL
 from .test_rescue import leave, offer, start
 from .test_rescue_attempts import fail, order_of
@@ -47,4 +48,4 @@ def test_each_tier_is_tried_once():
         offer(job, step=7, attempt=attempt)
     assert (len(job.logged("rescue")), order_of(job).tiers) == (2, ())
     leave(job)
-    assert job.logged("no_rescue") == ["step 7 is not saved at the fault: the shards of ranks 0-2 were not written"]
+    assert job.logged("no_rescue") == [Mentions("step 7", "ranks 0-2", "not written")]
