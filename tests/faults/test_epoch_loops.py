@@ -2,6 +2,7 @@
 
 # ruff: noqa: E501
 
+import ast
 import re
 
 import pytest
@@ -294,8 +295,12 @@ def test_an_epoch_continues_in_a_world_of_another_size(launch, tmp_path):
     source = source.replace("return meter.sum, meter.values, total.item()", "return meter.values")
     script = Script(launch, tmp_path, source.replace("> 1:\n            dist", "> 0:\n            dist"))
     script.run_job({}, nproc=2, exit_interval=2)
+    _, values = script.run_job({})["result 0"].split(maxsplit=1)
+    _, (first_epoch, (*indices, batches_run), second_epoch, _) = ast.literal_eval(values)
+    assert (first_epoch, second_epoch) == (1, 2)
     # Two steps of two ranks have used four batches of one rank, and the count follows that position.
-    assert "[1, [1, 2, 5, 6, 7, 8, 9, 10, 8], 2, " in script.run_job({})["result 0"]
+    assert indices == [1, 2, *range(5, 11)]
+    assert batches_run == len(indices)
 
 
 @pytest.mark.release

@@ -97,6 +97,9 @@ def test_a_step_that_outlasts_the_preemption_notice_is_interrupted_and_the_last_
     job.signal_agent(signal.SIGTERM)
     assert job.wait_end() == 128 + signal.SIGTERM
     assert [each["step"] for each in job.log("checkpoint")] == [2]
+    again = start("fsdp", [], local=False)
+    assert_same_bits(again)
+    assert {each.more["step"] for each in again.events("resumed")} == {2}
 
 
 def test_a_rescue_has_a_moving_average_after_the_block_and_a_value_that_first_differs_in_the_last_update(start):

@@ -135,6 +135,10 @@ def test_a_signal_to_all_processes_at_once(launch: Callable[..., Job]) -> None:
     job.wait_round(0)
     job.signal_all(signal.SIGTERM)
     assert end_of(job) == {143}
+    assert "SIGTERM" in job.reason()
+    job.assert_rounds(1)
+    assert job.log("recovered") == [], "the ranks' signals are no faults to recover from"
+    assert_quiet(job)
 
 
 @pytest.mark.parametrize("number", [in_release(signal.SIGINT), signal.SIGTERM])

@@ -73,8 +73,19 @@ def test_a_conditional_write_is_repeated_and_does_not_lose_against_itself(s3, ro
 
 def test_the_guard_is_asked_before_each_try(s3, root):
     refused = s3.proxy.refuse("SlowDown", "PUT", times=1)
-    with pytest.raises(ZeroDivisionError):
-        (root / "commit").swap(b"data", None, lambda: 1 / (1 - refused.hits))
+    tries_before_guard = []
+
+    class Replaced(Exception):
+        pass
+
+    def allow_only_the_first_try():
+        tries_before_guard.append(refused.hits)
+        if refused.hits:
+            raise Replaced
+
+    with pytest.raises(Replaced):
+        (root / "commit").swap(b"data", None, allow_only_the_first_try)
+    assert tries_before_guard == [0, 1]
     assert s3.keys() == []
 
 

@@ -53,6 +53,7 @@ class CoreHarness:
         per_node: int = 1,
         per_group: int = 0,
         past: AttemptCarryover | None = None,
+        wall: float = 0.0,
     ) -> None:
         self.job = Job()
         self.state = self.job.state
@@ -76,7 +77,7 @@ class CoreHarness:
                 slot = slot_name(name, index)
                 self.states[slot] = SlotState(slot, index, 1, Stage.STARTING)
         agents = len(layout) if expected is None else expected
-        self.do(Opened("job", 1, 1, agents, settings, past=past or AttemptCarryover()))
+        self.do(Opened("job", 1, 1, agents, settings, wall=wall, past=past or AttemptCarryover()))
 
     # ---- events -----------------------------------------------------------------------------------------------
 

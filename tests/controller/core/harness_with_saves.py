@@ -23,9 +23,15 @@ class SavingHarness(CoreHarness):
     """Saves go to the current round unless another is given. `stock` holds each agent's checkpoint inventory."""
 
     def __init__(
-        self, layout: tuple[int, ...] = (2, 2), settings: Settings = BOTH, *, per_group: int = 0, per_node: int = 1
+        self,
+        layout: tuple[int, ...] = (2, 2),
+        settings: Settings = BOTH,
+        *,
+        per_group: int = 0,
+        per_node: int = 1,
+        wall: float = 0.0,
     ) -> None:
-        super().__init__(layout, settings, per_group=per_group, per_node=per_node)
+        super().__init__(layout, settings, per_group=per_group, per_node=per_node, wall=wall)
         self.stock: dict[str, list[SaveReport]] = {}
 
     def open(self) -> SavingHarness:

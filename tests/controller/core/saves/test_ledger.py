@@ -258,8 +258,7 @@ def test_a_failed_or_skipped_checkpoint_is_deleted_once_all_ranks_have_reported(
 
 
 def test_unfinished_checkpoints_of_an_earlier_job_are_deleted() -> None:
-    core = SavingHarness()
-    core.state.epoch = 7
+    core = SavingHarness(wall=7)
     left, ours = SaveId(100, 6, 2), SaveId(100, 7, 0)
     core.stock["n0"] = [
         core.save_report(save, SaveEvent.COMMIT_FAILED, DURABLE, why="unfinished") for save in (left, ours)
@@ -276,8 +275,7 @@ def whole(core: SavingHarness, step: int, epoch: int = 6) -> list[SaveReport]:
 
 def forming(stock: dict[str, list[SaveReport]]) -> SavingHarness:
     """Return a job whose ranks all wait for the first round, and whose agents have sent their inventories."""
-    core = SavingHarness()
-    core.state.epoch = 7
+    core = SavingHarness(wall=7)
     core.stock = stock
     core.arrive()
     return core
@@ -315,8 +313,7 @@ def test_a_brief_disconnect_does_not_end_the_wait_for_a_commit() -> None:
 
 
 def test_the_first_round_waits_for_all_parts_of_an_inventory() -> None:
-    core = SavingHarness()
-    core.state.epoch = 7
+    core = SavingHarness(wall=7)
     core.attach()
     core.gate(*core.states)
     core.take_stock("n1")
@@ -343,11 +340,12 @@ def test_an_uncommitted_checkpoint_of_an_earlier_job_is_committed_and_resumed_fr
 
 
 def test_the_wait_for_the_commit_of_an_earlier_job_times_out() -> None:
-    core = SavingHarness()
-    core.state.epoch = 7
+    core = SavingHarness(wall=7)
     core.stock["n0"] = [*whole(core, 200), core.found(100)]
     core.arrive()
+    assert core.phase is JobPhase.FORMING
     core.wait()
+    assert core.now == pytest.approx(30, abs=0.1)
     assert core.phase is JobPhase.RUNNING
     assert core.resumed == (100, "durable")
     assert core.logged("stock_late") == [Mentions("step 200 (round 2)", "30 s")]
